@@ -131,7 +131,7 @@ def _made_private(where: Path) -> tuple[str, ...]:
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(parent)) from None
     try:
         where.mkdir(mode=0o700)
-        _sync_directory(parent)
+        sync_directory(parent)
     except FileExistsError:
         pass
     found = where.stat()
@@ -217,6 +217,7 @@ def _opened(
             "this one the node; or start here as a new node with --abandon-state",
             code="cloned_data_dir",
         )
+    _remove_unfinished(where)
     counted, damage = _read_epoch(where)
     epoch = counted + 1
     if damage:
@@ -297,8 +298,8 @@ def _abandoned(where: Path) -> tuple[str, ...]:
     # node.json last: should this be cut short, the next start still finds the old node and says so.
     for entry in sorted(moved, key=lambda entry: entry.name == "node.json"):
         shutil.move(entry, target / entry.name)
-    _sync_directory(target)
-    _sync_directory(where)
+    sync_directory(target)
+    sync_directory(where)
     return (f"what was in data directory {where} was moved to {target}",)
 
 
@@ -359,7 +360,7 @@ def forget_membership(data: DataDir) -> None:
     """It has left: the next start makes a new cluster, or joins one. OSError if that cannot be written."""
     for name in ("cluster.json", "voters.json", "orders"):
         (data.path / name).unlink(missing_ok=True)
-    _sync_directory(data.path)
+    sync_directory(data.path)
 
 
 def check_cluster(data: DataDir, cluster_id: str) -> None:
@@ -441,11 +442,23 @@ def this_machine() -> str:
     return ""
 
 
+def temporary_for(target: Path) -> Path:
+    """Where a file is written before it takes the place of `target`; open_data_dir() removes what a crash leaves."""
+    # Named after the writer, so that two of them do not write into one file.
+    return target.with_name(f".{target.name}.{os.getpid()}-{threading.get_native_id()}.tmp")
+
+
+def _remove_unfinished(where: Path) -> None:
+    """With the lock held, so that nobody writes them any more. They may hold keys, and the environment of jobs."""
+    for directory in (where, where / "trust"):
+        for path in directory.glob(".*.[0-9]*-[0-9]*.tmp"):
+            path.unlink(missing_ok=True)
+
+
 def atomic_write(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> None:
     """Replace a file: after a crash or a power cut there is all of the old or all of the new; durable on return."""
     target = Path(path)
-    # Named after the writer, so that two of them do not write into one file.
-    temporary = target.parent / f".{target.name}.{os.getpid()}-{threading.get_native_id()}.tmp"
+    temporary = temporary_for(target)
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
         with open(fd, "wb") as file:
@@ -458,10 +471,11 @@ def atomic_write(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -
         with suppress(OSError):
             os.unlink(temporary)
         raise
-    _sync_directory(target.parent)
+    sync_directory(target.parent)
 
 
-def _sync_directory(path: Path) -> None:
+def sync_directory(path: Path) -> None:
+    """Make the names in it durable. OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

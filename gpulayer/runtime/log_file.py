@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.identity import sync_directory
 from gpulayer.runtime.log_promise import Promise, PromiseFile
 
 FORMAT = 1
@@ -136,7 +137,7 @@ class LogFile:
             # Once by hand, because SQLite says "unable to open" to whatever the system gave as the reason.
             os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
             recovered = self._open()
-            _sync_directory(self._path.parent)
+            sync_directory(self._path.parent)
             self._look_at_disk()
         except sqlite3.Error as exc:
             self.abandon()
@@ -592,11 +593,3 @@ def words(exc: BaseException) -> str:
         return exc.strerror
     name = getattr(exc, "sqlite_errorname", "")
     return f"{exc} ({name})" if name else str(exc) or type(exc).__name__
-
-
-def _sync_directory(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

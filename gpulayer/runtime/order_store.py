@@ -36,6 +36,7 @@ from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.identity import sync_directory, temporary_for
 from gpulayer.wire.codec import BYTES_MAX, DecodeError, EncodeError, decode, encode
 
 FILE_NAME = "orders"
@@ -150,6 +151,7 @@ class OrderStore:
         if (heard.stamp.generation, heard.stamp.term) != (self._stamp.generation, self._stamp.term):
             # Before the record, and both: whatever a power cut leaves of this is one that was heard.
             _write_blocks(file.fd, heard.stamp)
+            failpoint("orders.after_term")
         _write_all(file.fd, data, file.end)
         failpoint("orders.before_sync")
         os.fdatasync(file.fd)
@@ -159,7 +161,7 @@ class OrderStore:
     def _write_anew(self, heard: HeardOrders, orders: Mapping[AttemptId, Order]) -> None:
         """The old file stays until the new one is durable; without one in use afterwards, if its name may not be."""
         data = _records(heard.stamp, tuple(orders.values()), registry=heard.registry, is_whole=True)
-        temporary = self.path.with_name(f".{self.path.name}.{os.getpid()}.tmp")
+        temporary = temporary_for(self.path)
         fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         try:
             os.fchmod(fd, 0o600)
@@ -170,7 +172,7 @@ class OrderStore:
             failpoint("orders.before_replace")
             os.replace(temporary, self.path)
             self.close()
-            _sync_directory(self.path.parent)
+            sync_directory(self.path.parent)
         except BaseException:
             os.close(fd)
             with suppress(OSError):
@@ -338,11 +340,3 @@ def _write_all(fd: int, data: bytes, at: int) -> None:
     while view:
         written = os.pwrite(fd, view, at)
         view, at = view[written:], at + written
-
-
-def _sync_directory(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

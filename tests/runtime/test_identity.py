@@ -363,3 +363,15 @@ def test_a_directory_that_has_lost_its_identity_makes_no_new_one(path: Path, tra
     (path / "node.json").unlink()
     (path / trace).mkdir()
     assert trace in refusal(path).message
+
+
+def test_what_a_killed_daemon_was_writing_is_removed_and_nothing_else(path: Path) -> None:
+    """Half-written files stayed for good, keys among them."""
+    opened(path)
+    unfinished = [path / ".cluster.json.1405-1405.tmp", path / "trust" / ".node.key.7-9.tmp"]
+    others = [path / ".notes.tmp", path / "sandboxes" / ".model.7-9.tmp"]
+    for file in (*unfinished, *others):
+        file.parent.mkdir(exist_ok=True)
+        file.touch()
+    opened(path)
+    assert [file for file in (*unfinished, *others) if file.exists()] == others

@@ -15,6 +15,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from gpulayer.core.orders.messages import HeardOrders, OrderStamp
 from gpulayer.core.replica.messages import Order
@@ -23,6 +24,7 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.runtime import failpoints
+from gpulayer.runtime.identity import open_data_dir
 from gpulayer.runtime.order_store import BLOCK_BYTES, FILE_NAME, RECORDS_AT, OrderStore, Recovered, open_order_store
 
 N1 = NodeId("n-1")
@@ -288,39 +290,60 @@ WRITER = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[2])
-from tests.runtime.test_order_store import heard, order
+from tests.runtime.test_order_store import nth
 from gpulayer.runtime.order_store import open_order_store
 store, found = open_order_store(Path(sys.argv[1]))
-index = found.heard.stamp.index if found.heard else 0
-while True:
-    index += 1
-    orders = [order(str(number), restart_serial=index) for number in range(index % 7)]
-    store.persist(heard(index, *orders, term=1 + index // 10))
+first = max(found.heard.stamp.index + 1, 10 * (found.heard.stamp.term - 1)) if found.heard else 1
+for index in range(first, first + 1_000_000):
+    store.persist(nth(index))
     print(index, flush=True)
 """
 
 
+def writer(directory: Path, armed: str = "") -> subprocess.Popen[bytes]:
+    words = [sys.executable, "-c", WRITER, str(directory), str(Path(__file__).parents[2])]
+    return subprocess.Popen(words, stdout=subprocess.PIPE, env=os.environ | {failpoints.VARIABLE: armed})
+
+
+def nth(index: int) -> HeardOrders:
+    """What the writer hears. Every tenth is the first of a new term."""
+    orders = [order(str(number), restart_serial=index) for number in range(index % 7)]
+    return heard(index, *orders, term=1 + index // 10)
+
+
+def with_next_term(index: int) -> HeardOrders:
+    """The orders of `index` under the term that follows, of which none were written yet."""
+    return replace(nth(index), stamp=OrderStamp(1, nth(index).stamp.term + 1, 0), is_whole=False)
+
+
 def test_whatever_was_acknowledged_is_there_after_a_kill_at_any_moment(tmp_path: Path) -> None:
-    said = 0
     for round_ in range(6):
-        process = subprocess.Popen(
-            [sys.executable, "-c", WRITER, str(tmp_path), str(Path(__file__).parents[2])], stdout=subprocess.PIPE
-        )
-        assert process.stdout is not None
-        for _ in range(20 + 13 * round_):
-            said = int(process.stdout.readline())
-        process.send_signal(signal.SIGKILL)
-        rest = process.stdout.read().split()
-        process.stdout.close()
-        process.wait()
-        said = int(rest[-1]) if rest else said
-        found = recovered(tmp_path)
-        assert found.heard is not None
-        index = found.heard.stamp.index
-        assert said <= index <= said + 1
-        assert found.heard.stamp.term == 1 + index // 10
-        assert {each.assignment.restart_serial for each in found.heard.orders} <= {index}
-        assert len(found.heard.orders) == index % 7
+        with writer(tmp_path) as process:
+            assert process.stdout is not None
+            lines = [process.stdout.readline() for _ in range(20 + 13 * round_)]
+            process.kill()
+            said = int([*lines, *process.stdout.read().split()][-1])
+        possible = [nth(said), nth(said + 1)]
+        if nth(said + 1).stamp.term > nth(said).stamp.term:
+            possible.append(with_next_term(said))
+        assert recovered(tmp_path).heard in possible
+
+
+def test_a_kill_between_a_new_term_and_its_orders_keeps_that_term_and_the_orders_before(tmp_path: Path) -> None:
+    for last in (9, 19):
+        with writer(tmp_path, "orders.after_term=kill") as process:
+            said, _ = process.communicate(timeout=60)
+        assert (process.returncode, int(said.split()[-1])) == (-signal.SIGKILL, last)
+        assert recovered(tmp_path).heard == with_next_term(last)
+
+
+def test_orders_that_a_killed_daemon_was_writing_are_removed_by_the_next(tmp_path: Path) -> None:
+    """They stayed for good, a quarter of a mebibyte each time, and with the environment of jobs that were long gone."""
+    with writer(tmp_path, "orders.before_replace=kill") as process:
+        process.communicate(timeout=60)
+    (left,) = tmp_path.iterdir()
+    open_data_dir(tmp_path).close()
+    assert not left.exists()
 
 
 def test_a_thousand_orders_take_less_than_a_mebibyte_and_a_change_of_one_is_cheap(tmp_path: Path) -> None:
