@@ -311,23 +311,10 @@ def test_a_member_does_not_join_another_cluster(cluster: Cluster, first: Node, h
 # --- copies ---------------------------------------------------------------------------------------------------------
 
 
-def copied(node: Node, to: Node) -> None:
-    """Its data directory, and all that is in it."""
-    subprocess.run(["cp", "-a", str(node.data_dir), str(to.data_dir)], check=True, timeout=60)
-
-
-def cloned(node: Node, to: Node) -> None:
-    """As from an image of its disk: the same machine id, and the directory seems to be the one it was made in."""
-    copied(node, to)
-    note = json.loads((to.data_dir / "node.json").read_text())
-    note["inode"] = to.data_dir.stat().st_ino
-    (to.data_dir / "node.json").write_text(json.dumps(note))
-
-
 def test_a_copied_data_directory_is_refused(cluster: Cluster, first: Node, host: Node) -> None:
     joins(host, first)
     copy = next(node for node in cluster.nodes if node.process is None)
-    copied(host, copy)
+    host.copy_data_dir(copy.data_dir)
     copy.up()
     assert copy.wait_until_ended() == 5
     assert "is a copy of that of node" in copy.log_tail()
@@ -337,7 +324,7 @@ def test_a_copied_data_directory_is_refused(cluster: Cluster, first: Node, host:
 def test_a_cloned_host_is_told_apart_and_the_original_is_not_harmed(cluster: Cluster, first: Node, host: Node) -> None:
     joins(host, first)
     copy = next(node for node in cluster.nodes if node.process is None)
-    cloned(host, copy)
+    host.clone_data_dir(copy.data_dir)
     watched = Watched(cluster)
     job = cluster.serve_on(host)
     pid = host.runs_of(job)[0]["pid"]
@@ -367,7 +354,7 @@ def test_a_clone_that_starts_cut_off_ends_when_it_meets_a_member_and_the_origina
     """Its epoch is the higher one. While nobody can tell it so it begins nothing, and calls nobody."""
     joins(host, first)
     copy = next(node for node in cluster.nodes if node.process is None)
-    cloned(host, copy)
+    host.clone_data_dir(copy.data_dir)
     job = cluster.serve_on(host)
     pid, epoch = host.runs_of(job)[0]["pid"], first.nodes()[host.name]["epoch"]
     watched = Watched(cluster)
@@ -398,7 +385,7 @@ def test_a_clone_of_the_node_with_the_log_that_starts_cut_off_ends_when_it_meets
     two_see_each_other(first, host)
     peers = first.data_dir / "peers.json"
     wait_for(lambda: host.id in peers.read_text(), what=peers.read_text)
-    cloned(first, copy)
+    first.clone_data_dir(copy.data_dir)
     epoch = host.nodes()[first.name]["epoch"]
     cluster.lan.cut([copy.host], [node.host for node in cluster.nodes if node is not copy])
     copy.up()
@@ -477,8 +464,7 @@ def test_a_node_that_was_removed_while_it_was_away_does_not_come_back_by_itself(
     """Its certificate is good still; what counts is who the cluster says that it has."""
     joins(host, first)
     two_see_each_other(first, host)
-    backup = host.home / "backup"
-    shutil.copytree(host.data_dir, backup, symlinks=True, ignore=lambda *_: ["gpulayer.sock", "lock"])
+    backup = host.copy_data_dir(host.home / "backup")
     assert host.cli("leave").returncode == 0
     assert host.wait_until_ended() == 0
     for name in ("cluster.json", "trust", "peers.json"):

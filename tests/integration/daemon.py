@@ -14,7 +14,8 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -168,6 +169,24 @@ class Daemon:
     def restart9(self) -> Daemon:
         self.kill9()
         return self.start()
+
+    @contextmanager
+    def files_at_rest(self) -> Iterator[None]:
+        """Daemon and shims stand still: else a file that was listed may be gone when it is looked at."""
+        with standing_still({self.pid} if self.is_running else set()), standing_still(self.shims_on_host()):
+            yield
+
+    def copy_data_dir(self, to: Path) -> Path:
+        """As it is at one moment, like a snapshot of its disk."""
+        with self.files_at_rest():
+            subprocess.run(["cp", "-a", self.data_dir, to], check=True, timeout=SECONDS_MAX)
+        return to
+
+    def clone_data_dir(self, to: Path) -> Path:
+        """As it is on a host made from an image of its disk: it seems to be the directory that it was made in."""
+        note = self.copy_data_dir(to) / "node.json"
+        note.write_text(json.dumps(json.loads(note.read_text()) | {"inode": to.stat().st_ino}))
+        return to
 
     def log_on_disk(self) -> dict[Path, bytes]:
         """Of the cluster, while it is stopped."""
@@ -362,6 +381,30 @@ def living() -> list[int]:
 def is_alive(pid: int) -> bool:
     stat = read(f"/proc/{pid}/stat")
     return bool(stat) and stat[stat.rindex(b")") + 2 : stat.rindex(b")") + 3] not in (b"Z", b"X")
+
+
+@contextmanager
+def standing_still(pids: set[int]) -> Iterator[None]:
+    """SIGSTOP, until each thread has heeded it: one that is in a system call finishes that first."""
+
+    def send(number: signal.Signals) -> None:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def moves(pid: int) -> bool:
+        try:
+            stats = [read(f"/proc/{pid}/task/{thread}/stat") for thread in os.listdir(f"/proc/{pid}/task")]
+        except OSError:
+            return False
+        return any(stat.rpartition(b") ")[2][:1] in (b"R", b"S", b"D") for stat in stats)
+
+    send(signal.SIGSTOP)
+    try:
+        wait_for(lambda: not any(map(moves, pids)), what=lambda: describe(pids))
+        yield
+    finally:
+        send(signal.SIGCONT)
 
 
 def environment(pid: int) -> list[bytes]:

@@ -177,7 +177,7 @@ def test_where_the_only_voter_was_set_back_the_other_node_goes_on_with_what_it_h
     hosts = cluster(2)
     first, second = hosts.all
     first.kill9()
-    subprocess.run(["cp", "-a", first.data_dir, tmp_path / "snapshot"], check=True)
+    first.copy_data_dir(tmp_path / "snapshot")
     first.start()
     job = add(first, "kept")
     wait_for(lambda: hosts.status()["members"][1]["lag"] == 0)
@@ -201,7 +201,7 @@ def test_a_backup_that_is_restored_beside_its_living_cluster_takes_nothing_from_
     lost, asked = hosts[1], hosts[2]
     assert asked.cli("cluster", "backup", str(tmp_path / "backup")).returncode == 0
     lost.kill9()
-    subprocess.run(["cp", "-a", lost.data_dir, lost.home / "copy"], check=True)
+    lost.copy_data_dir(lost.home / "copy")
     wait_for(lambda: hosts.leader(other_than=lost))
     late = asked.submit(SLEEP, name="late", port=False)
     asked.wait_ready(late)

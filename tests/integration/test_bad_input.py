@@ -261,7 +261,7 @@ def test_a_copied_data_directory_is_refused(daemon: Daemon, make_daemon: DaemonM
     daemon.wait_ready(job)
     assert daemon.stop() == 0
     copy = make_daemon()
-    shutil.copytree(daemon.data_dir, copy.data_dir, ignore=shutil.ignore_patterns("*.sock"))
+    daemon.copy_data_dir(copy.data_dir)
     said = refused_start(copy)
     assert "copy" in said
     assert "--abandon-state" in said

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -36,14 +34,6 @@ def see_each_other(*daemons: Daemon) -> None:
     wait_for(all_alive, what=lambda: [daemon.call("GET", "/v1/nodes") for daemon in daemons])
 
 
-def image_of(daemon: Daemon, at: Path) -> Path:
-    """Its data directory as it is on a host made from an image of its disk: the same in all that is looked at."""
-    subprocess.run(["cp", "-a", str(daemon.data_dir), str(at)], check=True, timeout=60)
-    note = json.loads((at / "node.json").read_text())
-    (at / "node.json").write_text(json.dumps(note | {"inode": at.stat().st_ino}))
-    return at
-
-
 @pytest.mark.parametrize("which", [0, 1], ids=["voter", "follower"])
 def test_the_copy_of_a_node_that_runs_ends_before_it_does_anything(
     make_daemon: DaemonMaker, pair: tuple[Daemon, Daemon], tmp_path: Path, which: int
@@ -53,7 +43,7 @@ def test_the_copy_of_a_node_that_runs_ends_before_it_does_anything(
     pair[0].wait_ready(job)
     runs = original.runs_on_host()
     copy = make_daemon(name="copy")
-    copy.place(image_of(original, tmp_path / "image"))
+    copy.place(original.clone_data_dir(tmp_path / "image"))
     # Not called "copy": the cluster knows it under its own name.
     copy.name = original.name
 

@@ -161,7 +161,8 @@ while True:
     sizes = []
 
     def has_written_much() -> bool:
-        sizes.append(sum(file.stat().st_size for file in logs.iterdir() if file.exists()))
+        with daemon.files_at_rest():
+            sizes.append(sum(file.stat().st_size for file in logs.iterdir()))
         return int(get(endpoint)) > before + 60e6
 
     wait_for(has_written_much, what="the replica is held up")

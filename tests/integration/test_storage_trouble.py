@@ -291,6 +291,7 @@ def test_the_callers_umask_opens_and_closes_nothing(make_daemon: DaemonMaker, tm
     wait_for(lambda: daemon.is_ready() or not daemon.is_running)
     assert daemon.is_running, daemon.log_tail()
     assert daemon.wait_ended(daemon.batch(["true"]))["state"] == "succeeded"
-    places = [above, *above.rglob("*")]
-    open_ones = [str(place) for place in places if place.lstat().st_mode & 0o077 and "work" not in place.parts]
+    with daemon.files_at_rest():
+        places = [above, *above.rglob("*")]
+        open_ones = [str(place) for place in places if place.lstat().st_mode & 0o077 and "work" not in place.parts]
     assert not open_ones
