@@ -10,17 +10,17 @@ WARNINGS_MAX = 16
 
 
 class Warnings:
-    """The last ones; what has not been said for a while is over. `now`: seconds of any one clock."""
+    """Those that last longest; what has not been said for a while is over. `now`: seconds of any one clock."""
 
     def __init__(self) -> None:
         self._said: dict[Hashable, tuple[float, str]] = {}
 
     def say(self, about: Hashable, text: str, now: float, *, lasts: float = LASTS_SECONDS) -> bool:
         """In place of what was said about the same -> whether nothing was."""
-        is_news = about not in self._said
+        is_news = about not in self._said or self._said[about][0] <= now
         self._said[about] = now + lasts, text
         if len(self._said) > WARNINGS_MAX:
-            del self._said[next(iter(self._said))]
+            del self._said[min(self._said, key=lambda each: self._said[each][0])]
         return is_news
 
     def end(self, about: Hashable) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from gpulayer.node.warned import LASTS_SECONDS, WARNINGS_MAX, Warnings
 
 
@@ -28,3 +30,18 @@ def test_warnings_are_bounded() -> None:
     for number in range(3 * WARNINGS_MAX):
         warnings.say(number, str(number), 0.0)
     assert len(warnings.texts(0.0)) == WARNINGS_MAX
+
+
+def test_what_is_said_only_once_is_not_pushed_out_by_what_is_said_again_and_again() -> None:
+    """A few refused hosts made a node forget why nothing is placed on it."""
+    warnings = Warnings()
+    warnings.say("duplicate", "two say that they are this node", 0.0, lasts=math.inf)
+    for host in range(WARNINGS_MAX):
+        warnings.say(host, f"{host} is refused", 1.0)
+    assert "two say that they are this node" in warnings.texts(2.0)
+
+
+def test_what_was_over_is_news_again_though_nobody_has_looked_meanwhile() -> None:
+    warnings = Warnings()
+    warnings.say("duplicate", "two say that they are n2", 0.0)
+    assert warnings.say("duplicate", "two say that they are n2", LASTS_SECONDS + 1)
