@@ -5,8 +5,7 @@
 What: together (all started at once until all see all), idle (bytes and processor of a node of which nothing is asked),
 kill9 (of a daemon; its host stays up), poweroff (of a host), heal (a cluster cut in half), stopped (a node that stands
 still for 2.5 s), loss (25 % and 40 % for a minute), burners (four busy processes on all nodes' processors), record (a
-replica's change, told to all; of gpulayer alone). All of them where none is named. The last but one row of each system
-counts deaths that were said of nodes that lived.
+replica's change, a small one and one of 8 KB, told to all; of gpulayer alone). All of them where none is named.
 
 Needs root, iproute2, nftables; `serf` (Debian's package) and a Python that has kinship, where these are asked for.
 """
@@ -37,8 +36,11 @@ STOP_SECONDS = 2.5
 LOSS_SECONDS = 60.0
 BURN_SECONDS = 60.0
 CUT_SECONDS = 30.0
+GPUS_OF_8_KB = 160
+# It loads for a while, so that all have heard of its end before it serves again.
 SERVER = (
-    "import http.server as h, os\n"
+    "import http.server as h, os, time\n"
+    "time.sleep(2)\n"
     "h.ThreadingHTTPServer(('', int(os.environ['PORT'])), h.SimpleHTTPRequestHandler).serve_forever()"
 )
 # After a trouble: what it set in motion has come to its end.
@@ -118,9 +120,10 @@ class Measured:
         sent, cpu, at = self.fleet.sent_bytes(), self.fleet.cpu_seconds(), time.monotonic()
         time.sleep(self._options.idle)
         seconds = time.monotonic() - at
-        each = (self.fleet.sent_bytes() - sent) / seconds / len(self._hosts)
+        each = [(now - was) / seconds / 1000 for was, now in zip(sent, self.fleet.sent_bytes(), strict=True)]
         used = (self.fleet.cpu_seconds() - cpu) / seconds / len(self._hosts) * 100
-        say(f"idle for {seconds:.0f} s: {each / 1000:.2f} KB/s sent a node (with headers), {used:.2f} % of a core")
+        say(f"idle for {seconds:.0f} s: {used:.2f} % of a core, in the mean")
+        say(f"idle: sent by a node, with headers: mean {statistics.mean(each):.3f}  {told(each, 'KB/s')}")
 
     def kill9(self) -> None:
         self._deaths("kill -9", self.fleet.kill9)
@@ -222,66 +225,55 @@ class Measured:
         self._false_deaths(f"4 busy processes on {os.cpu_count()} processors for {BURN_SECONDS:g} s", burn)
 
     def record(self) -> None:
-        """One of two replicas is killed again and again: its node's record says that it does not serve, and later that
-        it does. One that watches the endpoints at each node notes when that node's table shows it."""
+        """A replica's entry in its node's record names its GPUs, so their number sets the size of a change."""
         if not isinstance(self._system, Gpulayer):
             return
-        first = self._hosts[0]
-        server = (sys.executable, "-c", SERVER)
-        words = (
-            "submit",
-            "--service",
-            "--name",
-            "bench",
-            "--json",
-            "--replicas",
-            "2",
-            "--restart",
-            "always",
-            "--detach",
-        )
-        job = json.loads(self._system.cli(first, *words, "--", *server))["id"]
+        owner = self._hosts[-1]
+        self.fleet.kill9(owner)
+        self._system.gpus[owner.number] = GPUS_OF_8_KB
+        self.fleet.start(owner)
+        time.sleep(SETTLE_SECONDS)
+        for gpus in (1, GPUS_OF_8_KB):
+            self._changes(self._system, owner, gpus)
+
+    def _changes(self, system: Gpulayer, owner: Host, gpus: int) -> None:
+        """A replica is restarted again and again: its node's record says that it does not serve, and later that it
+        does. One that watches the endpoints at each node notes when that node's table shows it."""
+        words = ("--service", "--json", "--detach", "--gpus", str(gpus), "--label", f"host=n{owner.number}")
+        job = json.loads(system.cli(owner, "submit", *words, "--", sys.executable, "-c", SERVER))["id"]
+        leader = int(json.loads(system.cli(owner, "cluster", "status", "--json"))["leader"][1:])
         seen: list[tuple[float, int, int]] = []
+
+        def told_by(since: float, up: int) -> dict[int, float]:
+            return {number: when for when, number, count in reversed(list(seen)) if when >= since and count == up}
+
+        def wait_for_all(since: float, up: int) -> dict[int, float]:
+            self.fleet.wait(lambda: len(told_by(since, up)) > self._others, 60)
+            return told_by(since, up)
+
         watchers = [self._watch(host, job, seen) for host in self._hosts]
+        at_leader, everywhere, missed = [], [], 0
         try:
-            self.fleet.wait(
-                lambda: {number for _, number, up in seen if up == 2} == set(range(1, self._others + 2)), 60
-            )
-            at_leader, everywhere, missed = [], [], 0
+            wait_for_all(0.0, 1)
             for _ in range(self._options.changes):
-                replicas = json.loads(self._system.cli(first, "job", "status", job, "--json"))["replicas"]
-                replica = next(each for each in replicas if each["node"] != f"n{first.number}")
-                owner = next(host for host in self._hosts if f"n{host.number}" == replica["node"])
-                for up in (1, 2):
-                    at = time.monotonic()
-                    if up == 1:
-                        os.kill(replica["pid"], signal.SIGKILL)
-
-                    def told_by(at: float = at, up: int = up) -> dict[int, float]:
-                        found: dict[int, float] = {}
-                        for when, number, is_up in list(seen):
-                            if when >= at and is_up == up:
-                                found.setdefault(number, when)
-                        return found
-
-                    self.fleet.wait(lambda told_by=told_by: len(told_by()) > self._others, 60)
-                    times = told_by()
-                    missed += self._others + 1 - len(times)
-                    zero = times.get(owner.number)
-                    if zero is None:
-                        continue
-                    everywhere += [when - zero for number, when in times.items() if number != owner.number]
-                    if first.number in times:
-                        at_leader.append(times[first.number] - zero)
-                time.sleep(1.0)
+                at = time.monotonic()
+                system.cli(owner, "job", "restart", job)
+                # Its end is not timed: the leader knows of that from the log, others by trying the endpoint.
+                wait_for_all(at, 0)
+                times = wait_for_all(at, 1)
+                missed += len(self._hosts) - len(times)
+                if owner.number in times and leader in times:
+                    at_leader.append(times[leader] - times[owner.number])
+                    everywhere.append(max(times.values()) - times[owner.number])
         finally:
             for watcher in watchers:
                 watcher.kill()
                 watcher.wait(10)
             with suppress(SystemExit):
-                self._system.cli(first, "job", "cancel", job)
-        say(f"a replica's change, from its own node's table: at who leads: {told(at_leader)}")
-        say(f"a replica's change, from its own node's table: at each other node: {told(everywhere)}; missed {missed}")
+                system.cli(owner, "job", "cancel", job, "--wait", "30s")
+        what = f"a change of a replica with {gpus} GPUs, from its own node's table"
+        say(f"{what}: at who leads: {told(at_leader)}")
+        say(f"{what}: at the last of all nodes: {told(everywhere)}; missed {missed}")
 
     def _watch(self, host: Host, job: str, seen: list[tuple[float, int, int]]) -> subprocess.Popen[bytes]:
         path = self._system.directory / f"n{host.number}" / "gpulayer.sock"
@@ -325,7 +317,7 @@ def main() -> None:
     )
     parser.add_argument("--cuts", type=int, default=3)
     parser.add_argument("--stops", type=int, default=10)
-    parser.add_argument("--changes", type=int, default=10)
+    parser.add_argument("--changes", type=int, default=30)
     parser.add_argument("--idle", type=float, default=60.0)
     parser.add_argument("--systems", default="gpulayer,serf,kinship")
     parser.add_argument("--kinship-python", default="")

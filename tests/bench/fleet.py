@@ -80,16 +80,19 @@ class Gpulayer(System):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
+        self.gpus: dict[int, int] = {}
+        """By host, from its next start on, where they are not 8."""
         self._names: dict[str, str] = {}
 
     def _up(self, host: Host, *more: str) -> list[str]:
         data = self.directory / f"n{host.number}"
-        config = self.directory / "gpulayer.toml"
-        if not config.exists():
-            config.write_text('[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\ncount = 8\n')
+        config = self.directory / f"n{host.number}.toml"
+        count = self.gpus.get(host.number, 8)
+        config.write_text(f'[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\ncount = {count}\n')
         return host.inside(
             *(sys.executable, "-m", "gpulayer", "up", "--data-dir", str(data), "--config", str(config)),
             *("--name", f"n{host.number}", "--bind", host.address, "--log-format", "json"),
+            *("--label", f"host=n{host.number}"),
             *more,
         )
 
@@ -284,13 +287,9 @@ class Fleet:
             ticks += int(fields[11]) + int(fields[12])
         return ticks / os.sysconf("SC_CLK_TCK")
 
-    def sent_bytes(self) -> int:
-        total = 0
-        for host in self.hosts:
-            for line in host.run("cat", "/proc/net/dev").splitlines():
-                if line.strip().startswith("eth0:"):
-                    total += int(line.split(":")[1].split()[8])
-        return total
+    def sent_bytes(self) -> list[int]:
+        """By each host."""
+        return [int(host.run("cat", "/proc/net/dev").partition("eth0:")[2].split()[8]) for host in self.hosts]
 
     def said(self, kind: str, begun: float, until: float) -> int:
         return sum(seen.kind == kind and begun <= at < until for at, _, seen in list(self.seen))
