@@ -216,6 +216,7 @@ class Gossip:
         member = self._members.get(run.node)
         if member is not None and member.run == run and member.state == "alive":
             self._members.heard(run.node, now)
+            self._detection.heard_anybody(now)
 
     # --- events -------------------------------------------------------------------------------------------------------
 

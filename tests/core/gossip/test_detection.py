@@ -104,6 +104,18 @@ def test_members_that_speak_to_each_other_anyway_are_hardly_probed_and_found_dea
     assert len(deaths(net)) == 2
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_who_hears_others_by_their_links_alone_is_not_isolated(count: int) -> None:
+    """Between two probes, five seconds apart, a node of a small cluster took itself for cut off and showed all others
+    as silent: it named no leader then, and placed nothing on them."""
+    net = Net(count)
+    hosts = net.start(count)
+    for _ in range(300):
+        speak(net, 0.2)
+        assert not any(host.gossip.is_isolated for host in hosts)
+        assert all(net.now - host.gossip.heard_at < 0.3 for host in hosts)
+
+
 def test_members_that_are_not_probed_are_asked_at_once_when_our_record_has_changed() -> None:
     """A ping says how far it is: whoever has missed the change itself must not wait for five seconds."""
     for seed in range(5):
