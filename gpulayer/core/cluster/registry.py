@@ -117,7 +117,7 @@ def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[Clu
         state,
         jobs={id: _without_lost(job, ids) for id, job in state.jobs.items()},
         nodes={id: each for id, each in state.nodes.items() if id not in ids},
-        join_tokens={id: token for id, token in state.join_tokens.items() if token.node not in ids},
+        join_tokens={id: _without_keys(token, ids) for id, token in state.join_tokens.items() if token.node not in ids},
     )
     events: list[Event] = []
     for node, text in gone:
@@ -128,6 +128,11 @@ def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[Clu
             for id in void.get(node.id, ())
         ]
     return removed, tuple(events)
+
+
+def _without_keys(token: JoinToken, nodes: Collection[NodeId]) -> JoinToken:
+    """Their uses stay spent, and cannot be repeated any more."""
+    return replace(token, spent=tuple((node, "" if node in nodes else key) for node, key in token.spent))
 
 
 def _without_lost(job: Job, nodes: Collection[NodeId]) -> Job:

@@ -185,6 +185,14 @@ def test_who_lost_the_answer_asks_again_with_the_same_key_and_spends_nothing() -
     assert code(cluster) == "token_used_up"
 
 
+def test_who_was_removed_does_not_come_back_by_the_use_that_it_had_spent() -> None:
+    """With its old key it passed for one that had lost the answer, and was given the cluster's new keys."""
+    cluster = founded(token(), join("n2", key_digest="k"), RemoveNode(node=NodeId("n-n2")))
+    for key in ("k", ""):
+        cluster.do(join("n2", key_digest=key))
+        assert code(cluster) == "token_used_up"
+
+
 def test_a_revoked_token_lets_nobody_in() -> None:
     cluster = founded(token(), RevokeToken(token=TokenId("t-1")))
     assert cluster.kinds == ["join_token.revoked"]
