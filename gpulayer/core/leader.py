@@ -79,6 +79,7 @@ class NodeSaid(Struct, frozen=True, kw_only=True):
     facts: NodeFacts | None
     attempts: frozenset[AttemptId]
     ready: frozenset[AttemptId] = frozenset()
+    backing_off: frozenset[AttemptId] = frozenset()
     start_failed: Mapping[AttemptId, str] = {}
     """Those of which no run has been ready, with the code of the reason."""
     failed: Mapping[AttemptId, Reason] = {}
@@ -95,6 +96,7 @@ def said_by(
         facts=facts,
         attempts=frozenset(replicas),
         ready=frozenset(attempt for attempt, status in replicas.items() if status.state == "ready"),
+        backing_off=frozenset(attempt for attempt, status in replicas.items() if status.state == "backing_off"),
         start_failed={attempt: code for attempt, status in replicas.items() if (code := status.start_failed)},
         failed={attempt: why for attempt, status in replicas.items() if (why := why_restarted(status)) is not None},
         is_heard=is_heard,
@@ -146,7 +148,7 @@ class Leader:
         self._acceptance = Acceptance()
         self._node_changes = NodeChanges(observed_interval)
         self._copies = Copies()
-        self._rollouts = Rollouts()
+        self._rollouts = Rollouts(fits_instead=self._fits_instead, fits_beside=self._fits_beside)
         self._failed_starts = FailedStarts()
         self._device_faults = DeviceFaults()
         self._state = ClusterState()
@@ -201,7 +203,12 @@ class Leader:
                 self._acceptance.hear(node, attempts if is_heard else None, now)
                 self._node_changes.hear(node, facts if is_heard else None, self._state, now)
                 self._copies.hear(node, ready if is_heard else None, now)
-                self._rollouts.hear(node, ready if is_heard else None, event.failed, now)
+                if is_heard:
+                    self._rollouts.hear(
+                        node, now, attempts=attempts, ready=ready, backing_off=event.backing_off, failed=event.failed
+                    )
+                else:
+                    self._rollouts.forget(node)
             case ProposalFailed():
                 self._notice_failure(event, now)
             case Tick():
@@ -215,7 +222,7 @@ class Leader:
             *self._node_changes.due(now),
             *self._acceptance.overdue(self._state, now),
             *self._copies.due(self._state, now),
-            *self._rollouts.due(self._state, now, self._fits_instead),
+            *self._rollouts.due(self._state, now),
             *self._failed_starts.due(self._state, now),
             *self._device_faults.due(self._state, now),
         ]
@@ -234,6 +241,9 @@ class Leader:
 
     def _fits_instead(self, job: Job, replicas: Sequence[int]) -> bool:
         return self._planner.fits_instead(self._state, job, replicas, self._placeable())
+
+    def _fits_beside(self, job: Job, replica: int) -> bool:
+        return self._planner.fits_beside(self._state, job, replica)
 
     # --- plans ----------------------------------------------------------------------------------------------------
 

@@ -23,18 +23,25 @@ from gpulayer.model.units import NEVER, Duration, Instant
 ROOM_SECONDS = Duration(3.0)
 # A commit takes milliseconds; what has come to nothing after a second is said again.
 AGAIN_SECONDS = Duration(1.0)
-
-Fits = Callable[[Job, Sequence[int]], bool]
-"""Whether new copies of these replicas would all find a place, had the ones that they have ended."""
+# Room on a node whose daemon restarts is waited for. What keeps a node closed for longer may last for days.
+AWAY_SECONDS = Duration(60.0)
+# A daemon that was restarted calls nothing ready before it has connected to it, and a busy server lets that wait.
+UNREADY_SECONDS = Duration(30.0)
 
 
 class Rollouts:
     """The services that are updated, and how their copies are."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self, *, fits_instead: Callable[[Job, Sequence[int]], bool], fits_beside: Callable[[Job, int], bool]
+    ) -> None:
+        """Both as the Planner's, of the newest state."""
+        self._fits_instead, self._fits_beside = fits_instead, fits_beside
         self._updated: frozenset[JobId] = frozenset()
         self._ready: dict[NodeId, dict[AttemptId, Instant]] = {}
         """Of nodes that are heard, and since when it is known here."""
+        self._idle: dict[NodeId, dict[AttemptId, Instant]] = {}
+        """Those that are not ready, and from when on they are taken to serve nobody."""
         self._failed: dict[NodeId, Mapping[AttemptId, Reason]] = {}
         """Of which a run has ended by itself, or could not begin."""
         self._without_place: dict[tuple[JobId, int, int], Instant] = {}
@@ -52,19 +59,30 @@ class Rollouts:
             self._updated = frozenset(id for id, job in after.jobs.items() if job.rollout is not None and job.is_live)
 
     def hear(
-        self, node: NodeId, ready: frozenset[AttemptId] | None, failed: Mapping[AttemptId, Reason], now: Instant
+        self,
+        node: NodeId,
+        now: Instant,
+        *,
+        attempts: frozenset[AttemptId],
+        ready: frozenset[AttemptId],
+        backing_off: frozenset[AttemptId],
+        failed: Mapping[AttemptId, Reason],
     ) -> None:
-        """By its record; None: it is not heard any more."""
-        self._failed.pop(node, None)
-        if ready is None:
-            self._ready.pop(node, None)
-            return
-        before = self._ready.get(node, {})
-        self._ready[node] = {attempt: before.get(attempt, now) for attempt in ready}
-        if failed:
-            self._failed[node] = failed
+        """What its record says."""
+        was_ready, was_idle = self._ready.get(node, {}), self._idle.get(node, {})
+        self._ready[node] = {attempt: was_ready.get(attempt, now) for attempt in ready}
+        self._idle[node] = {
+            attempt: now if attempt in backing_off else was_idle.get(attempt, Instant(now + UNREADY_SECONDS))
+            for attempt in attempts - ready
+        }
+        self._failed[node] = failed
 
-    def due(self, state: ClusterState, now: Instant, fits: Fits) -> list[ReplaceReplicas | EndRollout]:
+    def forget(self, node: NodeId) -> None:
+        """It is not heard any more."""
+        for known in (self._ready, self._idle, self._failed):
+            known.pop(node, None)
+
+    def due(self, state: ClusterState, now: Instant) -> list[ReplaceReplicas | EndRollout]:
         """What is to be committed now."""
         self._due_at = NEVER
         found: list[ReplaceReplicas | EndRollout] = []
@@ -76,7 +94,7 @@ class Rollouts:
             job = state.jobs[id]
             if job.stopping is not None:
                 continue
-            command = self._next(job, now, fits, wanted)
+            command = self._next(job, now, wanted)
             if command is None:
                 # Whether there is room may change without a word to this one.
                 self._due_at = min(self._due_at, Instant(now + AGAIN_SECONDS))
@@ -91,9 +109,7 @@ class Rollouts:
         self._without_place = {key: since for key, since in self._without_place.items() if key in wanted}
         return found
 
-    def _next(
-        self, job: Job, now: Instant, fits: Fits, wanted: set[tuple[JobId, int, int]]
-    ) -> ReplaceReplicas | EndRollout | None:
+    def _next(self, job: Job, now: Instant, wanted: set[tuple[JobId, int, int]]) -> ReplaceReplicas | EndRollout | None:
         rollout = job.rollout
         assert rollout is not None
         failed = self._failure(job) if rollout.back_to is not None else None
@@ -114,27 +130,27 @@ class Rollouts:
                 turn.append(replica)
             else:
                 under_way += 1
-                if replica.is_to_move and self._needs_its_place(job, replica, own, now, fits, wanted):
+                if replica.is_to_move and self._needs_its_place(job, replica, own, now, wanted):
                     without_room.append(replica.index)
         if without_room:
             return self._replaced(job, without_room, stops_first=True)
         if job.starts_together and turn:
             every = [replica.index for replica in job.wanted if replica.outcome is None]
             indexes = [replica.index for replica in turn]
-            return self._replaced(job, indexes, stops_first=True) if fits(job, every) else None
-        idle = [replica.index for replica in turn if not self._serves(replica.assignment)]
-        if idle and fits(job, idle):
+            return self._replaced(job, indexes, stops_first=True) if self._fits_instead(job, every) else None
+        idle = [replica.index for replica in turn if not self._serves(replica.assignment, now)]
+        if idle and self._fits_instead(job, idle):
             return self._replaced(job, idle, stops_first=True)
         serving = [replica.index for replica in turn if replica.index not in idle]
         # What finds no place may wait for days. Whether another one may end first is asked when there is no room.
         waiting = [each.index for each in job.wanted if each.assignment is None and each.outcome is None]
-        if serving and waiting and not fits(job, waiting[:1]):
+        if serving and waiting and not self._fits_instead(job, waiting[:1]):
             under_way -= len(waiting)
         begin = idle + serving[: max(0, rollout.max_unavailable - under_way - len(idle))]
         if any(job.spec_of(replica.assignment.revision).runs_alone for replica in turn if replica.assignment):
             # It ends as soon as it is its turn.
-            begin = [index for index in begin if not self._is_missed(job, index)]
-            begin = begin if fits(job, begin) else []
+            begin = [index for index in begin if not self._is_missed(job, index, now)]
+            begin = begin if self._fits_instead(job, begin) else []
         if begin:
             return self._replaced(job, begin, stops_first=False)
         if not turn and not under_way:
@@ -170,30 +186,32 @@ class Rollouts:
         return settled_at <= now
 
     def _needs_its_place(
-        self, job: Job, replica: Replica, own: Assignment, now: Instant, fits: Fits, wanted: set[tuple[JobId, int, int]]
+        self, job: Job, replica: Replica, own: Assignment, now: Instant, wanted: set[tuple[JobId, int, int]]
     ) -> bool:
         """No other copy of it has found a place; it would if this one ended, and nobody is left without service."""
-        if not self._serves(own):
-            return fits(job, [replica.index])
+        if not self._serves(own, now):
+            return self._fits_instead(job, [replica.index])
         key = job.id, job.revision, replica.index
         wanted.add(key)
         since = self._without_place.setdefault(key, now)
         if now < since + ROOM_SECONDS:
             self._due_at = min(self._due_at, Instant(since + ROOM_SECONDS))
             return False
-        return not self._is_missed(job, replica.index) and fits(job, [replica.index])
+        if now < since + AWAY_SECONDS and self._fits_beside(job, replica.index):
+            return False
+        return not self._is_missed(job, replica.index, now) and self._fits_instead(job, [replica.index])
 
-    def _is_missed(self, job: Job, index: int) -> bool:
+    def _is_missed(self, job: Job, index: int, now: Instant) -> bool:
         """Nobody else would serve without it, or too many are missing already."""
         assert job.rollout is not None
         others = [each.assignment for each in job.wanted if each.index != index and each.outcome is None]
-        if job.rollout.max_unavailable > len(others) or not self._serves(job.replicas[index].assignment):
+        if job.rollout.max_unavailable > len(others) or not self._serves(job.replicas[index].assignment, now):
             return False
         return others.count(None) >= job.rollout.max_unavailable or not any(map(self._is_ready, others))
 
     def _is_ready(self, copy: Assignment | None) -> bool:
         return copy is not None and copy.id in self._ready.get(copy.node, ())
 
-    def _serves(self, copy: Assignment | None) -> bool:
-        """As far as it is known: of a node that is not heard it is not."""
-        return copy is not None and (copy.node not in self._ready or copy.id in self._ready[copy.node])
+    def _serves(self, copy: Assignment | None, now: Instant) -> bool:
+        """Unless it is known not to: of a node that is not heard, or has not told of it yet, nothing is."""
+        return copy is not None and now < self._idle.get(copy.node, {}).get(copy.id, NEVER)

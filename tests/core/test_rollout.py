@@ -20,7 +20,7 @@ from gpulayer.core.cluster.commands import (
     UpdateJob,
 )
 from gpulayer.core.cluster.view import why_restarted
-from gpulayer.core.leader import Leader, LeaderEvent, NodeSaid, StateAdvanced
+from gpulayer.core.leader import Leader, LeaderEvent, NodeSaid, PlaceableChanged, StateAdvanced
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
@@ -131,7 +131,14 @@ class Fleet:
             self.ready.append((self.now, told))
         for node, (attempts, ready, failed) in statuses.items():
             self.step(
-                NodeSaid(node=node, facts=None, attempts=frozenset(attempts), ready=frozenset(ready), failed=failed)
+                NodeSaid(
+                    node=node,
+                    facts=None,
+                    attempts=frozenset(attempts),
+                    ready=frozenset(ready),
+                    backing_off=frozenset(failed),
+                    failed=failed,
+                )
             )
 
     def update(self, argv: str, **more: object) -> None:
@@ -305,6 +312,44 @@ def test_what_serves_nobody_is_replaced_at_once() -> None:
     four.go(14)
     assert (four.job.rollout, four.runs) == (None, {"v2"})
     assert four.ready[-1][1] == (0, 4)
+
+
+@pytest.mark.parametrize("is_leader_new", [False, True])
+def test_what_a_restarted_daemon_has_not_checked_yet_is_not_taken_for_idle(is_leader_new: bool) -> None:
+    """Replicas that were too busy to accept its first connection were all stopped at once."""
+    three = fleet(4, replicas=3, v2=Program(loads_for=600.0))
+    old = [replica.assignment.id for replica in three.job.replicas if replica.assignment]
+    three.update("v2")
+    three.go(60)
+    three.since |= dict.fromkeys(old, three.now + 10)
+    if is_leader_new:
+        three.leader = Leader()
+        three.step(StateAdvanced(state=three.cluster.state))
+    three.go(60)
+    assert three.ready[-1][1] == (3, 0)
+
+
+def test_what_runs_and_never_gets_ready_is_replaced_where_there_is_no_room() -> None:
+    two = fleet(2, replicas=2)
+    two.programs["v1"].loads_for = 9000.0
+    two.go(1)
+    two.update("v2")
+    two.go(45)
+    assert (two.job.rollout, two.runs) == (None, {"v2"})
+
+
+@pytest.mark.parametrize(("away_for", "least"), [(20.0, 1), (90.0, 0)])
+def test_a_spare_gpu_whose_daemon_restarts_is_waited_for_but_not_for_ever(away_for: float, least: int) -> None:
+    """The only replica was stopped after three seconds, and nothing served while the new one loaded."""
+    two = fleet(2)
+    assert two.job.replicas[0].assignment is not None
+    nodes, own = two.cluster.state.nodes, two.job.replicas[0].assignment.node
+    two.step(PlaceableChanged(placeable=dict.fromkeys(nodes, "it is unsupervised") | {own: ""}))
+    two.update("v2")
+    two.go(away_for)
+    two.step(PlaceableChanged(placeable=dict.fromkeys(nodes, "")))
+    two.go(20)
+    assert (two.job.rollout, two.runs, two.least) == (None, {"v2"}, least)
 
 
 A_COPY = AttemptId(ReplicaId(JobId("j-a"), 0), 2)

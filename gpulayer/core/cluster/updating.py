@@ -114,7 +114,7 @@ def replace_replicas(state: ClusterState, command: ReplaceReplicas) -> Applied:
         if command.stops_first:
             why = Reason(code="moved", text=f"it makes room for revision {job.revision} of {job.name}")
             job = with_replica(job, stopped_there(replica, own, why))
-            how = "it is stopped first, for there is no room for two"
+            how = "it is stopped first, and the new one gets its place"
         events += (
             event_of(
                 state,

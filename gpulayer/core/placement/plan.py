@@ -186,6 +186,13 @@ class Planner:
         self.index.follow(state)
         return {placed.replica for placed in draft.placements}.issuperset(replicas)
 
+    def fits_beside(self, state: ClusterState, job: Job, replica: int) -> bool:
+        """Whether the new copy that this replica waits for would find a place, were all nodes there and well."""
+        self.index.follow(state)
+        with _Draft(self.index, {}, why_of=()) as draft:
+            draft.add(job, is_last=True)
+        return any(placed.replica == replica for placed in draft.placements)
+
     def explain(self, state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> tuple[ReplicaExplained, ...]:
         """Per replica that has not ended: why it is where it is, or why it waits. For the waiting ones a plan is made,
         so that who comes before them in the queue counts.

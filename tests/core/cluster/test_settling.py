@@ -6,7 +6,6 @@ what it is told, and the leader's own machines say what is due.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from random import Random
 from typing import Any
 
@@ -155,16 +154,17 @@ def _kept(state: ClusterState) -> list[KeepCopy]:
 
 def _replaced(state: ClusterState) -> list[Command]:
     """Those whose turn it is; everything that serves is ready."""
-    rollouts, planner = Rollouts(), Planner()
+    planner = Planner()
+    rollouts = Rollouts(
+        fits_instead=lambda job, replicas: planner.fits_instead(state, job, replicas, {}),
+        fits_beside=lambda job, replica: planner.fits_beside(state, job, replica),
+    )
     rollouts.follow(ClusterState(), state)
     for node in state.nodes:
-        rollouts.hear(node, frozenset(copy.id for copy in state.assignments(node)), {}, LONG_AGO)
-
-    def fits(job: Job, replicas: Sequence[int]) -> bool:
-        return planner.fits_instead(state, job, replicas, {})
-
-    rollouts.due(state, LONG_AGO, fits)  # since when it finds no place
-    return [*rollouts.due(state, NOW, fits)]
+        there = frozenset(copy.id for copy in state.assignments(node))
+        rollouts.hear(node, LONG_AGO, attempts=there, ready=there, backing_off=frozenset(), failed={})
+    rollouts.due(state, LONG_AGO)  # since when it finds no place
+    return [*rollouts.due(state, NOW)]
 
 
 def _nodes_do(state: ClusterState, *, is_begun: bool) -> list[Command]:
