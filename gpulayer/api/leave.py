@@ -22,7 +22,7 @@ from gpulayer.api.requests import LocalRoute, answer, body_of, node_of
 from gpulayer.api.streams import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.core.cluster.applied import counted
 from gpulayer.core.cluster.commands import RemoveNode, StopJob
-from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import NotFound, Refused, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Node
@@ -58,9 +58,10 @@ async def leave(request: Request) -> Response:
         try:
             # The first step is here and not in the stream: a refusal is an answer of its own.
             first = await _step(node, stop_all)
-        except Unreachable:
-            # Whoever was asked may have left, too, as the last of the others, or given the lead to this node.
-            if _has_others(node) and (not node.leads or trio.current_time() > deadline):
+        except Unreachable as error:
+            # Whoever was asked may have died, or left as the last of the others, or given the lead to this node.
+            is_leaderless = error.code == "no_leader" and not node.leads  # an election has been waited for
+            if _has_others(node) and (is_leaderless or trio.current_time() > deadline):
                 raise
             await trio.sleep(WAIT_SECONDS)
         else:
@@ -170,12 +171,13 @@ async def node_leaves(request: Request) -> Response:
     leaving, stop_all = parse_node_leaves(body_of(request))
     if leaving not in node.state.nodes:
         return answer({"state": "left", "left": 0})
-    live = _live_on(node.state, leaving)
-    _check_may_stop(live, stop_all, node.state.nodes[leaving])
+    known = node.state.nodes[leaving]
+    _check_may_stop(_live_on(node.state, leaving), stop_all, known)
     node.keep_empty(leaving, KEPT_EMPTY_SECONDS)
     with trio.move_on_after(WAIT_SECONDS):
-        while (live := _live_on(node.state, leaving)) or node.has_vote(leaving):
-            seen = node.version_of_view
+        while node.state.assignments(leaving) or node.has_vote(leaving):
+            seen, live = node.version_of_view, _live_on(node.state, leaving)
+            _check_may_stop(live, stop_all, known)  # a plan may have been on its way
             await _stop(node, live)
             await node.wait_for_change(seen)
     left = len(node.state.assignments(leaving))
@@ -221,7 +223,7 @@ def _told(job: Job, leaving: Node | None) -> str:
     """`web`, or `web with 2 of its 3 replicas`."""
     if leaving is None:
         return job.name
-    here = sum(each.assignment is not None and each.assignment.node == leaving.id for each in job.replicas)
+    here = sum(_is_on(each, leaving.id) for each in job.replicas)
     if here == job.spec.replicas:
         return job.name
     return f"{job.name} with {here} of its {job.spec.replicas} replicas"
@@ -240,11 +242,12 @@ def _live(state: ClusterState) -> list[Job]:
 
 def _live_on(state: ClusterState, node: NodeId) -> list[Job]:
     """Jobs with a replica there that is not released."""
-    return [
-        job
-        for job in _live(state)
-        if any(replica.assignment is not None and replica.assignment.node == node for replica in job.replicas)
-    ]
+    return [job for job in _live(state) if any(_is_on(replica, node) for replica in job.replicas)]
+
+
+def _is_on(replica: Replica, node: NodeId) -> bool:
+    """A copy that another one has taken over from ends by itself, and is only waited for."""
+    return any(copy.node == node and (copy == replica.assignment or copy.withdrawn is None) for copy in replica.copies)
 
 
 ROUTES = [LocalRoute("/v1/leave", leave, methods=["POST"])]

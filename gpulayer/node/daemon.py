@@ -340,9 +340,6 @@ class Daemon:
         registry: Mapping[NodeId, str] | None,
         first: NodeId | None,
     ) -> None:
-        ring = self._trust.read(self._node).key_ring
-        if self._place.state.key_ring.version > ring.version:
-            ring = self._place.state.key_ring
         self._relay = EventRelay(self._events, self._node, self._tell_keeper)
         nursery.start_soon(self._relay.run)
         mesh = Mesh(
@@ -352,7 +349,7 @@ class Daemon:
             advertise=self._config.advertise,
             sockets=peers,
             trust=self._trust,
-            ring=ring,
+            ring=self._trust.read(self._node).key_ring,
             registry=registry,
             cache=PeerCache(self._data.path / "peers.json"),
             seeds=self._config.seeds,
@@ -366,6 +363,7 @@ class Daemon:
             on_join=self._following.admit,
             on_bulk=self._serve_peer,
         )
+        mesh.set_ring(self._place.state.key_ring)
         self._place.mesh, self._place.bulk = mesh, BulkRequests(mesh.open_stream)
         self._log_links = LogLinks(
             self._place.voter,

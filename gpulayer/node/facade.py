@@ -29,13 +29,15 @@ from gpulayer.model.seen import Table
 from gpulayer.node.audit import audit_host
 from gpulayer.node.certificates import Certificates
 from gpulayer.node.config import Config
+from gpulayer.node.leaving import note_left
 from gpulayer.node.own_record import OwnRecord
 from gpulayer.node.place import Place
 from gpulayer.node.placeable import Placeable
 from gpulayer.node.planning import Planning
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.event_store import EventStore
-from gpulayer.runtime.identity import DataDir, forget_membership
+from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.identity import DataDir
 from gpulayer.runtime.lag import LagMonitor
 from gpulayer.runtime.supervisor import Supervisor
 from gpulayer.runtime.watch import Watch
@@ -375,12 +377,10 @@ class Facade:
             await self._supervisor.wait_for_nothing()
         if self._place.mesh is not None and not self._place.leads:
             self.has_left = True
-            await self._place.mesh.leave()
-            if self._place.has_log:
-                await self._place.voter.discard()
             try:
-                forget_membership(self._data)
-                self._certificates.files.remove()
+                note_left(self._data.path)
             except OSError as error:
-                log.warning("leave.not_forgotten", path=str(self._data.path), reason=error.strerror)
+                log.warning("leave.not_noted", path=str(self._data.path), reason=error.strerror)
+            await self._place.mesh.leave()
+            failpoint("leave.after_goodbye")
         self.stop_requested.set()

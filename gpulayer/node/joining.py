@@ -153,7 +153,7 @@ def _refuse_loopback_among_others(config: Config, data: DataDir) -> None:
     if away is not None:
         raise Refused(
             f"no other host can reach {config.advertise}, which this node advertises, and its cluster has nodes on "
-            f"other hosts ({away.name or away.id})",
+            f"other hosts, such as {away.name or away.id}",
             hint="start it with --bind, as when it joined; or put bind into /etc/gpulayer/gpulayer.toml",
             code="unreachable",
         )

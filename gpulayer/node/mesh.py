@@ -160,6 +160,7 @@ class Mesh:
         self._listening = sockets.links
         self._contexts = trust.contexts()
         self._ring: Watch[KeyRing] = Watch(ring)
+        self._ring_kept = ring.version
         self._gate = PacketGate(own, cluster_id, ring, entropy[:32], packet_bytes_max=profile.packet_bytes_max)
         self._gate.set_allowed(self._is_allowed)
         self._socket = GossipSocket(
@@ -328,7 +329,6 @@ class Mesh:
         """LEFT, and who was to hear it has said that it did, as far as that could be waited for."""
         self._say(LeaveWanted())
         await self._departed.wait()
-        await trio.to_thread.run_sync(self._cache.forget)
         await self.links.close_all(Goodbye(code="left", message=f"node {self.name} has left"))
 
     # --- what it is told ------------------------------------------------------------------------------------------
@@ -402,12 +402,11 @@ class Mesh:
 
     async def _keep_ring(self) -> None:
         # Beside the loop, which answers its peers while a disk takes its time.
-        kept = self._ring.value.version
         while True:
-            ring = await self._ring.wait_for(lambda ring, kept=kept: ring.version > kept)  # type: ignore[misc]
+            ring = await self._ring.wait_for(lambda ring: ring.version > self._ring_kept)
             try:
                 await trio.to_thread.run_sync(self._trust.write_key_ring, ring)
-                kept = ring.version
+                self._ring_kept = ring.version
             except StorageFailed as error:
                 log.warning("keys.not_kept", reason=error.message)
                 await trio.sleep(KEEP_AGAIN_SECONDS)
@@ -699,10 +698,9 @@ class Mesh:
         self.gossip.heard_elsewhere(run, now())
 
     def _take_ring(self, node: NodeId, ring: KeyRing) -> None:
-        if self.leader == self._own_run.node or not is_usable(ring):
-            # What the log says is not told to who has it by anybody else.
-            log.warning("keys.not_taken", node=node, version=ring.version)
-        else:
+        if not is_usable(ring):
+            log.warning("keys.not_taken", node=node, version=ring.version, reason="nothing can be sealed with them")
+        elif self.leader != self._own_run.node:  # what the log says is not told to who leads by anybody else
             self.set_ring(ring)
 
     def _unknown_key(self, key_id: int) -> None:

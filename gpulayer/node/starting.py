@@ -29,6 +29,7 @@ from gpulayer.node.config import Config, UpOptions, load_config
 from gpulayer.node.daemon import SHUTDOWN_SECONDS, Daemon
 from gpulayer.node.facade import Facade
 from gpulayer.node.joining import Applicant, join, keep, way_in
+from gpulayer.node.leaving import forget_cluster_if_left
 from gpulayer.node.notify import ServiceNotifier
 from gpulayer.node.own_address import note_own_address, own_address
 from gpulayer.node.voter import Outside, Voter
@@ -80,6 +81,7 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
             log.warning("data_dir.changed", text=text)
         if config.abandon_state:
             await trio.to_thread.run_sync(_end_what_was_abandoned, data.path)
+        forget_cluster_if_left(data.path)
         if peers is not None and way_in(config, data) == "join":
             notifier.send("STATUS=asking to be let into the cluster")
             config = await _join(config, data, peers.port)
@@ -236,6 +238,7 @@ async def run_node(
     finally:
         await _closed(voter.close)
         await _closed(events.close)
+    forget_cluster_if_left(data.path)
     log.info("daemon.stopped")
     return 0
 

@@ -368,7 +368,7 @@ class Voter:
             await store.close()
         if keeps_copy:
             await trio.to_thread.run_sync(_put_aside, self._path)
-        await trio.to_thread.run_sync(_unlink_log, self._path)
+        await trio.to_thread.run_sync(unlink_log, self._path)
         self._tell_members(Config(voters=frozenset()), False)
         log.info("voter.discarded")
 
@@ -781,7 +781,8 @@ def _put_aside(path: Path) -> None:
             Path(f"{path}{suffix}").replace(path.with_name(f"log-given-up.db{suffix}"))
 
 
-def _unlink_log(path: Path) -> None:
+def unlink_log(path: Path) -> None:
+    """All files of one that is closed. OSError."""
     for suffix in ("", "-wal", "-shm", "-journal", PROMISED):
         Path(f"{path}{suffix}").unlink(missing_ok=True)
 

@@ -5,6 +5,7 @@ out. Knows nothing of keys or the log.
 
     node.json     which node this is, and which machine and directory it was made on
     cluster.json  which cluster it is of, whether the log lies here, and the name that the node has there
+                  (cluster-left.json once it has left, until the rest is removed: node/leaving.py)
     epoch         rises with every start of a daemon here; durable before the first packet is sent
     lock          held as long as the daemon runs; contains its pid
     trust/        certificates and keys (runtime/trust.py)
@@ -354,13 +355,6 @@ def note_membership(data: DataDir, member: Membership) -> None:
     """Make it durable, if it is news. OSError if it cannot be written."""
     if membership(data.path) != member:
         atomic_write(data.path / "cluster.json", json.dumps(asdict(member)).encode() + b"\n")
-
-
-def forget_membership(data: DataDir) -> None:
-    """It has left: the next start makes a new cluster, or joins one. OSError if that cannot be written."""
-    for name in ("cluster.json", "voters.json", "orders"):
-        (data.path / name).unlink(missing_ok=True)
-    sync_directory(data.path)
 
 
 def check_cluster(data: DataDir, cluster_id: str) -> None:

@@ -27,7 +27,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.secrets import WithSecrets
 from gpulayer.model.trust import KeyRing
 from gpulayer.runtime import trust
-from gpulayer.runtime.identity import atomic_write
+from gpulayer.runtime.identity import atomic_write, sync_directory
 from gpulayer.runtime.trust import Contexts, Identity, KeyPair, rejoin_hint
 from gpulayer.wire.codec import DecodeError, decode, encode
 
@@ -192,7 +192,7 @@ class TrustFiles:
     def _make_directory(self) -> None:
         self.directory.mkdir(mode=0o700, exist_ok=True)
         self.directory.chmod(0o700)
-        _sync(self.directory.parent)
+        sync_directory(self.directory.parent)
 
     def _close_to_others(self) -> None:
         """Somebody may have copied or restored them with other modes."""
@@ -235,11 +235,3 @@ class TrustFiles:
             hint="free some space" if is_full else "check that this user may read and write there",
             code="disk_full" if is_full else None,
         )
-
-
-def _sync(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

@@ -53,6 +53,7 @@ async def running(
     voter: NodeId = VOTER,
     registry: tuple[NodeId, ...] = (OWN, VOTER, OTHER),
     uptime: Callable[[], float] = uptime,
+    given_early: KeyRing = RING,
 ) -> AsyncIterator[tuple[Mesh, Address]]:
     """The mesh of OWN, and where it is."""
     contexts_of(directory / OWN, OWN)
@@ -89,6 +90,7 @@ async def running(
         async with trio.open_nursery() as nursery:
             await nursery.start(mesh.listen)
             await mesh.make_sure_of_itself()
+            mesh.set_ring(given_early)
             await nursery.start(mesh.run)
             yield mesh, Address("127.0.0.1", sockets.port)
             nursery.cancel_scope.cancel()
@@ -109,6 +111,12 @@ async def test_a_newer_key_ring_is_used_kept_and_passed_on(tmp_path: Path) -> No
         await wait_for(lambda: rings_of(voter))
         assert rings_of(voter) == [NEWER]
         assert mesh.ring == NEWER
+        await wait_for(lambda: TrustFiles(tmp_path / OWN).read(OWN).key_ring == NEWER)
+
+
+async def test_a_key_ring_that_is_given_while_the_daemon_starts_is_kept_too(tmp_path: Path) -> None:
+    """Who had been away during a rotation had the retired key on its disk for good."""
+    async with running(tmp_path, given_early=NEWER):
         await wait_for(lambda: TrustFiles(tmp_path / OWN).read(OWN).key_ring == NEWER)
 
 

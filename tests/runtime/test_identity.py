@@ -25,7 +25,6 @@ from gpulayer.runtime.identity import (
     Membership,
     atomic_write,
     check_cluster,
-    forget_membership,
     known_node_id,
     membership,
     note_membership,
@@ -329,8 +328,6 @@ def test_what_cluster_it_is_of_is_known_after_a_restart(path: Path) -> None:
     ):
         note_membership(data, member)
         assert membership(path) == member
-    forget_membership(data)
-    assert membership(path) is None
 
 
 def test_a_note_of_an_older_version_is_that_of_a_voter(path: Path) -> None:

@@ -1,0 +1,41 @@
+"""What a node that was let go removes from its data directory: all that it has of its cluster, keys and secrets too.
+
+One rename says that it has left, also on a full disk. What a crash keeps it from removing then, the next start does.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from gpulayer.model.errors import StorageFailed
+from gpulayer.node.voter import unlink_log
+from gpulayer.runtime.identity import sync_directory
+from gpulayer.runtime.order_store import FILE_NAME as ORDERS_NAME
+from gpulayer.runtime.trust_files import TrustFiles
+
+_LEFT = "cluster-left.json"
+
+
+def note_left(data_dir: Path) -> None:
+    """The next start makes a new cluster, or joins one. Durable on return. OSError."""
+    (data_dir / "cluster.json").replace(data_dir / _LEFT)
+    sync_directory(data_dir)
+
+
+def forget_cluster_if_left(data_dir: Path) -> None:
+    """With the log closed. StorageFailed."""
+    if not (data_dir / _LEFT).exists():
+        return
+    try:
+        unlink_log(data_dir / "log.db")
+        TrustFiles(data_dir).remove()
+        for name in ("peers.json", "voters.json", ORDERS_NAME):
+            (data_dir / name).unlink(missing_ok=True)
+        sync_directory(data_dir)
+        (data_dir / _LEFT).unlink()
+        sync_directory(data_dir)
+    except OSError as error:
+        raise StorageFailed(
+            f"this node has left its cluster, and cannot remove what it has of it in {data_dir}: {error}",
+            hint="look at the disk; the next start tries again",
+        ) from error

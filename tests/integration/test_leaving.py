@@ -1,0 +1,61 @@
+"""A node that leaves its cluster at a bad moment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.daemon import wait_for
+from tests.integration.programs import serve
+from tests.integration.several import Hosts, jobs_of
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    two = Hosts(tmp_path, 2)
+    try:
+        yield two.start()
+    finally:
+        two.end()
+
+
+def test_the_new_copy_of_an_update_counts_as_what_runs_there(hosts: Hosts) -> None:
+    """`leave` was not refused, and with --stop-all ended nothing: it waited for that copy for ever."""
+    first, second = hosts.all
+    first.call("POST", "/v1/nodes/n2/cordon")
+    job = first.submit(serve())
+    first.wait_ready(job)
+    first.call("POST", "/v1/nodes/n2/uncordon")
+    first.call("POST", "/v1/nodes/n1/cordon")
+    first.call("POST", f"/v1/jobs/{job}/update", {"changes": {"command": serve("--delay", "600")}})
+    wait_for(second.runs_on_host)
+    assert second.cli("leave").returncode == 5
+    assert second.cli("leave", "--stop-all").returncode == 0
+    assert first.wait_ended(job)["state"] == "cancelled"
+
+
+def test_a_daemon_that_is_killed_after_its_goodbye_has_left_at_its_next_start(hosts: Hosts) -> None:
+    """It kept the log, with the key of the authority, knew nobody any more, and could neither leave nor join."""
+    first, second = hosts.all
+    job = first.submit(serve(), gpus=1, env={"PASSWORD": "hunter2"})
+    wait_for(lambda: first.call("GET", "/v1/cluster")["members"][1]["lag"] == 0)
+    second.kill9()
+    second.start(env={"GPULAYER_FAILPOINTS": "leave.after_goodbye=kill"})
+    assert job in jobs_of(second)
+    second.cli("leave")
+    assert second.process is not None
+    assert second.process.wait(60) == -9
+
+    second.start()
+    assert second.call("GET", "/v1/status")["cluster_id"] != first.call("GET", "/v1/status")["cluster_id"]
+    assert second.stop() == 0
+    assert not [file for file in second.data_dir.rglob("*") if file.is_file() and b"hunter2" in file.read_bytes()]
+
+
+def test_who_has_left_keeps_nothing_of_the_cluster(hosts: Hosts) -> None:
+    second = hosts[2]
+    assert second.cli("leave").returncode == 0
+    for pattern in ("log.db*", "trust/*", "cluster*", "peers.json", "voters.json", "orders"):
+        assert not list(second.data_dir.glob(pattern))
