@@ -156,7 +156,10 @@ async def _first(node: NodeFacade, owners: Owners, job: Job, asked: _Asked) -> l
         node, owners, job, asked, {index: _numbers(job.replicas[index], asked) for index in asked.replicas}
     )
     if asked.previous and not found:
-        raise NotFound(f"no run of {job.name} has ended yet", hint="leave out --previous to see the one that is on")
+        raise NotFound(
+            f"no run of {job.name} has ended yet, or none whose output a node that answers still has",
+            hint="leave out --previous to see the one that is on",
+        )
     if asked.previous and asked.tail is not None:
         return list({wanted.replica: wanted for wanted in found}.values())
     return found

@@ -121,7 +121,8 @@ def _told(job: Job, each: PastRevision, before: JobSpec | None) -> Json:
         "since_utc": each.since_utc,
         "state": state,
         "reason": reason_to_json(each.failed),
-        "changed": _changed(before, each.spec) if before is not None else [],
+        # Scaling makes no revision, so the number of replicas is not what one of them changed.
+        "changed": _changed(replace(before, replicas=each.spec.replicas), each.spec) if before is not None else [],
         "specification": spec_to_json(each.spec) | {"revision": each.number},
     }
 

@@ -95,8 +95,9 @@ def until_ready(
                     hint=f"the others go on; see gpulayer job status {job.name}",
                 )
     except WaitTimeout:
+        what = f"revision {revision} of {job.name}" if revision else f"job {job.name}"
         raise WaitTimeout(
-            f"job {job.name} is not ready after {format_duration(wait_seconds or 0)}: {waiting_for(status)}",
+            f"{what} is not ready after {format_duration(wait_seconds or 0)}: {waiting_for(status)}",
             hint=f"{_hint_of(status)}it goes on: gpulayer job status {job.name}{_how_to_end(job, before, revision)}",
         ) from None
     except KeyboardInterrupt:

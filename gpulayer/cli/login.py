@@ -149,7 +149,7 @@ def _checked_fingerprint(text: str) -> str:
 def _asked(address: Secure, found: str) -> bool:
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise InvalidRequest(
-            f"whether {found} is the CA of your cluster nobody can be asked here",
+            f"there is no terminal to ask whether {found} is the CA of your cluster",
             hint=f"compare it with gpulayer cluster status on a node, then add --fingerprint {found}",
         )
     print(

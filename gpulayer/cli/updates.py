@@ -130,6 +130,8 @@ def _followed(
         note(f"hint: {clean(answer['warning']['hint'])}")
     if answer["revision"] == answer["was"] and not answer["changed"]:
         told = f"{answer['name']} is so already (revision {answer['revision']})"
+    elif answer["revision"] == answer["was"]:
+        told = f"{answer['name']} is scaled, and keeps revision {answer['revision']}"
     else:
         what = ", ".join(answer["changed"]) or otherwise
         told = f"{answer['name']} has revision {answer['revision']} from here on: {what}"

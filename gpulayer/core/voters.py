@@ -367,11 +367,13 @@ class Voters:
         why = f"{self._named(lost)} {self._dead(min(lost))}, and nobody else is there to vote"
         return ChangeVoters(kind="shrink", voters=kept, learners=config.voters - kept - leaving, why=why)
 
+    def _voters_wanted(self) -> int:
+        return voters_for(sum(node.wish != "no" and node.state != "left" for node in self._nodes.values()))
+
     def _grown(self) -> ChangeVoters | None:
         """From one to three at once: two voters would be worse than one."""
         voters, ready = self._config.voters, self._ready()
-        wanted = voters_for(sum(node.wish != "no" and node.state != "left" for node in self._nodes.values()))
-        size = _odd(min(wanted, len(voters) + len(ready)))
+        size = _odd(min(self._voters_wanted(), len(voters) + len(ready)))
         if size <= len(voters):
             return None
 
@@ -484,6 +486,8 @@ class Voters:
         if node not in config.learners and (text := _unfit(self._nodes[node])):
             return text
         enough = f"{counted(len(config.voters), 'voter')} and {counted(len(config.learners), 'standby')} are enough"
+        if len(config.voters) < self._voters_wanted():
+            enough = "voters are added two at a time, once both have had the log for some seconds"
         if down := self._down():
             enough = f"nobody is made a voter beside others while one is down: {self._named(down)}"
         return f"stands by, {enough}" if node in config.learners else enough
