@@ -483,11 +483,11 @@ class _Output(threading.Thread):
                     self._show(line)
         except OSError as error:
             # Nobody reads any more, or there is no room: the main thread ends the command. A signal, because it is
-            # inside a system call.
+            # inside a system call; not SIGINT, which is ignored in what a script starts with `&`.
             self.failed = error
             main_thread = threading.main_thread().ident
             assert main_thread is not None
-            signal.pthread_kill(main_thread, signal.SIGINT)
+            signal.pthread_kill(main_thread, signal.SIGURG)
         except Unreachable as error:
             # The rest is fetched at the end.
             self.failed = error
@@ -495,6 +495,11 @@ class _Output(threading.Thread):
             note(f"{_BatchProgress.prefix}its output is not shown here: {clean(error.message)}")
             if error.hint:
                 note(f"hint: {clean(error.hint)}")
+
+    def interrupt_if_failed(self, *_: object) -> None:
+        """The main thread's handler of SIGURG. An OSError would be taken for one of the connection that it waits on."""
+        if isinstance(self.failed, OSError):
+            raise KeyboardInterrupt
 
     def finish(self) -> None:
         """Show what is left; nothing is shown after this returned. Raises nothing of the daemon's: the batch has ended,
@@ -529,11 +534,12 @@ def until_ended(job: Job, wait_seconds: float | None, *, replicas: int, in_foreg
     Raises WaitTimeout and Interrupted as `until_ready` does; the batch goes on then. `in_foreground`: Ctrl-C stops it.
     """
     output = _Output(job, prefixed=replicas > 1)
-    output.start()
     progress = _BatchProgress(job, in_foreground=in_foreground)
     progress.begin()
     status: Document | None = None
+    before = signal.signal(signal.SIGURG, output.interrupt_if_failed)
     try:
+        output.start()
         for status in job.watch(wait_seconds):
             progress.tell(status)
             if status["state"] in ENDED_STATES:
@@ -553,6 +559,7 @@ def until_ended(job: Job, wait_seconds: float | None, *, replicas: int, in_foreg
             raise output.failed from None
         raise left_running(job) from None
     finally:
+        signal.signal(signal.SIGURG, before)
         progress.end()
     raise AssertionError("a watch ends with an ended state")
 

@@ -242,10 +242,14 @@ def test_a_closed_output_ends_it(host: Host) -> None:
     assert host.is_clean()
 
 
-def test_an_output_without_room_ends_it_with_a_sentence(host: Host) -> None:
+@pytest.mark.parametrize("how", ['exec "$@"', 'trap "" INT; exec "$@"'], ids=["foreground", "background"])
+def test_an_output_without_room_ends_it_with_a_sentence(host: Host, how: str) -> None:
+    """What a script starts with `&` ignores SIGINT, by which it had told itself: it ran on, and kept its GPUs."""
     words = [*GPULAYER, "submit", "--target", "local", "--", "sh", "-c", "while echo y; do sleep 0.01; done"]
     with open("/dev/full", "w") as full:
-        done = subprocess.run(words, env=host.env, stdout=full, stderr=subprocess.PIPE, text=True, timeout=60)
+        done = subprocess.run(
+            ["sh", "-c", how, "sh", *words], env=host.env, stdout=full, stderr=subprocess.PIPE, text=True, timeout=60
+        )
     assert done.returncode == 125
     assert done.stderr.splitlines()[-1] == "gpulayer: cannot write the output: No space left on device"
     assert host.is_clean()
