@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tests.api.test_streams import next_document, open_stream
@@ -138,12 +139,13 @@ def shell(said: str) -> list[str]:
     return ["sh", "-c", f"echo {said}; exec sleep 60"]
 
 
-def test_what_a_new_revision_writes_is_read_while_it_starts_and_after_it_failed(daemon: Daemon) -> None:
+def test_what_a_new_revision_writes_is_read_while_it_starts_and_after_it_failed(daemon: Daemon, tmp_path: Path) -> None:
     """Only what served could be read, and the question was why the new one was not ready."""
     daemon.ask("POST", "/v1/jobs", service(name="llm", command=shell("old")))
     daemon.wait_for("llm", lambda status: status["ready"] == 1)
     # It listens nowhere, so it is never ready.
-    changes = {"command": ["sh", "-c", "echo loading; sleep 3; exit 3"], "port": True}
+    script = 'echo loading; until [ -e "$0" ]; do sleep 0.1; done; exit 3'
+    changes = {"command": ["sh", "-c", script, str(tmp_path / "fail")], "port": True}
     daemon.ask("POST", "/v1/jobs/llm/update", {"changes": changes})
     daemon.wait_for_output("llm", "loading")
     lines = daemon.documents("/v1/jobs/llm/logs")
@@ -155,9 +157,10 @@ def test_what_a_new_revision_writes_is_read_while_it_starts_and_after_it_failed(
         said = [(line["text"], line["revision"]) for line in daemon.documents(f"/v1/jobs/llm/logs?{query}")]
         assert {("old", 1), ("loading", 2)} <= set(said)
 
+    (tmp_path / "fail").touch()
     daemon.wait_for_output("llm", "ended, cancelled: llm has revision 3 by now")
     lines = daemon.documents("/v1/jobs/llm/logs")
-    said = [(line["text"], line["revision"]) for line in lines if line["kind"] == "output"]
+    said = [(line["text"], line["revision"]) for line in lines if line["kind"] == "output" and line["run"] == 1]
     # What served before is of the revision now that was gone back to.
     assert said == [("old", 3), ("loading", 2)]
     for place, line in enumerate(lines):
@@ -173,9 +176,11 @@ def test_who_follows_an_update_reads_nothing_of_revisions_that_failed_before(dae
     for number in range(2):
         daemon.ask("POST", "/v1/jobs/llm2/update", {"changes": {"command": ["sh", "-c", f"echo bad {number}; exit 3"]}})
         daemon.wait_for("llm2", is_over)
-    daemon.wait_for("llm2", lambda status: not status["replicas"][0]["successor"])
+    # Until its node has released it, the copy that failed is among those whose tail is read.
+    daemon.wait_for("llm2", lambda _: daemon.documents("/v1/jobs/llm2.0/logs?tail=1")[0]["text"] == "first")
     lines = daemon.documents("/v1/jobs/llm2/logs")
-    assert [line["text"] for line in lines if line["kind"] == "output"] == ["first", "bad 0", "bad 1"]
+    written = [line["text"] for line in lines if line["kind"] == "output" and line["run"] == 1]
+    assert written == ["first", "bad 0", "bad 1"]
     assert [line["at_utc"] for line in lines] == sorted(line["at_utc"] for line in lines)
     response = open_stream(daemon, "/v1/jobs/llm2.0/logs?follow=1&tail=1")
     seen = [next_document(response)]
