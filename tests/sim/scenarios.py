@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from gpulayer.core.gossip.profile import Profile
 from tests.sim.checkers import Broken, Checks
 from tests.sim.cluster import Cluster
 from tests.sim.faults import (
@@ -51,6 +52,7 @@ class Plan:
     seed: int
     size: int
     faults: tuple[Fault, ...]
+    profile: Profile | None = None
 
     def told(self) -> str:
         lines = [f"seed {self.seed}: {self.size} hosts, {len(self.faults)} faults"]
@@ -86,7 +88,7 @@ def play(plan: Plan, only: Sequence[int] | None = None) -> Outcome:
     """`only`: the faults, by number, that happen; all where it is None."""
     checks = Checks()
     rates: Callable[[random.Random], float] = lambda chance: chance.uniform(0.95, 1.05)  # noqa: E731
-    cluster = Cluster(plan.seed, plan.size, checks=checks, clock_rates=rates)
+    cluster = Cluster(plan.seed, plan.size, profile=plan.profile, checks=checks, clock_rates=rates)
     broken = ""
     try:
         _play(cluster, checks, [plan.faults[i] for i in (range(len(plan.faults)) if only is None else only)])

@@ -907,3 +907,17 @@ def test_the_same_seed_tells_the_same_story_under_any_hash_seed() -> None:
         for hash_seed in ("1", "2")
     }
     assert len(told) == 1, told
+
+
+def test_where_successors_are_probed_no_host_is_off_for_more_than_four_rounds_before_it_is_suspected() -> None:
+    """By chance alone one in thirty of a thousand hosts took 2.7 s."""
+    cluster = settled(28, 12, Profile(successor_above=0), checks=None)
+    for host in cluster.hosts * 4:
+        opinions, began = Opinions(cluster), cluster.now
+        cluster.power_off(host)
+        cluster.run(3 * 0.44 + 0.4)
+        assert opinions.of(host.disk.node, "suspect", since=began)
+        cluster.change_listeners.clear()
+        cluster.start(host)
+        cluster.settle(15.0)
+        cluster.run(2.0)

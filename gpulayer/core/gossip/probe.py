@@ -78,6 +78,7 @@ class Probes:
         self._profile = profile
         self._random = rng
         self._seq = 0
+        self._turns = 0
         self._order: list[NodeId] = []
         """This pass, the next target last."""
         self._rounds: dict[int, Round] = {}
@@ -98,6 +99,13 @@ class Probes:
         """The next round: one interval, staggered, from now."""
         jitter = self._profile.probe_jitter
         self.next_at = Instant(now + interval * self._random.uniform(1 - jitter, 1 + jitter))
+
+    def successor_in_turn(self, own: NodeId, live: Collection[NodeId]) -> NodeId | None:
+        """Asked once in each turn. The next one in the ring of ids where the turn is its; None: it is next_target's."""
+        self._turns += 1
+        if len(live) < self._profile.successor_above or self._turns % self._profile.successor_every:
+            return None
+        return min((node for node in live if node > own), default=None) or min(live)
 
     def next_target(
         self, live: Collection[NodeId], is_known_to_live: Callable[[NodeId], bool] = lambda node: False
