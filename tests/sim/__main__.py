@@ -20,7 +20,7 @@ def main() -> int:
     parser.add_argument("--story", action="store_true", help="all that happened, also where nothing broke")
     parser.add_argument("--keep-faults", action="store_true", help="do not look for fewer faults that break it too")
     parser.add_argument("--keep-going", action="store_true", help="with --seeds: past one that fails")
-    parser.add_argument("--successors", action="store_true", help="probe them, as more than 100 members do")
+    parser.add_argument("--neighbours", action="store_true", help="probe them, as more than 100 members do")
     arguments = parser.parse_args()
     began, node_seconds, failed = time.monotonic(), 0.0, []
     last = arguments.seed
@@ -28,7 +28,7 @@ def main() -> int:
         if arguments.seconds is not None and time.monotonic() - began > arguments.seconds:
             break
         last = seed
-        plan = replace(draw(seed), profile=Profile(successor_above=0) if arguments.successors else None)
+        plan = replace(draw(seed), profile=Profile(neighbour_above=0) if arguments.neighbours else None)
         only = None if arguments.only is None else [int(word) for word in arguments.only.split(",") if word]
         outcome = play(plan, only)
         node_seconds += outcome.node_seconds
@@ -43,7 +43,7 @@ def main() -> int:
         if only is None and not arguments.keep_faults:
             few = shrink(plan)
             print("it takes these faults:", *(f"  {plan.faults[number]}" for number in few), sep="\n")
-            more = " --successors" if arguments.successors else ""
+            more = " --neighbours" if arguments.neighbours else ""
             print(f"python -m tests.sim --seed {seed} --only {','.join(map(str, few))}{more}")
             print(play(plan, few).broken)
         break

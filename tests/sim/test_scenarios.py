@@ -909,9 +909,9 @@ def test_the_same_seed_tells_the_same_story_under_any_hash_seed() -> None:
     assert len(told) == 1, told
 
 
-def test_where_successors_are_probed_no_host_is_off_for_more_than_four_rounds_before_it_is_suspected() -> None:
+def test_where_neighbours_are_probed_no_host_is_off_for_more_than_four_rounds_before_it_is_suspected() -> None:
     """By chance alone one in thirty of a thousand hosts took 2.7 s."""
-    cluster = settled(28, 12, Profile(successor_above=0), checks=None)
+    cluster = settled(28, 12, Profile(neighbour_above=0), checks=None)
     for host in cluster.hosts * 4:
         opinions, began = Opinions(cluster), cluster.now
         cluster.power_off(host)

@@ -144,8 +144,8 @@ class Detection:
             self.probes.next_at = NEVER
             return
         self.probes.schedule(now, self._health.probe_interval)
-        successor = self.probes.successor_in_turn(self._members.own.id, live)
-        target = successor or self.probes.next_target(live, lambda node: self._is_known_to_live(node, now))
+        neighbour = self.probes.neighbour_in_turn(self._members.own.id, live)
+        target = neighbour or self.probes.next_target(live, lambda node: self._is_known_to_live(node, now))
         if target is not None:
             self._begin(self._members.all[target], now, is_in_turn=True)
 

@@ -100,10 +100,10 @@ class Probes:
         jitter = self._profile.probe_jitter
         self.next_at = Instant(now + interval * self._random.uniform(1 - jitter, 1 + jitter))
 
-    def successor_in_turn(self, own: NodeId, live: Collection[NodeId]) -> NodeId | None:
+    def neighbour_in_turn(self, own: NodeId, live: Collection[NodeId]) -> NodeId | None:
         """Asked once in each turn. The next one in the ring of ids where the turn is its; None: it is next_target's."""
         self._turns += 1
-        if len(live) < self._profile.successor_above or self._turns % self._profile.successor_every:
+        if len(live) < self._profile.neighbour_above or self._turns % self._profile.neighbour_every:
             return None
         return min((node for node in live if node > own), default=None) or min(live)
 

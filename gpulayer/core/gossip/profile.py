@@ -13,10 +13,10 @@ class Profile(Struct, frozen=True, kw_only=True):
     probe_interval: float = 0.4
     """One round; multiplied by local health score + 1. When somebody begins to probe a given member is exponential with
     this mean at any N: one in a hundred waits for 4.6 of it, and for one more until that has failed (SWIM §3.1)."""
-    successor_above: int = 100
+    neighbour_above: int = 100
     """In a cluster of more members, where a suspicion lasts longer than `suspicion_min`, that wait has a bound: each
-    member probes its successor, the live one with the next id, in every `successor_every`th turn (decision 0027)."""
-    successor_every: int = 3
+    member probes its neighbour, the live one with the next id, in every `neighbour_every`th turn (decision 0027)."""
+    neighbour_every: int = 3
     probe_jitter: float = 0.1
     """± this part of the interval."""
     proof_life: float = 5.0

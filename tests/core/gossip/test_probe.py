@@ -31,11 +31,11 @@ def test_every_member_has_its_turn_once_in_a_pass() -> None:
     turns.check()
 
 
-def test_in_a_large_cluster_everybody_is_somebody_s_successor_in_every_third_turn() -> None:
+def test_in_a_large_cluster_everybody_is_somebody_s_neighbour_in_every_third_turn() -> None:
     asked = []
     for own in N:
-        turns, others = Probes(Profile(successor_above=len(N) - 1), Random(1)), set(N) - {own}
-        first, second, third = (turns.successor_in_turn(own, others) for _ in range(3))
+        turns, others = Probes(Profile(neighbour_above=len(N) - 1), Random(1)), set(N) - {own}
+        first, second, third = (turns.neighbour_in_turn(own, others) for _ in range(3))
         assert (first, second) == (None, None)
         asked.append(third)
     assert asked == [*N[1:], N[0]]
