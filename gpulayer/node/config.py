@@ -59,7 +59,7 @@ class UpOptions(WithSecrets, frozen=True, kw_only=True):
     abandon_state: bool = False
 
 
-class Neighbour(Struct, frozen=True, kw_only=True):
+class DeviceOwner(Struct, frozen=True, kw_only=True):
     """Another node of the same configuration: declared devices are the same ones for both."""
 
     data_dir: Path
@@ -115,7 +115,7 @@ class Config(Struct, frozen=True, kw_only=True):
     disk_free_min_mib: int = 64
     log_format: str = "auto"
     abandon_state: bool = False
-    shares_devices_with: Neighbour | None = None
+    shares_devices_with: DeviceOwner | None = None
     tethered: bool = False
     """Replicas end when this process does, however it ends (private.py)."""
     first_look_seconds: float = 1.5

@@ -52,7 +52,7 @@ from gpulayer.model.replica import DeviceShare
 from gpulayer.node.admission import Admission
 from gpulayer.node.agent_loop import AgentLoop
 from gpulayer.node.certificates import Certificates
-from gpulayer.node.config import Config, Neighbour
+from gpulayer.node.config import Config, DeviceOwner
 from gpulayer.node.event_relay import EventRelay, keep_events
 from gpulayer.node.facade import Facade
 from gpulayer.node.following import Following, Ways
@@ -159,7 +159,7 @@ class Daemon:
         cards = pci_gpus()
         known = self._place.state.nodes.get(self._node)
         self._known_devices = KnownDevices(data.path)
-        owner = config.shares_devices_with or Neighbour(data_dir=data.path, node_id=self._node)
+        owner = config.shares_devices_with or DeviceOwner(data_dir=data.path, node_id=self._node)
         self._attempts_found = trio.Event()
         self._devices = Devices(
             inventory=Inventory(

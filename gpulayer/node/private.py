@@ -35,7 +35,7 @@ from gpulayer.core.cluster.commands import StopJob
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.places import SOCKET_NAME
 from gpulayer.model.replica import Reason
-from gpulayer.node.config import Config, Neighbour, UpOptions, load_config
+from gpulayer.node.config import Config, DeviceOwner, UpOptions, load_config
 from gpulayer.node.facade import Facade
 from gpulayer.node.notify import ServiceNotifier
 from gpulayer.node.starting import run_node
@@ -89,7 +89,7 @@ def _serve(config: Config) -> None:
                 advertise=config.advertise or default_source(config.bind) or "127.0.0.1",
                 api_port=None,
                 peer_port=None,
-                shares_devices_with=_neighbour(config),
+                shares_devices_with=_device_owner(config),
                 tethered=True,
                 first_look_seconds=FIRST_LOOK_SECONDS,
                 observed_seconds=OBSERVED_SECONDS,
@@ -103,7 +103,7 @@ def _serve(config: Config) -> None:
             remove(data.path)
 
 
-def _neighbour(config: Config) -> Neighbour | None:
+def _device_owner(config: Config) -> DeviceOwner | None:
     """The node of whoever runs `gpulayer up` by this configuration, now or later. Declared devices are its."""
     if not config.accelerators:
         return None
@@ -117,7 +117,7 @@ def _neighbour(config: Config) -> Neighbour | None:
             if error.code != "data_dir_in_use" or time.monotonic() >= deadline:
                 raise
             time.sleep(0.02)
-    return Neighbour(data_dir=config.data_dir, node_id=node_id)
+    return DeviceOwner(data_dir=config.data_dir, node_id=node_id)
 
 
 async def _until_the_end(node: Facade, *, data_dir: Path) -> None:
