@@ -80,6 +80,8 @@ class NodeSaid(Struct, frozen=True, kw_only=True):
     attempts: frozenset[AttemptId]
     ready: frozenset[AttemptId] = frozenset()
     backing_off: frozenset[AttemptId] = frozenset()
+    busy: frozenset[AttemptId] = frozenset()
+    """Those that listen, and are too busy to be checked: they may well serve whoever knows where they are."""
     start_failed: Mapping[AttemptId, str] = {}
     """Those of which no run has been ready, with the code of the reason."""
     failed: Mapping[AttemptId, Reason] = {}
@@ -97,6 +99,11 @@ def said_by(
         attempts=frozenset(replicas),
         ready=frozenset(attempt for attempt, status in replicas.items() if status.state == "ready"),
         backing_off=frozenset(attempt for attempt, status in replicas.items() if status.state == "backing_off"),
+        busy=frozenset(
+            attempt
+            for attempt, status in replicas.items()
+            if status.state == "unready" and status.reason is not None and status.reason.code == "not_answering"
+        ),
         start_failed={attempt: code for attempt, status in replicas.items() if (code := status.start_failed)},
         failed={attempt: why for attempt, status in replicas.items() if (why := why_restarted(status)) is not None},
         is_heard=is_heard,
@@ -205,7 +212,13 @@ class Leader:
                 self._copies.hear(node, ready if is_heard else None, now)
                 if is_heard:
                     self._rollouts.hear(
-                        node, now, attempts=attempts, ready=ready, backing_off=event.backing_off, failed=event.failed
+                        node,
+                        now,
+                        attempts=attempts,
+                        ready=ready,
+                        busy=event.busy,
+                        backing_off=event.backing_off,
+                        failed=event.failed,
                     )
                 else:
                     self._rollouts.forget(node)

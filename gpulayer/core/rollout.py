@@ -25,7 +25,7 @@ ROOM_SECONDS = Duration(3.0)
 AGAIN_SECONDS = Duration(1.0)
 # Room on a node whose daemon restarts is waited for. What keeps a node closed for longer may last for days.
 AWAY_SECONDS = Duration(60.0)
-# A daemon that was restarted calls nothing ready before it has connected to it, and a busy server lets that wait.
+# A daemon that was restarted calls nothing ready before it has looked at it, and a busy host lets that wait.
 UNREADY_SECONDS = Duration(30.0)
 
 
@@ -40,8 +40,9 @@ class Rollouts:
         self._updated: frozenset[JobId] = frozenset()
         self._ready: dict[NodeId, dict[AttemptId, Instant]] = {}
         """Of nodes that are heard, and since when it is known here."""
+        self._busy: dict[NodeId, frozenset[AttemptId]] = {}
         self._idle: dict[NodeId, dict[AttemptId, Instant]] = {}
-        """Those that are not ready, and from when on they are taken to serve nobody."""
+        """Those that are neither ready nor busy, and from when on they are taken to serve nobody."""
         self._failed: dict[NodeId, Mapping[AttemptId, Reason]] = {}
         """Of which a run has ended by itself, or could not begin."""
         self._without_place: dict[tuple[JobId, int, int], Instant] = {}
@@ -65,6 +66,7 @@ class Rollouts:
         *,
         attempts: frozenset[AttemptId],
         ready: frozenset[AttemptId],
+        busy: frozenset[AttemptId],
         backing_off: frozenset[AttemptId],
         failed: Mapping[AttemptId, Reason],
     ) -> None:
@@ -73,13 +75,13 @@ class Rollouts:
         self._ready[node] = {attempt: was_ready.get(attempt, now) for attempt in ready}
         self._idle[node] = {
             attempt: now if attempt in backing_off else was_idle.get(attempt, Instant(now + UNREADY_SECONDS))
-            for attempt in attempts - ready
+            for attempt in attempts - ready - busy
         }
-        self._failed[node] = failed
+        self._busy[node], self._failed[node] = busy, failed
 
     def forget(self, node: NodeId) -> None:
         """It is not heard any more."""
-        for known in (self._ready, self._idle, self._failed):
+        for known in (self._ready, self._busy, self._idle, self._failed):
             known.pop(node, None)
 
     def due(self, state: ClusterState, now: Instant) -> list[ReplaceReplicas | EndRollout]:
@@ -207,10 +209,10 @@ class Rollouts:
         others = [each.assignment for each in job.wanted if each.index != index and each.outcome is None]
         if job.rollout.max_unavailable > len(others) or not self._serves(job.replicas[index].assignment, now):
             return False
-        return others.count(None) >= job.rollout.max_unavailable or not any(map(self._is_ready, others))
+        return others.count(None) >= job.rollout.max_unavailable or not any(map(self._listens, others))
 
-    def _is_ready(self, copy: Assignment | None) -> bool:
-        return copy is not None and copy.id in self._ready.get(copy.node, ())
+    def _listens(self, copy: Assignment | None) -> bool:
+        return copy is not None and any(copy.id in known.get(copy.node, ()) for known in (self._ready, self._busy))
 
     def _serves(self, copy: Assignment | None, now: Instant) -> bool:
         """Unless it is known not to: of a node that is not heard, or has not told of it yet, nothing is."""

@@ -25,6 +25,7 @@ REASON_CODES: tuple[str, ...] = (
     "listens_elsewhere",
     "port_taken",
     "not_listening",
+    "not_answering",
     "only_shell_left",
     "timeout",
     "interrupted",

@@ -427,7 +427,7 @@ class ListenerChecks:
                 watched.listener = tree.process_stat(owned[ours[0].inode])
                 return None
             return Reason(
-                code="not_listening",
+                code="not_answering",
                 text=f"pid {owned[ours[0].inode]} listens on {ours[0]}, but a connection to "
                 f"{self._endpoint(watched)} failed: {refused}",
                 hint="is the host's firewall in the way, or the service too busy to accept?",

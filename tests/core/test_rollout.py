@@ -20,7 +20,7 @@ from gpulayer.core.cluster.commands import (
     UpdateJob,
 )
 from gpulayer.core.cluster.view import why_restarted
-from gpulayer.core.leader import Leader, LeaderEvent, NodeSaid, PlaceableChanged, StateAdvanced
+from gpulayer.core.leader import Leader, LeaderEvent, PlaceableChanged, StateAdvanced, said_by
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
@@ -40,6 +40,8 @@ class Program:
     """Seconds after it is ready."""
     ends_for_good: bool = False
     exit_code: int = 3
+    is_busy: bool = False
+    """It serves, and its daemon gets no connection to it."""
 
 
 @dataclass
@@ -113,33 +115,25 @@ class Fleet:
                         )
                     )
                 self.broken.add(copy.id)
-        statuses: dict[NodeId, tuple[set[AttemptId], set[AttemptId], dict[AttemptId, Reason]]] = {
-            node: (set(), set(), {}) for node in self.cluster.state.nodes
-        }
+        statuses: dict[NodeId, dict[AttemptId, ReplicaStatus]] = {node: {} for node in self.cluster.state.nodes}
         counts: dict[str, int] = {}
         for copy in [copy for replica in self.job.replicas for copy in replica.copies]:
-            attempts, ready, failed = statuses[copy.node]
-            attempts.add(copy.id)
+            status = ReplicaStatus(attempt=copy.id, state="starting")
             argv = self.job.spec_of(copy.revision).argv[0]
             if copy.id in self.broken:
-                failed[copy.id] = Reason(code="exit_nonzero", text="exit code 3")
+                why = Reason(code="exit_nonzero", text="exit code 3")
+                status = replace(status, state="backing_off", reason=why, last_exit=Exit(run=1, code=3))
             elif self.since.get(copy.id, self.now) + self.programs[argv].loads_for <= self.now and not copy.withdrawn:
-                ready.add(copy.id)
+                status = replace(status, state="ready")
+                if self.programs[argv].is_busy:
+                    status = replace(status, state="unready", reason=Reason(code="not_answering"))
                 counts[argv] = counts.get(argv, 0) + 1
+            statuses[copy.node][copy.id] = status
         told = tuple(counts.get(name, 0) for name in self.programs)
         if not self.ready or self.ready[-1][1] != told:
             self.ready.append((self.now, told))
-        for node, (attempts, ready, failed) in statuses.items():
-            self.step(
-                NodeSaid(
-                    node=node,
-                    facts=None,
-                    attempts=frozenset(attempts),
-                    ready=frozenset(ready),
-                    backing_off=frozenset(failed),
-                    failed=failed,
-                )
-            )
+        for node, replicas in statuses.items():
+            self.step(said_by(node, None, replicas, is_heard=True))
 
     def update(self, argv: str, **more: object) -> None:
         self.ready = self.ready[-1:]
@@ -327,6 +321,16 @@ def test_what_a_restarted_daemon_has_not_checked_yet_is_not_taken_for_idle(is_le
         three.step(StateAdvanced(state=three.cluster.state))
     three.go(60)
     assert three.ready[-1][1] == (3, 0)
+
+
+@pytest.mark.parametrize(("nodes", "least"), [(4, 3), (3, 2)])
+def test_what_is_too_busy_to_be_checked_for_however_long_is_replaced_in_turn(nodes: int, least: int) -> None:
+    three = fleet(nodes, replicas=3, v2=Program(loads_for=20.0))
+    three.programs["v1"].is_busy = True
+    three.go(60)
+    three.update("v2")
+    three.go(120)
+    assert (three.job.rollout, three.runs, three.least) == (None, {"v2"}, least)
 
 
 def test_what_runs_and_never_gets_ready_is_replaced_where_there_is_no_room() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.conftest import ONE_GPU, DaemonMaker
 from tests.integration.daemon import Daemon, children, get, is_alive, wait_for
-from tests.integration.programs import serve, sh
+from tests.integration.programs import python, serve, sh
 
 
 def test_a_killed_daemon_adopts_its_replicas_and_can_still_stop_them(daemon: Daemon) -> None:
@@ -210,3 +210,23 @@ def test_every_restart_finds_the_same_state(make_daemon: DaemonMaker, snapshot_e
         daemon.wait_ready(running)
         wait_for(lambda: state() == before, what=lambda: (before, state()))
     daemon.wait_in_order()
+
+
+def test_a_server_that_is_too_busy_for_a_restarted_daemon_is_not_said_to_start(daemon: Daemon) -> None:
+    go = daemon.home / "go"
+    # Its queue holds one connection: that of the first daemon.
+    program = f"""
+import os, socket, time
+server = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])), backlog=0)
+while not os.path.exists({str(go)!r}):
+    time.sleep(0.05)
+while True:
+    server.accept()
+"""
+    job = daemon.submit(python(program))
+    endpoints = daemon.wait_ready(job)
+    daemon.restart9()
+    busy = daemon.wait_replica(job, lambda replica: "a connection to" in str(replica["reason"]))
+    assert (busy["state"], busy["reason"]["code"]) == ("unready", "not_answering")
+    go.touch()
+    assert daemon.wait_ready(job) == endpoints

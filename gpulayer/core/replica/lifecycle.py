@@ -103,6 +103,8 @@ class Starting(Struct, frozen=True, kw_only=True):
     """Without a port: ready then."""
     given_up_at: Instant = NEVER
     """With a port and a start timeout: never ready, then."""
+    is_adopted: bool = False
+    """An earlier daemon has started it: it may have served for days."""
 
 
 class Ready(Struct, frozen=True, kw_only=True):
@@ -438,14 +440,15 @@ def _listener_missing(life: Lifecycle, reason: Reason) -> Step:
     if not life.has_port:
         return life, []
     match life.phase:
-        case Starting(reason=before) as phase:
+        case Starting(reason=before) as phase if not (phase.is_adopted and reason.code == "not_answering"):
             life = replace(life, phase=replace(phase, reason=reason))
             # Still loading is no news. That it listens somewhere else, or that its port is held, is what the user must
             # hear now instead of waiting for a port that will never open.
             if reason.code == before.code or reason.code == "not_listening":
                 return life, []
             return life, [_announce(life, "replica.port_trouble", reason.text or reason.code, reason=reason.code)]
-        case Ready(process=process):
+        # What was adopted with a full listen queue is past its start, and no start timeout may end it (P8).
+        case Starting(process=process) | Ready(process=process):
             life = replace(life, phase=Unready(process=process, reason=reason))
             text = f"run {life.run} is not ready any more: {reason.text or reason.code}"
             return life, [_announce(life, "replica.unready", text, reason=reason.code)]
@@ -918,7 +921,7 @@ def _take_over(life: Lifecycle, last: FoundRun, now: Instant) -> Step:
         reason = Reason(
             code="not_listening", text=f"taken over from an earlier daemon; port {last.port} is being checked"
         )
-        life = replace(life, phase=replace(life.phase, reason=reason))
+        life = replace(life, phase=replace(life.phase, reason=reason, is_adopted=True))
     return _after([announce], _proceed(life, now))
 
 

@@ -66,7 +66,7 @@ class ListenerFound(Struct, frozen=True, kw_only=True):
 
 
 class ListenerMissing(Struct, frozen=True, kw_only=True):
-    """It does not (any more). `reason` says what was found instead: listens_elsewhere, port_taken, not_listening."""
+    """It does not (any more). `reason` says what was found instead, such as listens_elsewhere or port_taken."""
 
     run: int
     reason: Reason

@@ -764,6 +764,20 @@ def test_an_adopted_service_is_not_ended_for_a_start_that_lies_hours_back() -> N
     assert story.wait(120.0) == []
 
 
+@pytest.mark.parametrize(
+    ("is_adopted", "code", "state"),
+    [(True, "not_answering", "unready"), (True, "not_listening", "stopping"), (False, "not_answering", "stopping")],
+)
+def test_a_start_timeout_spares_what_was_adopted_and_is_only_busy(is_adopted: bool, code: str, state: str) -> None:
+    """A restart of the daemon cost a server under load its life (P8)."""
+    story = Story(service(start_timeout_seconds=60.0), found=found_run() if is_adopted else None)
+    if not is_adopted:
+        story.start()
+    story.hear(ListenerMissing(run=1, reason=Reason(code=code)))
+    story.wait(120.0)
+    assert story.status.state == state
+
+
 def test_an_exit_without_a_daemon_is_treated_as_of_its_own_time() -> None:
     """It exited 1.5 s ago with a delay of two: half a second is left, not two."""
     exit = Exit(run=3, code=1, ended_at_utc=EPOCH_UTC - 1.5, uptime_seconds=8.5)
