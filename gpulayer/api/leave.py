@@ -85,7 +85,7 @@ async def _leave_alone(node: NodeFacade) -> AsyncIterator[Sequence[Item]]:
         yield progress.items(sum(replica.assignment is not None for job in live for replica in job.replicas))
         with trio.move_on_after(KEEPALIVE_SECONDS):
             await node.wait_for_change(seen)
-    yield [Item.of({"state": "left"})]
+    yield [_left(node)]
 
 
 async def _leave_disowned(node: NodeFacade) -> AsyncIterator[Sequence[Item]]:
@@ -96,7 +96,7 @@ async def _leave_disowned(node: NodeFacade) -> AsyncIterator[Sequence[Item]]:
         yield progress.items(left)
         with trio.move_on_after(WAIT_SECONDS):
             await node.wait_for_change(seen)
-    yield [Item.of({"state": "left"})]
+    yield [_left(node)]
 
 
 async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncIterator[Sequence[Item]]:
@@ -115,7 +115,12 @@ async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncI
             if trio.current_time() - heard_at > WITHOUT_LEADER_SECONDS_MAX:
                 raise
             await trio.sleep(WAIT_SECONDS)
-    yield [Item.of({"state": "left"})]
+    yield [_left(node)]
+
+
+def _left(node: NodeFacade) -> Item:
+    warning = node.note_left()
+    return Item.of({"state": "left", **({"warning": warning} if warning else {})})
 
 
 def _has_others(node: NodeFacade) -> bool:

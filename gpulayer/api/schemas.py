@@ -831,6 +831,7 @@ ANSWERS: dict[str, Json] = {
         "anyOf": [
             record(state={"const": "stopping"}, left=whole(description="Replicas that are not released yet.")),
             record(state={"const": "left"}),
+            record(state={"const": "left"}, warning=text("What is to be done by hand.")),
         ]
     },
 }

@@ -53,11 +53,11 @@ def _say_what_ends(client: Client) -> None:
 def leave_and_wait(client: Client, *, stop_all: bool) -> None:
     """Ask it to leave, tell how many replicas are left to stop, return when it does not answer any more."""
     told: int | None = None
-    has_left = False
+    has_left, warning = False, ""
     daemon = _daemon_process(client)
     try:
         for progress in client.leave(stop_all=stop_all):
-            has_left = progress["state"] == "left"
+            has_left, warning = progress["state"] == "left", progress.get("warning", "")
             left = progress.get("left")
             if left and left != told:
                 note(f"stopping: {left} {'replica' if left == 1 else 'replicas'} left")
@@ -70,6 +70,8 @@ def leave_and_wait(client: Client, *, stop_all: bool) -> None:
         raise GpulayerError("the daemon did not say that it has left", hint="see its log")
     if not _has_ended(client, daemon):
         raise GpulayerError("the daemon has left, but has not ended", hint="see its log")
+    if warning:
+        raise GpulayerError(f"the daemon has left, but {warning}", hint="look at its disk, and at dmesg")
 
 
 def _daemon_process(client: Client) -> int | None:

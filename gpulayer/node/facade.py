@@ -371,16 +371,22 @@ class Facade:
             now_utc=self.now_utc,
         )
 
+    def note_left(self) -> str:
+        if self._place.mesh is None or self._place.leads:
+            return ""
+        self.has_left, path = True, self._data.path
+        try:
+            note_left(path)
+        except OSError as error:
+            log.warning("leave.not_noted", path=str(path), reason=error.strerror)
+            return f"the cluster's keys and log stay on {self.node_name} ({error.strerror}): remove {path} by hand"
+        return ""
+
     async def leave(self) -> None:
         # Released is the log's word; the shims are still being told to go, and one that is not told stays.
         with trio.move_on_after(LEAVE_SECONDS):
             await self._supervisor.wait_for_nothing()
-        if self._place.mesh is not None and not self._place.leads:
-            self.has_left = True
-            try:
-                note_left(self._data.path)
-            except OSError as error:
-                log.warning("leave.not_noted", path=str(self._data.path), reason=error.strerror)
+        if self._place.mesh is not None and self.has_left:
             await self._place.mesh.leave()
             failpoint("leave.after_goodbye")
         self.stop_requested.set()

@@ -18,13 +18,19 @@ _LEFT = "cluster-left.json"
 
 def note_left(data_dir: Path) -> None:
     """The next start makes a new cluster, or joins one. Durable on return. OSError."""
-    (data_dir / "cluster.json").replace(data_dir / _LEFT)
+    if not has_left(data_dir):
+        (data_dir / "cluster.json").replace(data_dir / _LEFT)
     sync_directory(data_dir)
+
+
+def has_left(data_dir: Path) -> bool:
+    """And what it has of that cluster is still to be removed."""
+    return (data_dir / _LEFT).is_file()
 
 
 def forget_cluster_if_left(data_dir: Path) -> None:
     """With the log closed. StorageFailed."""
-    if not (data_dir / _LEFT).exists():
+    if not has_left(data_dir):
         return
     try:
         unlink_log(data_dir / "log.db")

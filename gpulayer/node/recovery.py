@@ -14,6 +14,7 @@ from gpulayer.core.cluster.recovery import gone_on_from
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
+from gpulayer.node.leaving import forget_cluster_if_left, has_left
 from gpulayer.node.voter import Outside, Voter
 from gpulayer.runtime.identity import DataDir, Membership, membership, note_membership, open_data_dir
 from gpulayer.runtime.log_store import HardState, open_store
@@ -33,7 +34,7 @@ class Stopped(Struct, frozen=True, kw_only=True):
 
 
 def look_at_stopped(path: Path) -> Stopped:
-    """Refused: a daemon runs there, or no log lies there."""
+    """Refused: a daemon runs there, no log lies there, or its node has left."""
     return trio.run(_with_log, path, False)
 
 
@@ -47,6 +48,11 @@ async def _with_log(path: Path, is_confirmed: bool) -> Stopped:
         raise Refused(f"no copy of a cluster's log lies in {path}", hint="run it on a node that votes, or stands by")
     # Whoever confirms it says that nothing else goes on with it, an original of this copy either.
     with open_data_dir(path, if_copied="take" if is_confirmed else "look") as data:
+        if has_left(path):
+            raise Refused(
+                f"the node of {path} has left its cluster: its next start removes what it still has of the log",
+                hint="run it on a node that votes, or stands by; where none is left, see gpulayer cluster restore",
+            )
         member = membership(path)
         voter = Voter(
             path / "log.db",
@@ -73,7 +79,7 @@ async def _with_log(path: Path, is_confirmed: bool) -> Stopped:
 def restore(path: Path, backup: Backup, name: str) -> NodeId:
     """`path`, which is of no cluster yet, gets the log of the backup, and its node is the only voter. It takes the
     place of the node of that name, if there was one: others know it then. Refused."""
-    if membership(path) is not None or (path / "log.db").exists():
+    if membership(path) is not None or ((path / "log.db").exists() and not has_left(path)):
         raise Refused(
             f"data directory {path} is of a cluster already",
             hint="restore into a new one with --data-dir; gpulayer cluster recover goes on from a log that is there",
@@ -84,6 +90,7 @@ def restore(path: Path, backup: Backup, name: str) -> NodeId:
 async def _restore(path: Path, backup: Backup, name: str) -> NodeId:
     lost = next((node.id for node in backup.state.nodes.values() if node.name == name), None)
     with open_data_dir(path, successor_of=lost) as data:
+        forget_cluster_if_left(path)
         # Above what the cluster may have come to since, by recoveries.
         state = gone_on_from(backup.state, data.node_id, backup.state.generation + GENERATIONS)
         store, _ = await open_store(path / "log.db", node_id=data.node_id, disk_free_min_bytes=0)

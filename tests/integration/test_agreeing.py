@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
-from tests.integration.daemon import Answered, is_alive, wait_for
+from tests.integration.daemon import SECONDS_MAX, Answered, UnixConnection, is_alive, wait_for
 from tests.integration.several import SLEEP, Hosts, add, jobs_of
 
 
@@ -99,6 +101,19 @@ def test_whoever_leads_hands_over_before_it_leaves_and_the_rest_go_on(cluster: C
     assert led.name not in status["voters"] + status["standbys"]
     assert job in jobs_of(rest[1])
     assert not (led.data_dir / "log.db").exists()
+
+
+def test_a_node_leaves_although_the_leader_dies_while_it_is_asked(cluster: Callable[[int], Hosts]) -> None:
+    hosts = cluster(3)
+    led = hosts.leader()
+    leaving, staying = (each for each in hosts.all if each is not led)
+    os.kill(led.pid, signal.SIGSTOP)
+    with closing(UnixConnection(leaving.socket, timeout=SECONDS_MAX)) as connection:
+        connection.request("POST", "/v1/leave", b"{}", {"Content-Type": "application/json"})
+        leaving.call("GET", "/v1/nodes")  # what came before this is passed on by now
+        led.kill9()
+        assert json.loads(connection.getresponse().read().splitlines()[-1]) == {"state": "left"}
+    assert add(staying, "afterwards") in jobs_of(staying)
 
 
 @pytest.mark.parametrize("count", [2, 3])

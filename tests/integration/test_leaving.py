@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import Daemon, wait_for
 from tests.integration.programs import serve
 from tests.integration.several import Hosts, jobs_of
 
@@ -19,6 +19,15 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         yield two.start()
     finally:
         two.end()
+
+
+def kill_after_goodbye(node: Daemon) -> None:
+    node.kill9()
+    node.start(env={"GPULAYER_FAILPOINTS": "leave.after_goodbye=kill"})
+    jobs_of(node)  # it has found the leader
+    node.cli("leave")
+    assert node.process is not None
+    assert node.process.wait(60) == -9
 
 
 def test_the_new_copy_of_an_update_counts_as_what_runs_there(hosts: Hosts) -> None:
@@ -41,12 +50,8 @@ def test_a_daemon_that_is_killed_after_its_goodbye_has_left_at_its_next_start(ho
     first, second = hosts.all
     job = first.submit(serve(), gpus=1, env={"PASSWORD": "hunter2"})
     wait_for(lambda: first.call("GET", "/v1/cluster")["members"][1]["lag"] == 0)
-    second.kill9()
-    second.start(env={"GPULAYER_FAILPOINTS": "leave.after_goodbye=kill"})
     assert job in jobs_of(second)
-    second.cli("leave")
-    assert second.process is not None
-    assert second.process.wait(60) == -9
+    kill_after_goodbye(second)
 
     second.start()
     assert second.call("GET", "/v1/status")["cluster_id"] != first.call("GET", "/v1/status")["cluster_id"]
@@ -59,3 +64,29 @@ def test_who_has_left_keeps_nothing_of_the_cluster(hosts: Hosts) -> None:
     assert second.cli("leave").returncode == 0
     for pattern in ("log.db*", "trust/*", "cluster*", "peers.json", "voters.json", "orders"):
         assert not list(second.data_dir.glob(pattern))
+
+
+def test_what_is_made_of_the_directory_of_one_killed_while_it_left_outlasts_the_next_start(hosts: Hosts) -> None:
+    """`cluster recover` said "done" of a log that the next start removed."""
+    first, second = hosts.all
+    job, backup = first.submit(serve(), gpus=1), str(first.home / "backup")
+    assert first.cli("cluster", "backup", backup).returncode == 0
+    kill_after_goodbye(second)
+    first.kill9()
+
+    recovered = second.cli("cluster", "recover", "--yes")
+    assert recovered.returncode == 5, recovered.stderr
+    assert "has left its cluster" in recovered.stderr
+    restored = second.cli("cluster", "restore", backup, "--name", "n2")
+    assert restored.returncode == 0, restored.stderr
+    assert job in jobs_of(second.start())
+
+
+def test_who_leaves_is_told_when_the_secrets_of_the_cluster_stay_on_the_host(hosts: Hosts) -> None:
+    """It was said in the log of the daemon alone, on a host that is about to be given away."""
+    second = hosts[2]
+    (second.data_dir / "cluster-left.json").mkdir()  # nothing can be renamed to it
+    done = second.cli("leave")
+    assert done.returncode == 1, done.stderr
+    assert f"remove {second.data_dir}" in done.stderr
+    assert not second.is_running

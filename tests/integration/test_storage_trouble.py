@@ -166,6 +166,19 @@ def test_a_leader_that_nobody_can_follow_says_whose_disk_is_full(small_disk: Pat
         hosts.end()
 
 
+def test_a_node_whose_disk_is_full_can_leave_and_keeps_no_secret(small_disk: Path, tmp_path: Path) -> None:
+    hosts = Hosts(tmp_path, 2, config='[storage]\nfree_min = "12MiB"\n')
+    hosts[2].place(small_disk / "data")
+    try:
+        hosts.start()
+        fill(small_disk / "filler")
+        done = hosts[2].cli("leave")
+        assert done.returncode == 0, done.stderr
+        assert not [*small_disk.glob("data/log.db*"), *small_disk.glob("data/trust/*")]
+    finally:
+        hosts.end()
+
+
 def test_a_job_that_fills_the_disk_can_be_cancelled(small_disk: Path, make_daemon: DaemonMaker) -> None:
     daemon = make_daemon(config='[storage]\nfree_min = "12MiB"\n')
     daemon.place(small_disk / "data")
