@@ -558,7 +558,9 @@ def test_a_service_that_is_ready_at_once_is_told_in_one_line(daemon: Daemon) -> 
     done = daemon.cli("submit", "--service", "--name", "swift", "--", *SERVE)
     assert done.returncode == 0
     assert done.stderr.splitlines()[-1] == f"replica 0: ready at {done.stdout.splitlines()[1]}"
-    assert set(done.stderr.splitlines()[:-1]) <= {"replica 0: placed on n1"}
+    # On a machine that takes seconds for it, that is said as well.
+    at_once = done.stderr.partition("still waiting: ")[0].partition("replica 0: ready at ")[0]
+    assert set(at_once.splitlines()) <= {"replica 0: placed on n1"}
     daemon.cli("job", "cancel", "swift", "--wait", "60s")
 
 

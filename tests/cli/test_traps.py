@@ -328,7 +328,8 @@ def test_a_script_that_cannot_be_executed_says_what_is_wrong_with_it(daemon: Dae
 def test_what_a_python_program_prints_is_in_the_log_at_once(daemon: Daemon) -> None:
     program = "import os, time; print('loading', os.environ.get('PYTHONUNBUFFERED')); time.sleep(300)"
     job = daemon.submit(["python3", "-c", program], port=False)
-    assert wait_for(lambda: daemon.output(job)) == ["loading 1"]
+    # Each word is a write of its own, and the log shows a line that is only begun.
+    wait_for(lambda: daemon.output(job) == ["loading 1"], what=lambda: daemon.output(job))
     daemon.cancel(job)
     job = daemon.batch(["python3", "-c", program.replace("300", "0")], env={"PYTHONUNBUFFERED": ""})
     daemon.wait_ended(job)

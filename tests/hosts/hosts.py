@@ -7,8 +7,6 @@ where the tests run, whatever its network suffers.
 from __future__ import annotations
 
 import json
-import os
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -17,7 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from tests.hosts.network import Host, Lan
-from tests.integration.daemon import GPULAYER, SECONDS_MAX, Answered, Daemon, Json, is_alive, wait_for
+from tests.integration.daemon import GPULAYER, SECONDS_MAX, Answered, Daemon, Json, is_alive, standing_still, wait_for
 from tests.integration.programs import python, serve
 
 T = TypeVar("T")
@@ -103,11 +101,8 @@ class Node(Daemon):
     @contextmanager
     def stopped(self) -> Iterator[None]:
         """Its daemon stands still, and nothing else of it."""
-        os.kill(self.pid, signal.SIGSTOP)
-        try:
+        with standing_still({self.pid}):
             yield
-        finally:
-            os.kill(self.pid, signal.SIGCONT)
 
     # --- what it says ---------------------------------------------------------------------------------------------
 

@@ -326,10 +326,8 @@ def test_a_gpu_is_free_only_when_the_driver_lists_no_process_of_the_replica_any_
     next_job = host.submit(SLEEP, port=False, gpus=1)
     host.cancel(job)
     wait_for(lambda: not host.runs_on_host())
-    time.sleep(2.0)
-    assert host.job(job)["state"] == "stopping"
+    assert host.wait_job(job, lambda status: "driver still lists" in str(status))["state"] == "stopping"
     assert host.job(next_job)["state"] == "waiting"
-    assert "driver still lists" in str(host.job(job))
     nvml.processes(0, {})
     host.wait_ready(next_job)
     assert host.job(job)["state"] == "cancelled"
