@@ -750,7 +750,7 @@ ANSWERS: dict[str, Json] = {
                 name=text(),
                 part=one_of(["leader", "voter", "standby"]),
                 state=text("As in the list of nodes."),
-                match=or_null(whole(description="Its log is the leader's up to here. Null: only the leader knows.")),
+                match=or_null(whole(description="Its disk has the log up to here. Null: only the leader knows.")),
                 lag=or_null(whole(description="Entries that it lacks.")),
                 answered_seconds_ago=or_null(number("Null: never to this leader, or it is the leader.")),
                 remark=text("Why it should not be what it is, or is not more; empty where all is well."),

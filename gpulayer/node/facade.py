@@ -118,7 +118,7 @@ class Facade:
             last_term=consensus.log.last_term,
             members={
                 node: LogMember(
-                    match=progress.match,
+                    match=progress.durable,  # what it has only received is gone with its daemon
                     answered_seconds_ago=now - progress.acked_at if progress.acked_at is not None else None,
                 )
                 for node, progress in consensus.followers.items()

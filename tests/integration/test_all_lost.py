@@ -8,6 +8,7 @@ import shutil
 import signal
 import sqlite3
 import subprocess
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -47,6 +48,24 @@ def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
     assert status["leader"] == "n2"
     assert status["generation"] > 1
     assert {job, later} <= jobs_of(first)
+
+
+def test_a_node_that_is_said_not_to_lag_has_everything_on_its_disk(cluster: Callable[[int], Hosts]) -> None:
+    """What it had only received counted, too: a cluster that was recovered from it lacked the last jobs."""
+    hosts = cluster(2)
+    first, second = hosts.all
+    second.kill9()
+    # Longer than from one heartbeat to the next, and not so long that it stops answering them.
+    second.start(env={"GPULAYER_FAILPOINTS": "log.before_commit=sleep:0.48"})
+    jobs = set()
+    for _ in range(2):  # the first one waits for the link as well
+        time.sleep(1.0)  # no write is under way
+        jobs.add(first.batch(["true"], gpus=1))
+        wait_for(lambda: hosts.status()["members"][1]["lag"] == 0)
+    second.kill9()
+    first.kill9()
+    assert second.cli("cluster", "recover", "--yes").returncode == 0
+    assert jobs_of(second.start()) == jobs
 
 
 def test_a_stopped_node_is_recovered_by_its_data_directory(cluster: Callable[[int], Hosts]) -> None:
