@@ -251,7 +251,11 @@ async def scale(request: Request) -> Response:
     replicas = parse_scale(body_of(request))
     moment = moment_of(request)
     node, job = moment.node, resolve_job(moment.state, request.path_params["job"])
-    not_ready = tuple(view.index for view in moment.view(job).replicas if view.state != "ready" or not view.is_verified)
+    doubted = [view for view in moment.view(job).replicas if view.state != "ready" or not view.is_verified]
+    busy = [view.index for view in reversed(doubted) if view.reason is not None and view.reason.code == "too_busy"]
+    idle = [view.index for view in doubted if view.index not in busy]
+    # What is too busy to be checked may well serve: no more of these are named than have to go.
+    not_ready = (*idle, *busy[: max(0, job.spec.replicas - replicas - len(idle))])
     accepted = await node.propose(
         ScaleJob(job=job.id, replicas=replicas, not_ready=not_ready, keeps_ranks=job.starts_together)
     )

@@ -102,7 +102,7 @@ def said_by(
         busy=frozenset(
             attempt
             for attempt, status in replicas.items()
-            if status.state == "unready" and status.reason is not None and status.reason.code == "not_answering"
+            if status.state == "unready" and status.reason is not None and status.reason.code == "too_busy"
         ),
         start_failed={attempt: code for attempt, status in replicas.items() if (code := status.start_failed)},
         failed={attempt: why for attempt, status in replicas.items() if (why := why_restarted(status)) is not None},

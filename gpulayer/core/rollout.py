@@ -11,7 +11,9 @@ touched by then.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas
 from gpulayer.model.cluster import ClusterState, Job, Replica
@@ -117,7 +119,10 @@ class Rollouts:
         failed = self._failure(job) if rollout.back_to is not None else None
         if failed is not None:
             return EndRollout(job=job.id, revision=job.revision, failed=failed)
-        under_way = 0
+        missed = {each.index for each in job.wanted if each.is_to_move and self._is_missed(job, each.index, now)}
+        # The planner may give them the room that another one makes. That does as well: else each waits for the other.
+        as_planned = _with_staying(job, missed)
+        under_way = held = 0
         turn: list[Replica] = []
         without_room: list[int] = []
         for replica in job.wanted:
@@ -132,7 +137,8 @@ class Rollouts:
                 turn.append(replica)
             else:
                 under_way += 1
-                if replica.is_to_move and self._needs_its_place(job, replica, own, now, wanted):
+                held += replica.index in missed and self._is_ready(own)
+                if replica.is_to_move and self._needs_its_place(as_planned, replica, own, now, wanted):
                     without_room.append(replica.index)
         if without_room:
             return self._replaced(job, without_room, stops_first=True)
@@ -143,6 +149,9 @@ class Rollouts:
         idle = [replica.index for replica in turn if not self._serves(replica.assignment, now)]
         if idle and self._fits_instead(job, idle):
             return self._replaced(job, idle, stops_first=True)
+        turn.sort(key=lambda replica: not self._is_busy(replica.assignment))
+        if turn and self._is_busy(turn[0].assignment):
+            under_way -= held  # they wait for another one to be ready, which this one may never be
         serving = [replica.index for replica in turn if replica.index not in idle]
         # What finds no place may wait for days. Whether another one may end first is asked when there is no room.
         waiting = [each.index for each in job.wanted if each.assignment is None and each.outcome is None]
@@ -209,11 +218,28 @@ class Rollouts:
         others = [each.assignment for each in job.wanted if each.index != index and each.outcome is None]
         if job.rollout.max_unavailable > len(others) or not self._serves(job.replicas[index].assignment, now):
             return False
-        return others.count(None) >= job.rollout.max_unavailable or not any(map(self._listens, others))
+        # What is busy may as well hang: it stands in for its like, and not for one that is ready.
+        has_its_like = self._is_busy(job.replicas[index].assignment) and any(map(self._is_busy, others))
+        has_stand_in = has_its_like or any(map(self._is_ready, others))
+        return others.count(None) >= job.rollout.max_unavailable or not has_stand_in
 
-    def _listens(self, copy: Assignment | None) -> bool:
-        return copy is not None and any(copy.id in known.get(copy.node, ()) for known in (self._ready, self._busy))
+    def _is_ready(self, copy: Assignment | None) -> bool:
+        return copy is not None and copy.id in self._ready.get(copy.node, ())
+
+    def _is_busy(self, copy: Assignment | None) -> bool:
+        return copy is not None and copy.id in self._busy.get(copy.node, ())
 
     def _serves(self, copy: Assignment | None, now: Instant) -> bool:
         """Unless it is known not to: of a node that is not heard, or has not told of it yet, nothing is."""
         return copy is not None and now < self._idle.get(copy.node, {}).get(copy.id, NEVER)
+
+
+def _with_staying(job: Job, indexes: Collection[int]) -> Job:
+    """As if these replicas asked for no other place."""
+    replicas = tuple(
+        replace(each, assignment=replace(each.assignment, leaving=False))
+        if each.assignment is not None and each.index in indexes
+        else each
+        for each in job.replicas
+    )
+    return replace(job, replicas=replicas)

@@ -25,7 +25,7 @@ REASON_CODES: tuple[str, ...] = (
     "listens_elsewhere",
     "port_taken",
     "not_listening",
-    "not_answering",
+    "too_busy",
     "only_shell_left",
     "timeout",
     "interrupted",

@@ -68,6 +68,8 @@ class ListeningSocket(Struct, frozen=True):
     uid: int
     v6only: bool | None = None
     """Whether :: leaves IPv4 out; None where that is not known, or not IPv6."""
+    queued: int = 0
+    """Connections that have got through to it, and wait to be accepted."""
 
     def __str__(self) -> str:
         return str(Endpoint(address=self.address, port=self.port))
@@ -133,7 +135,7 @@ def _parse_socket(message: bytes) -> ListeningSocket:
     family, _, _, _ = _SOCKET_HEADER.unpack_from(message)
     (port,) = struct.unpack_from("!H", message, 4)
     raw = message[8:12] if family == socket.AF_INET else message[8:24]
-    _, _, _, uid, inode = _SOCKET_TAIL.unpack_from(message, 52)
+    _, queued, _, uid, inode = _SOCKET_TAIL.unpack_from(message, 52)
     v6only: bool | None = None
     at = _SOCKET_BYTES
     while at + 4 <= len(message):
@@ -141,7 +143,7 @@ def _parse_socket(message: bytes) -> ListeningSocket:
         if kind == _INET_DIAG_SKV6ONLY and size >= 5:
             v6only = bool(message[at + 4])
         at += (max(size, 4) + 3) & ~3
-    return ListeningSocket(socket.inet_ntop(family, raw), port, inode, uid, v6only)
+    return ListeningSocket(socket.inet_ntop(family, raw), port, inode, uid, v6only, queued)
 
 
 def _listening_by_proc() -> list[ListeningSocket]:
@@ -159,9 +161,8 @@ def _listening_by_proc() -> list[ListeningSocket]:
             address, port = words[1].split(":")
             # 32-bit words in the host's byte order, each printed as a number.
             raw = b"".join(struct.pack("=I", int(address[at : at + 8], 16)) for at in range(0, len(address), 8))
-            found.append(
-                ListeningSocket(socket.inet_ntop(family, raw), int(port, 16), int(words[9]), uid=int(words[7]))
-            )
+            inode, uid, queued = int(words[9]), int(words[7]), int(words[4].partition(":")[2], 16)
+            found.append(ListeningSocket(socket.inet_ntop(family, raw), int(port, 16), inode, uid, queued=queued))
     return found
 
 
@@ -426,11 +427,14 @@ class ListenerChecks:
                 watched.found_inode = ours[0].inode
                 watched.listener = tree.process_stat(owned[ours[0].inode])
                 return None
+            is_busy = any(each.queued for each in ours)
             return Reason(
-                code="not_answering",
+                code="too_busy" if is_busy else "not_listening",
                 text=f"pid {owned[ours[0].inode]} listens on {ours[0]}, but a connection to "
                 f"{self._endpoint(watched)} failed: {refused}",
-                hint="is the host's firewall in the way, or the service too busy to accept?",
+                hint="its listen queue is full: wait, or restart it if it hangs"
+                if is_busy
+                else "is the host's firewall in the way, or the service too busy to accept?",
             )
         if candidates:
             return await self._taken(watched, candidates[0])

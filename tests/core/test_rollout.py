@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
@@ -40,8 +42,8 @@ class Program:
     """Seconds after it is ready."""
     ends_for_good: bool = False
     exit_code: int = 3
-    is_busy: bool = False
-    """It serves, and its daemon gets no connection to it."""
+    busy: tuple[int, ...] = ()
+    """The replicas that serve, and to which their daemon gets no connection."""
 
 
 @dataclass
@@ -125,8 +127,8 @@ class Fleet:
                 status = replace(status, state="backing_off", reason=why, last_exit=Exit(run=1, code=3))
             elif self.since.get(copy.id, self.now) + self.programs[argv].loads_for <= self.now and not copy.withdrawn:
                 status = replace(status, state="ready")
-                if self.programs[argv].is_busy:
-                    status = replace(status, state="unready", reason=Reason(code="not_answering"))
+                if copy.replica.index in self.programs[argv].busy:
+                    status = replace(status, state="unready", reason=Reason(code="too_busy"))
                 counts[argv] = counts.get(argv, 0) + 1
             statuses[copy.node][copy.id] = status
         told = tuple(counts.get(name, 0) for name in self.programs)
@@ -326,11 +328,62 @@ def test_what_a_restarted_daemon_has_not_checked_yet_is_not_taken_for_idle(is_le
 @pytest.mark.parametrize(("nodes", "least"), [(4, 3), (3, 2)])
 def test_what_is_too_busy_to_be_checked_for_however_long_is_replaced_in_turn(nodes: int, least: int) -> None:
     three = fleet(nodes, replicas=3, v2=Program(loads_for=20.0))
-    three.programs["v1"].is_busy = True
+    three.programs["v1"].busy = (0, 1, 2)
     three.go(60)
     three.update("v2")
     three.go(120)
     assert (three.job.rollout, three.runs, three.least) == (None, {"v2"}, least)
+
+
+@pytest.mark.parametrize("busy_after", [None, 1.0])
+def test_the_only_ready_replica_is_not_stopped_for_one_that_may_hang(busy_after: float | None) -> None:
+    two = fleet(2, replicas=2, v2=Program(loads_for=60.0))
+    ready = two.job.replicas[0].assignment
+    assert ready is not None
+    if busy_after is None:
+        two.programs["v1"].busy = (1,)
+        two.go(1)
+    two.update("v2")
+    two.go(busy_after or 0)
+    two.programs["v1"].busy = (1,)
+    two.go(50)
+    assert ready.id in [copy.id for copy in two.job.replicas[0].copies if not copy.withdrawn]
+    two.go(150)
+    assert (two.job.rollout, two.runs) == (None, {"v2"})
+
+
+def test_an_update_without_room_goes_on_when_the_replica_that_was_to_stand_in_fails() -> None:
+    """The first one waited for the second to be ready, the second for a place that the first would have got."""
+    two = fleet(2, replicas=2)
+    two.update("v2")
+    two.go(1)
+    two.broken.add(two.job.replicas[1].copies[0].id)
+    two.go(60)
+    assert (two.job.rollout, two.runs, two.least) == (None, {"v2"}, 1)
+
+
+@given(
+    fates=st.lists(st.sampled_from(["ready", "busy", "broken"]), min_size=2, max_size=4),
+    spare=st.integers(0, 1),
+    at_once=st.integers(1, 3),
+    after=st.sampled_from([0.0, 1.0]),
+)
+def test_an_update_ends_without_an_outage_whichever_of_the_old_replicas_are_unwell(
+    fates: list[str], spare: int, at_once: int, after: float
+) -> None:
+    some = fleet(len(fates) + spare, replicas=len(fates), v2=Program(loads_for=4.0))
+    old = [replica.copies[0].id for replica in some.job.replicas]
+    if after:
+        some.update("v2", max_unavailable=min(at_once, len(fates) - 1))
+        some.go(after)
+    some.programs["v1"].busy = tuple(index for index, fate in enumerate(fates) if fate == "busy")
+    some.broken |= {copy for copy, fate in zip(old, fates, strict=True) if fate == "broken"}
+    some.go(0.5)
+    if not after:
+        some.update("v2", max_unavailable=min(at_once, len(fates) - 1))
+    some.go(70)
+    assert (some.job.rollout, some.runs) == (None, {"v2"})
+    assert some.least or set(fates) == {"broken"}
 
 
 def test_what_runs_and_never_gets_ready_is_replaced_where_there_is_no_room() -> None:

@@ -212,21 +212,40 @@ def test_every_restart_finds_the_same_state(make_daemon: DaemonMaker, snapshot_e
     daemon.wait_in_order()
 
 
-def test_a_server_that_is_too_busy_for_a_restarted_daemon_is_not_said_to_start(daemon: Daemon) -> None:
+def test_a_server_that_is_too_busy_for_a_restarted_daemon_is_worth_more_than_one_that_starts(daemon: Daemon) -> None:
     go = daemon.home / "go"
     # Its queue holds one connection: that of the first daemon.
     program = f"""
 import os, socket, time
+time.sleep(1000 * (os.environ["GPULAYER_REPLICA"] == "0"))
 server = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])), backlog=0)
 while not os.path.exists({str(go)!r}):
     time.sleep(0.05)
 while True:
     server.accept()
 """
-    job = daemon.submit(python(program))
-    endpoints = daemon.wait_ready(job)
+    job = daemon.submit(python(program), replicas=2, spread="any")
+    endpoints = [daemon.wait_replica(job, lambda replica: replica["state"] == "ready", 1)["endpoint"]]
     daemon.restart9()
-    busy = daemon.wait_replica(job, lambda replica: "a connection to" in str(replica["reason"]))
-    assert (busy["state"], busy["reason"]["code"]) == ("unready", "not_answering")
+    busy = daemon.wait_replica(job, lambda replica: "a connection to" in str(replica["reason"]), 1)
+    assert (busy["state"], busy["reason"]["code"]) == ("unready", "too_busy")
+    daemon.call("POST", f"/v1/jobs/{job}/scale", {"replicas": 1})
     go.touch()
     assert daemon.wait_ready(job) == endpoints
+
+
+def test_a_server_that_nothing_gets_through_to_is_not_taken_for_busy(daemon: Daemon) -> None:
+    """A restart of the daemon took its start timeout away, and an update waited for it for ever."""
+    # As behind a firewall: IP_MINTTL (21) drops what comes with a usual time to live.
+    program = """
+import os, socket, time
+server = socket.socket()
+server.setsockopt(socket.IPPROTO_IP, 21, 255)
+server.bind((os.environ["HOST"], int(os.environ["PORT"])))
+server.listen()
+time.sleep(1000)
+"""
+    job = daemon.submit(python(program))
+    daemon.wait_replica(job, lambda replica: replica["pid"] is not None)
+    daemon.restart9()
+    assert daemon.wait_replica(job, lambda replica: "a connection to" in str(replica["reason"]))["state"] == "starting"

@@ -107,10 +107,12 @@ def missing(event: AttemptEvent) -> str:
 def test_both_sources_of_the_table_agree() -> None:
     with listen(HERE) as four, listen("::1") as six, listen("0.0.0.0") as every:
         wanted = {inode_of(each): port_of(each) for each in (four, six, every)}
+        socket.create_connection((HERE, port_of(four))).close()
         for table in (listeners._listening_by_sock_diag(), listeners._listening_by_proc()):
             found = {each.inode: each for each in table if each.inode in wanted}
             assert {inode: each.port for inode, each in found.items()} == wanted
             assert {each.address for each in found.values()} == {HERE, "::1", "0.0.0.0"}
+            assert [found[inode].queued for inode in wanted] == [1, 0, 0]
             assert all(each.uid == os.getuid() for each in found.values())
 
 

@@ -28,7 +28,7 @@ HINTS: dict[str, str] = {
     "listens_elsewhere": "make it listen on $HOST and $PORT instead of an address or port of its own",
     "port_taken": "end the process that holds the port, or restart the replica: each run gets a new port",
     "not_listening": "make it listen on $HOST:$PORT; a service without a port is submitted with --no-port",
-    "not_answering": "wait, if it is too busy to accept; else see whether the host's firewall is in the way",
+    "too_busy": "wait until it accepts connections again, or restart it if it hangs",
     "only_shell_left": "start the program as the last command of its script, without &, and with exec",
     "timeout": "raise --timeout, or make the work shorter",
     "interrupted": "its host or its supervisor went down; submit it again if its work is still needed",

@@ -47,7 +47,7 @@ def drain(state: ClusterState, command: DrainNode) -> Applied:
     until = ""
     if command.by_utc is not None:
         until = f"; what is still there in {format_duration(max(0.0, command.by_utc - state.time_utc))} is stopped"
-    return _marked(state, marked, "node.draining", f"node {node.name} is drained{until}")
+    return _marked(state, marked, "node.draining", f"node {node.name} is draining{until}")
 
 
 def stop_drained(state: ClusterState, command: StopDrained) -> Applied:

@@ -457,7 +457,7 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
         case "starting":
             return "ready when it has run for 1 s"
         case "unready":
-            return "listed again as soon as it listens"
+            return "listed again as soon as it takes a connection"
         case "backing_off" if view.next_start_at_utc is not None and view.next_start_at_utc > now_utc:
             return f"restarts in {math.ceil(view.next_start_at_utc - now_utc)} s"
         case "backing_off":

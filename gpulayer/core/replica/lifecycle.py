@@ -440,7 +440,7 @@ def _listener_missing(life: Lifecycle, reason: Reason) -> Step:
     if not life.has_port:
         return life, []
     match life.phase:
-        case Starting(reason=before) as phase if not (phase.is_adopted and reason.code == "not_answering"):
+        case Starting(reason=before) as phase if not (phase.is_adopted and reason.code == "too_busy"):
             life = replace(life, phase=replace(phase, reason=reason))
             # Still loading is no news. That it listens somewhere else, or that its port is held, is what the user must
             # hear now instead of waiting for a port that will never open.

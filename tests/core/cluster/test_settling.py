@@ -162,7 +162,7 @@ def _replaced(state: ClusterState) -> list[Command]:
     rollouts.follow(ClusterState(), state)
     for node in state.nodes:
         there = frozenset(copy.id for copy in state.assignments(node))
-        rollouts.hear(node, LONG_AGO, attempts=there, ready=there, backing_off=frozenset(), failed={})
+        rollouts.hear(node, LONG_AGO, attempts=there, ready=there, busy=frozenset(), backing_off=frozenset(), failed={})
     rollouts.due(state, LONG_AGO)  # since when it finds no place
     return [*rollouts.due(state, NOW)]
 

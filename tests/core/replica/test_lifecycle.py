@@ -766,7 +766,7 @@ def test_an_adopted_service_is_not_ended_for_a_start_that_lies_hours_back() -> N
 
 @pytest.mark.parametrize(
     ("is_adopted", "code", "state"),
-    [(True, "not_answering", "unready"), (True, "not_listening", "stopping"), (False, "not_answering", "stopping")],
+    [(True, "too_busy", "unready"), (True, "not_listening", "stopping"), (False, "too_busy", "stopping")],
 )
 def test_a_start_timeout_spares_what_was_adopted_and_is_only_busy(is_adopted: bool, code: str, state: str) -> None:
     """A restart of the daemon cost a server under load its life (P8)."""
