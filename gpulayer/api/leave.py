@@ -7,8 +7,8 @@ Whatever is interrupted can be begun anew.
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
 
 import trio
 from starlette.requests import Request
@@ -52,7 +52,7 @@ async def leave(request: Request) -> Response:
                 hint="gpulayer leave --stop-all ends them, and the daemon; what the cluster runs elsewhere goes on",
             )
         node.end_all_here()
-        return Stream(request, _leave_disowned(node), afterwards=node.leave)
+        return _then_left(request, _leave_disowned(node))
     deadline = trio.current_time() + WITHOUT_LEADER_SECONDS_MAX
     while _has_others(node):
         try:
@@ -65,15 +65,34 @@ async def leave(request: Request) -> Response:
                 raise
             await trio.sleep(WAIT_SECONDS)
         else:
-            return Stream(request, _leave_others(node, stop_all, first), afterwards=node.leave)
+            return _then_left(request, _leave_others(node, stop_all, first))
     live = _live(node.state)
     _check_may_stop(live, stop_all)
     await _stop(node, live)
+    return _then_left(request, _leave_alone(node))
+
+
+def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]]) -> Stream:
+    """Once the last step is done the daemon ends, whether or not anybody still reads."""
+    node, has_left = node_of(request), False
+
+    async def told() -> AsyncGenerator[Sequence[Item]]:
+        nonlocal has_left
+        async with aclosing(steps):
+            async for items in steps:
+                yield items
+        warning, has_left = node.note_left(), True
+        yield [Item.of({"state": "left", **({"warning": warning} if warning else {})})]
+
+    async def end() -> None:
+        if has_left:
+            await node.leave()
+
     # The end of the daemon would cut the stream that says so.
-    return Stream(request, _leave_alone(node), afterwards=node.leave)
+    return Stream(request, told(), afterwards=end)
 
 
-async def _leave_alone(node: NodeFacade) -> AsyncIterator[Sequence[Item]]:
+async def _leave_alone(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
     """Stops what lives until nothing is left, also what is submitted meanwhile; then the daemon may go."""
     progress = _Progress()
     while True:
@@ -85,10 +104,9 @@ async def _leave_alone(node: NodeFacade) -> AsyncIterator[Sequence[Item]]:
         yield progress.items(sum(replica.assignment is not None for job in live for replica in job.replicas))
         with trio.move_on_after(KEEPALIVE_SECONDS):
             await node.wait_for_change(seen)
-    yield [_left(node)]
 
 
-async def _leave_disowned(node: NodeFacade) -> AsyncIterator[Sequence[Item]]:
+async def _leave_disowned(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
     """Nobody is to be asked: the cluster has let it go already."""
     progress = _Progress()
     while left := node.running_here:
@@ -96,10 +114,9 @@ async def _leave_disowned(node: NodeFacade) -> AsyncIterator[Sequence[Item]]:
         yield progress.items(left)
         with trio.move_on_after(WAIT_SECONDS):
             await node.wait_for_change(seen)
-    yield [_left(node)]
 
 
-async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncIterator[Sequence[Item]]:
+async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncGenerator[Sequence[Item]]:
     progress, step = _Progress(), first
     heard_at = trio.current_time()
     while step["state"] != "left":
@@ -115,12 +132,6 @@ async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncI
             if trio.current_time() - heard_at > WITHOUT_LEADER_SECONDS_MAX:
                 raise
             await trio.sleep(WAIT_SECONDS)
-    yield [_left(node)]
-
-
-def _left(node: NodeFacade) -> Item:
-    warning = node.note_left()
-    return Item.of({"state": "left", **({"warning": warning} if warning else {})})
 
 
 def _has_others(node: NodeFacade) -> bool:

@@ -73,7 +73,7 @@ class Stream(Response):
     def __init__(
         self, request: Request, source: Source, *, afterwards: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """`afterwards` is done once the source has come to its end and the client was told, or has gone then."""
+        """`afterwards` is done once the client was told all, or has gone, or the source has failed."""
         self.status_code = 200
         self.background = None
         self._sse = wants_sse(request)
@@ -108,8 +108,8 @@ class Stream(Response):
             # Not within the nursery: the server makes a disconnect of it, and if that cancelled the sending, a
             # connection that is to be closed would stay open.
             await send({"type": "http.response.body", "body": b"", "more_body": False})
-            if self._afterwards is not None:
-                await self._afterwards()
+        if self._afterwards is not None:
+            await self._afterwards()
 
     async def _send_all(self, send: Send) -> None:
         # aclosing: a generator that holds files is closed here and now, not by the garbage collector.

@@ -6,11 +6,14 @@ import os
 import select
 import time
 from collections import Counter
+from pathlib import Path
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.render import counted, note
+from gpulayer.client.address import UnixSocket, find_address
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, Unreachable
+from gpulayer.model.places import LEFT_NAME
 
 # Its answer was sent by then; what is left to it is closing files.
 GONE_SECONDS_MAX = 10.0
@@ -21,16 +24,28 @@ JOBS_NAMED_MAX = 50
 def leave(*, stop_all: bool = False, connection: Connection = LOCAL) -> None:
     """Let the daemon leave and end; returns when it is gone. Refused while replicas run.
 
+    The host comes back with a new join token. Started without --join, it makes a cluster of its own.
+
     Parameters
     ----------
     stop_all
         First end every job that has a replica here, its replicas on other nodes too.
     """
-    client = connection.client()
+    client, address = connection.client(), find_address(connection.url, connection.data_dir, os.environ)
     if stop_all:
         _say_what_ends(client)
     leave_and_wait(client, stop_all=stop_all)
+    _check_nothing_is_kept(address)
     note("left; the daemon has ended")
+
+
+def _check_nothing_is_kept(address: object) -> None:
+    """A daemon removes its log last of all, when it can answer nobody any more."""
+    if isinstance(address, UnixSocket) and os.path.isfile(noted := Path(address.path).with_name(LEFT_NAME)):
+        raise GpulayerError(
+            "the daemon has left, but has not removed all of the cluster's keys and log",
+            hint=f"its log says why; remove {noted.parent} by hand before others get this host",
+        )
 
 
 def _say_what_ends(client: Client) -> None:

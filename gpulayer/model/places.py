@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 SOCKET_NAME = "gpulayer.sock"
+# There from the moment that a node has left its cluster until all that it had of it is removed.
+LEFT_NAME = "cluster-left.json"
 API_PORT = 7450
 PEER_PORT = 7451
 CONFIG_PATH = "/etc/gpulayer/gpulayer.toml"

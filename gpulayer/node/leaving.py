@@ -8,24 +8,23 @@ from __future__ import annotations
 from pathlib import Path
 
 from gpulayer.model.errors import StorageFailed
+from gpulayer.model.places import LEFT_NAME
 from gpulayer.node.voter import unlink_log
 from gpulayer.runtime.identity import sync_directory
 from gpulayer.runtime.order_store import FILE_NAME as ORDERS_NAME
 from gpulayer.runtime.trust_files import TrustFiles
 
-_LEFT = "cluster-left.json"
-
 
 def note_left(data_dir: Path) -> None:
     """The next start makes a new cluster, or joins one. Durable on return. OSError."""
     if not has_left(data_dir):
-        (data_dir / "cluster.json").replace(data_dir / _LEFT)
+        (data_dir / "cluster.json").replace(data_dir / LEFT_NAME)
     sync_directory(data_dir)
 
 
 def has_left(data_dir: Path) -> bool:
     """And what it has of that cluster is still to be removed."""
-    return (data_dir / _LEFT).is_file()
+    return (data_dir / LEFT_NAME).is_file()
 
 
 def forget_cluster_if_left(data_dir: Path) -> None:
@@ -33,12 +32,12 @@ def forget_cluster_if_left(data_dir: Path) -> None:
     if not has_left(data_dir):
         return
     try:
-        unlink_log(data_dir / "log.db")
         TrustFiles(data_dir).remove()
+        unlink_log(data_dir / "log.db")
         for name in ("peers.json", "voters.json", ORDERS_NAME):
             (data_dir / name).unlink(missing_ok=True)
         sync_directory(data_dir)
-        (data_dir / _LEFT).unlink()
+        (data_dir / LEFT_NAME).unlink()
         sync_directory(data_dir)
     except OSError as error:
         raise StorageFailed(

@@ -16,7 +16,7 @@ from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.node.leaving import forget_cluster_if_left, has_left
 from gpulayer.node.voter import Outside, Voter
-from gpulayer.runtime.identity import DataDir, Membership, membership, note_membership, open_data_dir
+from gpulayer.runtime.identity import DataDir, Membership, known_node_id, membership, note_membership, open_data_dir
 from gpulayer.runtime.log_store import HardState, open_store
 from gpulayer.wire.backup import Backup
 from gpulayer.wire.codec import encode_large
@@ -89,6 +89,11 @@ def restore(path: Path, backup: Backup, name: str) -> NodeId:
 
 async def _restore(path: Path, backup: Backup, name: str) -> NodeId:
     lost = next((node.id for node in backup.state.nodes.values() if node.name == name), None)
+    if lost is not None and known_node_id(path) not in (None, lost):
+        raise Refused(
+            f"data directory {path} is that of another node than {name}, and cannot take its place",
+            hint="restore into a new one with --data-dir",
+        )
     with open_data_dir(path, successor_of=lost) as data:
         forget_cluster_if_left(path)
         # Above what the cluster may have come to since, by recoveries.

@@ -8,10 +8,14 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
+import trio
+from starlette.requests import Request
+
+from gpulayer.api.streams import Item, Stream
 
 if TYPE_CHECKING:
     from tests.api.conftest import Daemon
@@ -301,3 +305,27 @@ def open_logs(pid: int) -> list[str]:
         except FileNotFoundError:
             continue
     return [path for path in found if "/logs/" in path]
+
+
+async def test_what_follows_a_stream_is_done_although_its_client_goes_at_the_last_item() -> None:
+    """After Ctrl-C at that moment a daemon that had left ran on, as a node of no cluster, with the keys."""
+    gone, done = trio.Event(), trio.Event()
+
+    async def source() -> AsyncIterator[list[Item]]:
+        gone.set()
+        yield [Item.of({"state": "left"})]
+
+    async def receive() -> dict[str, str]:
+        await gone.wait()
+        return {"type": "http.disconnect"}
+
+    async def send(_: object) -> None:
+        if gone.is_set():
+            await trio.sleep_forever()
+
+    async def afterwards() -> None:
+        done.set()
+
+    scope = {"type": "http", "method": "POST", "headers": []}
+    await Stream(Request(scope), source(), afterwards=afterwards)(scope, receive, send)
+    assert done.is_set()

@@ -77,15 +77,18 @@ def test_what_is_made_of_the_directory_of_one_killed_while_it_left_outlasts_the_
     recovered = second.cli("cluster", "recover", "--yes")
     assert recovered.returncode == 5, recovered.stderr
     assert "has left its cluster" in recovered.stderr
+    as_another = second.cli("cluster", "restore", backup, "--name", "n1")
+    assert as_another.returncode == 5, "it would not start: the directory stays that of n2"
     restored = second.cli("cluster", "restore", backup, "--name", "n2")
     assert restored.returncode == 0, restored.stderr
     assert job in jobs_of(second.start())
 
 
-def test_who_leaves_is_told_when_the_secrets_of_the_cluster_stay_on_the_host(hosts: Hosts) -> None:
+@pytest.mark.parametrize("in_the_way", ["cluster-left.json", "log.db-journal"])
+def test_who_leaves_is_told_when_the_secrets_of_the_cluster_stay_on_the_host(hosts: Hosts, in_the_way: str) -> None:
     """It was said in the log of the daemon alone, on a host that is about to be given away."""
     second = hosts[2]
-    (second.data_dir / "cluster-left.json").mkdir()  # nothing can be renamed to it
+    (second.data_dir / in_the_way).mkdir()  # neither replaced nor unlinked
     done = second.cli("leave")
     assert done.returncode == 1, done.stderr
     assert f"remove {second.data_dir}" in done.stderr

@@ -231,6 +231,9 @@ class Node:
         await trio.lowlevel.checkpoint()
         return self.audit_report
 
+    def note_left(self) -> str:
+        return ""
+
     async def leave(self) -> None:
         await trio.lowlevel.checkpoint()
 
