@@ -207,7 +207,7 @@ async def _passed_on(node: NodeFacade, head: RequestHead, send: Send, nursery: t
 def _may_be_repeated(head: RequestHead) -> bool:
     """Whether it is all the same if it was done already: a read, or a submit whose first answer is kept by its key."""
     has_key = any(name == "idempotency-key" for name, _ in head.headers)
-    return head.method in ("GET", "HEAD") or (has_key and head.path == "/v1/jobs")
+    return head.method in ("GET", "HEAD") or head.path == "/v1/cluster/backup" or (has_key and head.path == "/v1/jobs")
 
 
 async def _relay(node: NodeFacade, leader: NodeId, head: RequestHead, send: Send, nursery: trio.Nursery) -> bool:

@@ -67,7 +67,8 @@ def token_create(
             )
             return
         hosts = "1 host" if made["uses_left"] == 1 else f"{made['uses_left']} hosts"
-        note(f"lets {hosts} in within {within}, each with this command; {revoke}")
+        own = " and a --data-dir of its own" if made["bind"] is None and made["uses_left"] > 1 else ""
+        note(f"lets {hosts} in within {within}, each with this command{own}; {revoke}")
         return
     if role is None:
         raise InvalidRequest(

@@ -561,6 +561,8 @@ class Daemon:
                 self._own_record.tell_leader()
                 if place.mesh is not None:
                     self._own_events.tell_kept(place.mesh.name_of)
+                    if len(self.facade.state.nodes) > 1:
+                        self._own_events.tell_of_lead(leading.term)
                     for node in place.mesh.gossip.members():
                         self._record_changed(node)
                 self._placeable.look()

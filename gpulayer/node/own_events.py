@@ -70,6 +70,10 @@ class OwnEvents:
             why = "its host answers, but its daemon does not: it may hang"
         self._add(f"node.{kind}", f"node {name} is {kind}: {why}", name, data)
 
+    def tell_of_lead(self, term: int) -> None:
+        """This node was elected, or handed the lead."""
+        self._add("leader.elected", f"node {self._name} leads, in term {term}", self._name, (("term", str(term)),))
+
     def tell_of_brake(self, said: Braked) -> None:
         """Many nodes at once are silent to the leader."""
         kind = "losses.held" if said.is_on else "losses.resumed"

@@ -32,6 +32,7 @@ def test_when_the_leader_is_killed_the_next_command_works_and_nothing_is_lost(
     assert hosts.leader(other_than=led) is not led
     assert done | {service} <= jobs_of(other)
     assert is_alive(pid)
+    wait_for(lambda: f"node {hosts.leader().name} leads" in other.cli("events").stdout)
     led.start()
     wait_for(lambda: hosts.wait_for_members(voters=3)["leader"])
     assert done | {service} <= jobs_of(led)
