@@ -146,8 +146,9 @@ async def test_who_is_slow_with_the_handshake_loses_the_place(tmp_path: Path, mo
 async def test_garbage_is_no_handshake(tmp_path: Path) -> None:
     def garbage(node: Node, sent: bytes) -> bytes:
         with socket.create_connection(("127.0.0.1", node.port), timeout=SECONDS_MAX) as sock:
-            sock.sendall(sent)
-            sock.shutdown(socket.SHUT_WR)
+            with suppress(OSError):  # it may hang up after the first bytes
+                sock.sendall(sent)
+                sock.shutdown(socket.SHUT_WR)
             try:
                 return sock.recv(65536)
             except ConnectionResetError:

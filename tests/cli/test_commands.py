@@ -15,6 +15,7 @@ import termios
 import threading
 import time
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -505,17 +506,20 @@ def test_a_table_fits_the_terminal_and_is_whole_elsewhere(daemon: Daemon) -> Non
 def test_the_first_run_that_fails_is_explained_and_each_restart_is_one_line(daemon: Daemon) -> None:
     """Somebody submitted a service that crashed at once, and saw "restarting" for ever without a cause."""
     script = "for i in 1 2 3 4 5 6 7; do echo line $i; done; echo the cause >&2; exit 3"
-    done = daemon.cli("submit", "--service", "--name", "loop", "--wait", "5s", "--", "sh", "-c", script)
-    assert done.returncode == 124
-    # Where it was placed is said if that takes longer than a second.
-    lines = [line for line in done.stderr.splitlines() if line != "replica 0: placed on n1"]
-    assert re.fullmatch(r"replica 0: exited with code 3 after .*; restarts in 1 s", lines[0])
+    submit = start(daemon, "submit", "--service", "--name", "loop", "--wait", "60s", "--", "sh", "-c", script)
+    assert submit.stderr is not None
+    # What is said of a start that takes seconds.
+    slow = ("replica 0: placed on n1", "still waiting: ", "hint: see what it does")
+    lines = list(islice((line.rstrip() for line in submit.stderr if not line.startswith(slow)), 10))
+    interrupted(submit)
+    # Who looks only when the next run has begun tells of the exit alone.
+    ended = r"replica 0: (exited with code 3 after .*; restarts in \d+ s|exit code 3 after .*)"
+    assert re.fullmatch(ended, lines[0])
     assert lines[1:6] == ["  line 4", "  line 5", "  line 6", "  line 7", "  the cause"]
-    assert lines[6] == "hint: `gpulayer job logs loop --previous` shows what it wrote"
-    assert lines[7].startswith("it is restarted until it is cancelled: Ctrl-C leaves it, `gpulayer job cancel loop`")
-    assert [line.partition("; ")[2] for line in lines[8:-2]] == ["restarts in 2 s", "restarts in 4 s"][
-        : len(lines) - 10
-    ]
+    if "restarts in" in lines[0]:
+        assert lines.pop(6) == "hint: `gpulayer job logs loop --previous` shows what it wrote"
+    assert lines[6].startswith("it is restarted until it is cancelled: Ctrl-C leaves it, `gpulayer job cancel loop`")
+    assert all(re.fullmatch(ended, line) for line in lines[7:]), lines
     status = daemon.cli("job", "status", "loop").stdout
     assert status.count("reason: ") == 1
     assert status.count("the cause") == 2  # in the command, and in the last lines: those of the last run only

@@ -16,7 +16,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-COMMAND_SECONDS_MAX = 20.0
+# One of them asks a service for as long as its update takes.
+COMMAND_SECONDS_MAX = 180.0
 _TABLE = "gpulayer"
 
 

@@ -251,16 +251,22 @@ class Daemon:
             connection.close()
 
     def call(self, method: str, path: str, body: object = None, **more: Any) -> Any:
-        """The JSON of a good answer, or Answered."""
+        """The JSON of a good answer, or Answered. An election is waited for: a machine that stands still for a second
+        brings one about in any test, and nothing was done of what is refused for it."""
+        deadline = time.monotonic() + SECONDS_MAX
         status, content = self.request(method, path, body, **more)
+        while status == 503 and b"nobody leads the cluster just now" in content and time.monotonic() < deadline:
+            time.sleep(LOOKS_SECONDS_MAX)
+            status, content = self.request(method, path, body, **more)
         if status >= 400:
             raise Answered(status, json.loads(content))
         lines = content.decode().splitlines()
         return json.loads(content) if len(lines) <= 1 else [json.loads(line) for line in lines if line]
 
     def submit(self, command: list[str], kind: str = "service", **spec: Any) -> str:
-        """The id of an acknowledged job."""
-        answer = self.call("POST", "/v1/jobs", {"kind": kind, "command": command, **spec})
+        """The id of an acknowledged job. With a key, as the client does it: the next leader is asked again."""
+        key = {"Idempotency-Key": os.urandom(8).hex()}
+        answer = self.call("POST", "/v1/jobs", {"kind": kind, "command": command, **spec}, headers=key)
         return str(answer["id"])
 
     def batch(self, command: list[str], **spec: Any) -> str:
