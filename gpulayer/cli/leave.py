@@ -10,7 +10,7 @@ from pathlib import Path
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.render import counted, note
-from gpulayer.client.address import UnixSocket, find_address
+from gpulayer.client.address import Address, UnixSocket, find_address
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.places import LEFT_NAME
@@ -39,7 +39,7 @@ def leave(*, stop_all: bool = False, connection: Connection = LOCAL) -> None:
     note("left; the daemon has ended")
 
 
-def _check_nothing_is_kept(address: object) -> None:
+def _check_nothing_is_kept(address: Address) -> None:
     """A daemon removes its log last of all, when it can answer nobody any more."""
     if isinstance(address, UnixSocket) and os.path.isfile(noted := Path(address.path).with_name(LEFT_NAME)):
         raise GpulayerError(
