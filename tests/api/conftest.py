@@ -183,12 +183,9 @@ def stop_daemon(daemon: Daemon) -> None:
     """Nothing that it started is left."""
     try:
         if daemon.process.poll() is None:
-            for job in daemon.ask("GET", "/v1/jobs?limit=1000").json["jobs"]:
-                daemon.ask("POST", f"/v1/jobs/{job['id']}/cancel")
-            until = time.monotonic() + SECONDS_MAX
-            while daemon.ask("GET", "/v1/jobs?limit=1").json["jobs"] and time.monotonic() < until:
-                time.sleep(0.05)
-            daemon.terminate()
+            # Not SIGTERM: a shim that has not been let go by then waits for the next daemon.
+            assert daemon.ask("POST", "/v1/leave", {"stop_all": True}).status == 200
+            daemon.process.wait(SECONDS_MAX)
     finally:
         if daemon.process.poll() is None:
             daemon.process.kill()

@@ -8,7 +8,6 @@ import shutil
 import signal
 import sqlite3
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -59,7 +58,6 @@ def test_a_node_that_is_said_not_to_lag_has_everything_on_its_disk(cluster: Call
     second.start(env={"GPULAYER_FAILPOINTS": "log.before_commit=sleep:0.48"})
     jobs = set()
     for _ in range(2):  # the first one waits for the link as well
-        time.sleep(1.0)  # no write is under way
         jobs.add(first.batch(["true"], gpus=1))
         wait_for(lambda: hosts.status()["members"][1]["lag"] == 0)
     second.kill9()

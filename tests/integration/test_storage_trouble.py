@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -137,46 +138,41 @@ def test_a_daemon_starts_on_a_nearly_full_disk_or_says_that_it_is_full(
     assert daemon.replica(job)["pid"] == pid
 
 
-def test_a_leader_whose_disk_is_full_leaves_it_to_another_one(small_disk: Path, tmp_path: Path) -> None:
-    """It refused every job of the cluster, and went on leading: it had found out nothing, since nothing was written."""
-    hosts = Hosts(tmp_path, 3, config='[storage]\nfree_min = "12MiB"\n')
-    hosts[1].place(small_disk / "data")
+@contextmanager
+def hosts_with(disk: Path, *, count: int, at: int) -> Iterator[Hosts]:
+    """Started; node number `at` has its data directory on this disk."""
+    hosts = Hosts(disk.parent, count, config='[storage]\nfree_min = "12MiB"\n')
+    hosts[at].place(disk / "data")
     try:
-        hosts.start()
+        yield hosts.start()
+    finally:
+        hosts.end()
+
+
+def test_a_leader_whose_disk_is_full_leaves_it_to_another_one(small_disk: Path) -> None:
+    """It refused every job of the cluster, and went on leading: it had found out nothing, since nothing was written."""
+    with hosts_with(small_disk, count=3, at=1) as hosts:
         assert hosts.leader() is hosts[1]
         fill(small_disk / "filler")
         assert hosts.leader(other_than=hosts[1]) in hosts.all
         hosts[2].wait_ended(hosts[2].batch(["true"]))
-    finally:
-        (small_disk / "filler").unlink(missing_ok=True)
-        hosts.end()
 
 
-def test_a_leader_that_nobody_can_follow_says_whose_disk_is_full(small_disk: Path, tmp_path: Path) -> None:
+def test_a_leader_that_nobody_can_follow_says_whose_disk_is_full(small_disk: Path) -> None:
     """Of two hosts one votes. Who asked on the other one looked at the disk there, for the path is the same."""
-    hosts = Hosts(tmp_path, 2, config='[storage]\nfree_min = "12MiB"\n')
-    hosts[1].place(small_disk / "data")
-    try:
-        hosts.start()
+    with hosts_with(small_disk, count=2, at=1) as hosts:
         fill(small_disk / "filler")
         done = hosts[2].cli("submit", "--", "true")
         assert "gpulayer: on n1, which leads: the disk of " in done.stderr
-    finally:
-        (small_disk / "filler").unlink(missing_ok=True)
-        hosts.end()
 
 
-def test_a_node_whose_disk_is_full_can_leave_and_keeps_no_secret(small_disk: Path, tmp_path: Path) -> None:
-    hosts = Hosts(tmp_path, 2, config='[storage]\nfree_min = "12MiB"\n')
-    hosts[2].place(small_disk / "data")
-    try:
-        hosts.start()
+def test_a_node_whose_disk_is_full_can_leave_and_keeps_no_secret(small_disk: Path) -> None:
+    with hosts_with(small_disk, count=2, at=2) as hosts:
+        (small_disk / "data" / "reserve").unlink(missing_ok=True)  # else the daemon makes room with it
         fill(small_disk / "filler")
         done = hosts[2].cli("leave")
         assert done.returncode == 0, done.stderr
         assert not [*small_disk.glob("data/log.db*"), *small_disk.glob("data/trust/*")]
-    finally:
-        hosts.end()
 
 
 def test_a_job_that_fills_the_disk_can_be_cancelled(small_disk: Path, make_daemon: DaemonMaker) -> None:
