@@ -8,8 +8,10 @@ import pytest
 import trio
 
 from gpulayer.core.inventory import Inventory
+from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import DeviceShare
-from gpulayer.runtime.accelerators.device_locks import DeviceLocks
+from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Hold
 from gpulayer.runtime.accelerators.devices import Devices
 from tests.fakes.nvml import FakeNvml
 
@@ -31,4 +33,29 @@ async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
         text = await hear.receive()
     assert text.startswith(f"the driver does not tell who is on {nvml.uuids[0]}: ")
     assert "lost" in text
+    nursery.cancel_scope.cancel()
+
+
+async def test_a_gpu_that_another_held_only_between_two_looks_is_told_to_be_free_again(
+    nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    """The refusal had told of its holder, and no look saw a change: the job waited beside a free GPU."""
+    gpu = Accelerator(uuid="GPU-a", kind="cuda", vendor="nvidia", model="H100", memory_mib=80 * 1024)
+    inventory, told = Inventory(declared=(gpu,)), []
+    devices = Devices(
+        inventory=inventory,
+        locks=DeviceLocks(tmp_path, tmp_path),
+        assigned=dict,
+        changed=lambda: told.append(inventory.device(gpu.uuid).foreign_milli),
+    )
+    await nursery.start(devices.run)
+    await devices.look_now()
+    anothers = DeviceLocks(tmp_path, tmp_path).acquire(gpu.uuid, 1000, is_declared=True)
+    assert isinstance(anothers, Hold)
+    attempt = AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), 0), 1)
+    assert await devices.take(attempt, [DeviceShare(uuid=gpu.uuid, milli=1000)]) is not None
+    assert told[-1] == 1000
+    anothers.close()
+    await devices.look_now()
+    assert told[-1] == 0
     nursery.cancel_scope.cancel()

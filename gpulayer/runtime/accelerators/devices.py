@@ -165,6 +165,10 @@ class Devices:
         await self._name_holders()
         self._readings = begun
         self._looked.unpark_all()
+        self._tell_news()
+
+    def _tell_news(self) -> None:
+        """The one way to `changed`: of what was told another way, nobody would hear that it is over."""
         said = (
             self.inventory.accelerators,
             self.inventory.undetected,
@@ -440,7 +444,7 @@ class Devices:
             text=f"the {wanted} GPU of its order cannot be had: {why}",
             hint="it waits for its turn again; `gpulayer status` shows who holds what",
         )
-        self._changed()
+        self._tell_news()
         return NotTaken(reason, tuple(device for device in observed if device is not None))
 
     def assigned(self, attempt: AttemptId) -> tuple[DeviceShare, ...]:
@@ -538,7 +542,7 @@ class Devices:
                 for uuid, why in whys.items():
                     self.inventory.step(NotConfirmed(uuid=uuid, why=why), Instant(trio.current_time()))
                     log.error("device.not_confirmed_free", device=uuid, reason=why)
-                self._changed()
+                self._tell_news()
                 return
             if pause >= CONFIRM_PAUSE_SECONDS[1]:
                 tell("; ".join(whys.values()))
