@@ -54,6 +54,7 @@ from gpulayer.api.requests import (
     LocalRoute,
     Moments,
     ReadRoute,
+    StatusRoute,
 )
 from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
 from gpulayer.wire.http import BODY_BYTES_MAX, shown
@@ -211,7 +212,8 @@ class _Guard:
         """Whether this node's copy of the log will do. A read waits until it is current, also where this node leads: it
         may have been replaced and not know it yet."""
         node, is_read = self._node, scope["method"] in ("GET", "HEAD")
-        if not node.leads and not (node.has_log and isinstance(route, ReadRoute)):
+        needs_only_the_log = isinstance(route, ReadRoute) and not isinstance(route, StatusRoute)
+        if not node.leads and not (node.has_log and needs_only_the_log):
             return False
         if is_read:
             try:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from time import perf_counter
+from typing import Any
 from urllib.parse import quote
 
 import trio
@@ -23,7 +25,7 @@ from gpulayer.api.requests import ASKED_BY_PEER, LocalRoute, Moment, Moments, an
 from gpulayer.api.streams import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.core.cluster.known_jobs import known_jobs, resolve_known_job
 from gpulayer.core.cluster.resolve import resolve_job
-from gpulayer.model.errors import NotFound, Unreachable
+from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.ids import JobId
 from gpulayer.model.replica import Endpoint
 from gpulayer.model.seen import NodeSeen
@@ -33,6 +35,9 @@ from gpulayer.wire.peer import RequestHead
 # The daemon looks at its own sockets once a second (P5); twice that is a look that did not happen.
 VERIFIED_SECONDS_MAX = 2.0
 LEADER_SECONDS_MAX = 2.0
+# A changed record is everywhere by then (docs/gossip.md).
+GOSSIP_SECONDS_MAX = 2.0
+GOSSIP_LOOKS_SECONDS = 0.1
 # How often a stream looks again at what changes without a word: a node that is away, a job that no record has.
 LOOK_SECONDS = 1.0
 # Whoever watches looks for a tenth of the time at most, however often something changes.
@@ -50,9 +55,12 @@ class Listed(Struct, frozen=True, kw_only=True):
 async def endpoints(request: Request) -> Response:
     query = Query(request, ("watch",))
     moments = moments_of(request)
-    job = await _resolve(moments.now(), request.path_params["job"], may_ask=ASKED_BY_PEER not in request.scope)
+    may_ask = ASKED_BY_PEER not in request.scope
+    job = await _resolve(moments.now(), request.path_params["job"], may_ask=may_ask)
     if query.flag("watch"):
         return Stream(request, _watch(moments, job))
+    if may_ask:
+        await _wait_for_gossip(moments, job)
     return answer(await _documents(moments, moments.now(), job))
 
 
@@ -114,13 +122,13 @@ async def _has_ended(moment: Moment, job: JobId) -> bool:
         return False  # nobody knows
 
 
-async def _ask_leader(moment: Moment, job: str) -> Json:
-    path = f"/v1/jobs/{quote(job, safe='')}"
+async def _ask_leader(moment: Moment, job: str, below: str = "") -> Any:
+    """The JSON of its answer."""
+    path = f"/v1/jobs/{quote(job, safe='')}{below}"
     head = RequestHead(method="GET", path=path, query="", headers=(), role="node", body=b"")
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
-            told: Json = json.loads(await ask_leader(moment.node, head))
-            return told
+            return json.loads(await ask_leader(moment.node, head))
     except trio.TooSlowError:
         raise Unreachable(f"it has not answered for {LEADER_SECONDS_MAX:g}s") from None
     except ValueError:
@@ -128,6 +136,19 @@ async def _ask_leader(moment: Moment, job: str) -> Json:
 
 
 # --- where it serves --------------------------------------------------------------------------------------------------
+
+
+async def _wait_for_gossip(moments: Moments, job: JobId) -> None:
+    """While the job serves nowhere by this node's table, and somewhere by the leader's, which may have told the asker
+    just now that it is ready. What is listed stays this node's word: the leader's may be the older one."""
+    with trio.move_on_after(GOSSIP_SECONDS_MAX), suppress(GpulayerError):
+        while True:
+            moment = moments.now()
+            if moment.table.leader in (None, moment.node.node_id) or _listed(moment, job):
+                return
+            if not await _ask_leader(moment, job, "/endpoints"):
+                return
+            await trio.sleep(GOSSIP_LOOKS_SECONDS)
 
 
 async def _documents(moments: Moments, moment: Moment, job: JobId) -> list[Json]:

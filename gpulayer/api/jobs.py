@@ -15,7 +15,17 @@ from starlette.routing import Route
 from gpulayer.api.facade import NodeFacade
 from gpulayer.api.owners import Details
 from gpulayer.api.query import Query
-from gpulayer.api.requests import Moment, Moments, ReadRoute, answer, body_of, moment_of, moments_of, node_of
+from gpulayer.api.requests import (
+    Moment,
+    Moments,
+    ReadRoute,
+    StatusRoute,
+    answer,
+    body_of,
+    moment_of,
+    moments_of,
+    node_of,
+)
 from gpulayer.api.streams import KEEPALIVE, Item, Stream, news_or_none
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
@@ -457,13 +467,13 @@ def _route(path: str, handler: Callable[..., object], method: str) -> Route:
 
 ROUTES = [
     _route("/v1/jobs", submit, "POST"),
-    ReadRoute("/v1/jobs", list_jobs, methods=["GET"]),
-    ReadRoute("/v1/jobs/{job}", get_job, methods=["GET"]),
+    StatusRoute("/v1/jobs", list_jobs, methods=["GET"]),
+    StatusRoute("/v1/jobs/{job}", get_job, methods=["GET"]),
     _route("/v1/jobs/{job}/watch", watch_job, "GET"),
     ReadRoute("/v1/jobs/{job}/spec", get_spec, methods=["GET"]),
     _route("/v1/jobs/{job}/cancel", cancel, "POST"),
     _route("/v1/jobs/{job}/restart", restart, "POST"),
     _route("/v1/jobs/{job}/scale", scale, "POST"),
     _route("/v1/jobs/{job}/stop", stop, "POST"),
-    ReadRoute("/v1/jobs/{job}/explain", explain_handler, methods=["GET"]),
+    StatusRoute("/v1/jobs/{job}/explain", explain_handler, methods=["GET"]),
 ]

@@ -48,6 +48,11 @@ class ReadRoute(Route):
     `?stale=ok` as it is, and the header Age says how old that may be."""
 
 
+class StatusRoute(ReadRoute):
+    """Also reads how replicas are, which nodes tell the leader before all others. So the leader answers, unless
+    `?stale=ok`: another node would take back what a watch has just said (docs/decisions/0028)."""
+
+
 class KnownRoute(Route):
     """As any other, while somebody leads. Where nobody does, whoever is asked answers with what it knows itself."""
 

@@ -28,6 +28,7 @@ from gpulayer.cli.render import say_now
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import batch, service
 from gpulayer.client.sync import Job, connect
+from gpulayer.client.waits import is_all_ready
 from gpulayer.model.errors import GpulayerError, WaitTimeout
 from gpulayer.model.units import format_duration
 
@@ -91,10 +92,8 @@ def _show(cluster: _Cluster) -> None:
     job.endpoints(wait=READY_SECONDS_MAX)
     doomed, asked = _parts(cluster, job)
     job = asked.client.job(job.id)
-    # Each node answers from what it has heard itself: this one may hear of a replica a moment after the one before.
-    job.endpoints(wait=READY_SECONDS_MAX)
-    before = {replica["index"]: replica for replica in job.status()["replicas"]}
-    for replica in before.values():
+    before = _when_ready(job)
+    for replica in before:
         tell(
             f"replica {replica['index']} is ready at {replica['endpoint']} on {replica['node']} (pid {replica['pid']})"
         )
@@ -109,7 +108,7 @@ def _show(cluster: _Cluster) -> None:
         f"requests: {traffic.answered} answered, {traffic.failed} failed (sent to the killed replica before it was "
         "noticed)"
     )
-    after = {replica["index"]: replica for replica in job.status()["replicas"]}
+    after = _when_ready(job)
     if after[1]["pid"] != before[1]["pid"] or after[0]["pid"] != first["pid"]:
         raise GpulayerError("a replica was replaced although nothing was wrong with it", hint="report this")
     tell("gpulayer job logs demo.0:")
@@ -124,6 +123,14 @@ def _show(cluster: _Cluster) -> None:
         if differences:
             raise GpulayerError(f"audit of {node.name}: {differences[0]['text']}", hint="report this")
     tell("gpulayer audit: 0 differences")
+
+
+def _when_ready(job: Job) -> list[Document]:
+    """Its replicas, by index."""
+    for status in job.watch(READY_SECONDS_MAX):
+        if is_all_ready(status):
+            return list(status["replicas"])
+    raise GpulayerError("the service ended before it was ready", hint="report this")
 
 
 def _kill_replica(cluster: _Cluster, job: Job, victim: Document, traffic: _Traffic) -> Document:

@@ -40,7 +40,7 @@ def test_the_demo_shows_a_restart_and_leaves_nothing(tmp_path: Path) -> None:
     stdout, stderr = process.communicate(timeout=DEMO_SECONDS_MAX)
     assert process.returncode == 0, stdout + stderr
     ports = re.findall(r"replica 0 is ready (?:again )?at 127\.0\.0\.1:(\d+)", stdout)
-    assert len(ports) == 2
+    assert len(ports) == 2, stdout
     assert ports[0] != ports[1]
     assert "restarts=1" in stdout
     assert "audit: 0 differences" in stdout

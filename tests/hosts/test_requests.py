@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.hosts.chaos import wait_until_all_vote
 from tests.hosts.conftest import ClusterMaker
 from tests.hosts.hosts import API_PORT, Cluster, Node
 from tests.integration.daemon import GPULAYER
@@ -69,6 +70,27 @@ def test_every_node_tells_all_of_a_replica_that_runs_elsewhere(cluster: Cluster,
     report = json.loads(audited.stdout)
     assert report["differences"] == []
     assert sorted(each["node"] for each in report["nodes"]) == ["n1", "n2", "n3"]
+
+
+@pytest.mark.parametrize("asked_for", ["status", "list", "endpoints"])
+def test_what_a_node_has_called_ready_is_ready_in_its_next_answer(cluster: Cluster, asked_for: str) -> None:
+    """Who waits has the leader's word, and gossip brings it to the others later: `job status` said `starting` after
+    `submit --wait`, and `job endpoints` nothing."""
+    wait_until_all_vote(cluster)
+    leader = cluster.wait_for(lambda: cluster[1].call("GET", "/v1/cluster")["leader"])
+    asked, runs = (node for node in cluster.running() if node.name != leader)
+    for _ in range(3):
+        job = asked.client().job(asked.submit(serve(), labels={"host": runs.name}))
+        try:
+            endpoints = job.endpoints(wait=60)
+            if asked_for == "status":
+                assert [asked.replica(job.id)["endpoint"]] == endpoints
+            elif asked_for == "list":
+                assert [each["ready"] for each in asked.call("GET", "/v1/jobs")["jobs"] if each["id"] == job.id] == [1]
+            else:
+                assert job.endpoints() == endpoints
+        finally:
+            job.cancel(wait=60)
 
 
 def test_a_job_that_waits_is_at_no_node_given_the_endpoints_of_one_whose_name_goes_on(
