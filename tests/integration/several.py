@@ -35,6 +35,8 @@ class Hosts:
             other.start("--join", f"127.0.0.1:{first.peer_port}", env={"GPULAYER_JOIN_TOKEN": made["token"]})
         if len(self.all) > 1:
             self.wait_for_members(voters=1 if len(self.all) == 2 else min(len(self.all), 3))
+            # A standby is named before it has the log.
+            wait_for(lambda: all(member["lag"] == 0 for member in self.status()["members"]), what=self.status)
         return self
 
     def end(self) -> None:
