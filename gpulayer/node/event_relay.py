@@ -14,7 +14,7 @@ import trio
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
-from gpulayer.runtime.event_store import EventStore, format_offset, is_event
+from gpulayer.runtime.event_store import EventStore, is_event
 from gpulayer.wire.peer import EventsKept, EventsOffered, EventsTold
 
 log = structlog.get_logger()
@@ -34,50 +34,39 @@ class EventRelay:
         self._kept: tuple[int, int] | None = None
         """The keeper has everything up to this; None: it has not said so since the link stands."""
         self._is_linked = False
-        self._news = trio.Event()
+        self._turn = trio.CancelScope()
+        """Of what is done about the two above as they are: a batch for one keeper would leave a gap at the next."""
 
     def link(self, is_up: bool) -> None:
         self._is_linked, self._kept = is_up, None
-        self._wake()
+        self._turn.cancel()
 
     def kept(self, answer: EventsKept) -> None:
         self._kept = answer.epoch, answer.seq
-        self._wake()
-
-    def _wake(self) -> None:
-        self._news.set()
-        self._news = trio.Event()
+        self._turn.cancel()
 
     async def run(self) -> None:
         """For good."""
         while True:
-            if not self._is_linked:
-                await self._news.wait()
-                continue
-            news = self._news
-            if self._kept is None:
-                self._send(EventsOffered())
-            elif not await self._tell_next(self._kept):
-                continue
-            with trio.move_on_after(ANSWER_SECONDS):
-                await news.wait()
+            with trio.CancelScope() as self._turn:
+                if not self._is_linked:
+                    await trio.sleep_forever()
+                try:
+                    told = EventsOffered() if self._kept is None else await self._next_batch(self._kept)
+                except StorageFailed as error:
+                    log.warning("events.not_relayed", reason=error.message)
+                else:
+                    await trio.lowlevel.checkpoint_if_cancelled()
+                    self._send(told)
+                await trio.sleep(ANSWER_SECONDS)
 
-    async def _tell_next(self, kept: tuple[int, int]) -> bool:
-        """Whether something was told that is answered."""
-        written = self._events.written
-        try:
-            page = await self._events.read_page(format_offset({self._own: kept}), BATCH_EVENTS)
-        except StorageFailed as error:
-            log.warning("events.not_relayed", reason=error.message)
-            await trio.sleep(ANSWER_SECONDS)
-            return False
-        batch = tuple(event for _, event in page.items if event.source == self._own)
-        if batch:
-            self._send(EventsTold(events=batch))
-            return True
-        with trio.move_on_after(ANSWER_SECONDS):
+    async def _next_batch(self, kept: tuple[int, int]) -> EventsTold:
+        """As soon as there is one."""
+        while True:
+            written = self._events.written
+            if batch := await self._events.read_source(self._own, kept, BATCH_EVENTS):
+                return EventsTold(events=batch)
             await self._events.wait_for_more(written)
-        return False
 
 
 def keep_events(events: EventStore, node: NodeId, told: EventsOffered | EventsTold) -> EventsKept:

@@ -16,8 +16,8 @@ import re
 import sqlite3
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from threading import Condition, Thread
 from typing import Any, Generic, NewType, TypeVar
@@ -186,6 +186,10 @@ class EventStore:
         """Like `read`, for readers with a filter who come back: from `next` nothing is passed over twice."""
         marks = None if after is None else parse_offset(after)
         return await self._ask(lambda: self._file.read(marks, max(1, min(limit, READ_MAX)), job))
+
+    async def read_source(self, source: str, after: _Number, limit: int) -> tuple[Event, ...]:
+        """What is kept of one source after an (epoch, seq), oldest first. StorageFailed: it cannot be read."""
+        return await self._ask(lambda: self._file.read_source(source, after, limit))
 
     async def now(self) -> Offset:
         """The offset of a reader who has read all that there is: for those who want only what comes."""
@@ -506,8 +510,18 @@ class _Feed:
     # Reading
 
     def read(self, marks: dict[str, _Number] | None, limit: int, job: str | None) -> Page:
-        try:
+        with self._reading():
             return self._read(marks, limit, job)
+
+    def read_source(self, source: str, after: _Number, limit: int) -> tuple[Event, ...]:
+        query = f"SELECT {_COLUMNS} FROM events WHERE source = ? AND (epoch, seq) > (?, ?) ORDER BY epoch, seq LIMIT ?"
+        with self._reading():
+            return tuple(map(_as_event, self._connection.execute(query, (source, *after, limit)).fetchall()))
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            yield
         except sqlite3.Error as exc:
             if _is_damage(exc):
                 self._begin_anew(exc)
