@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
+from typing import TypeVar
 
 from gpulayer.cli.render import say_now
 from gpulayer.client.calls import Document
@@ -31,6 +32,8 @@ from gpulayer.client.sync import Job, connect
 from gpulayer.client.waits import is_all_ready
 from gpulayer.model.errors import GpulayerError, WaitTimeout
 from gpulayer.model.units import format_duration
+
+T = TypeVar("T")
 
 NODES = 3
 # A laptop that does much else shows the same, later.
@@ -119,10 +122,16 @@ def _show(cluster: _Cluster) -> None:
     job.cancel(wait=CANCEL_SECONDS_MAX)
     tell("gpulayer job cancel demo: every process of it is gone")
     for node in cluster.nodes:
-        differences = node.client.audit()["differences"]
-        if differences:
-            raise GpulayerError(f"audit of {node.name}: {differences[0]['text']}", hint="report this")
+        _audit(node)
     tell("gpulayer audit: 0 differences")
+
+
+def _audit(node: _Node) -> None:
+    """A supervisor that was let go has its last steps to do."""
+    deadline = time.monotonic() + LEAVE_SECONDS_MAX
+    while differences := node.client.audit()["differences"]:
+        if time.monotonic() > deadline:
+            raise GpulayerError(f"audit of {node.name}: {differences[0]['text']}", hint="report this")
 
 
 def _when_ready(job: Job) -> list[Document]:
@@ -179,7 +188,7 @@ def _kill_leader(cluster: _Cluster) -> None:
     """The next command works, whoever it is that dies."""
     votes = cluster.nodes[0].client
     _wait_for(lambda: len(votes.cluster()["voters"]) == NODES, "all three to vote")
-    name = votes.cluster()["leader"]
+    name = _wait_for(lambda: votes.cluster()["leader"], "one of them to lead")
     led = next(node for node in cluster.nodes if node.name == name)
     other = next(node for node in cluster.nodes if node is not led)
     cluster.tell(f"kill -9 {led.process.pid} (the daemon of {led.name}, which leads the cluster)")
@@ -200,12 +209,13 @@ def _seen_by(node: _Node, name: str) -> Document:
     return next(each for each in node.client.nodes() if each["name"] == name)
 
 
-def _wait_for(what: Callable[[], bool], told: str) -> None:
+def _wait_for(what: Callable[[], T], told: str) -> T:
     deadline = time.monotonic() + NOTICE_SECONDS_MAX
-    while not what():
+    while not (found := what()):
         if time.monotonic() > deadline:
             raise GpulayerError(f"waited {NOTICE_SECONDS_MAX:g} s in vain for {told}", hint="report this")
         time.sleep(0.02)
+    return found
 
 
 def _restarted(job: Job, victim: Document) -> Document:

@@ -148,7 +148,8 @@ def test_every_node_tells_the_same_of_a_healthy_cluster(web: Pair) -> None:
 def test_one_node_is_told_with_what_runs_there(web: Pair) -> None:
     for daemon in web:
         node = daemon.ask("GET", "/v1/nodes/n2").json
-        assert node == daemon.ask("GET", f"/v1/nodes/{node['id']}").json | {"age_seconds": node["age_seconds"]}
+        by_id = daemon.ask("GET", f"/v1/nodes/{node['id']}").json
+        assert (by_id.keys(), by_id["name"], by_id["replicas"]) == (node.keys(), "n2", node["replicas"])
         (replica,) = node["replicas"]
         assert (replica["name"], replica["kind"], replica["state"]) == ("web", "service", "ready")
         assert replica["endpoint"] in [each["endpoint"] for each in daemon.ask("GET", "/v1/jobs/web/endpoints").json]

@@ -89,11 +89,7 @@ def test_requests_go_on_while_a_daemon_is_killed_wherever_the_replicas_are(tmp_p
         script = tmp_path / "serve.py"
         script.write_text(demo._SERVER)
         client = cluster.nodes[-1].client
-        fillers = [client.submit(service(["/bin/sleep", "600"], port=False)) for _ in range(2)]
-        for filler in fillers:
-            filler.endpoints(wait=60)
-        on_first = next(filler for filler in fillers if filler.status()["replicas"][0]["node"] == "n1")
-        on_first.cancel(wait=60)
+        client.block("n2", lasts_seconds=600)
         job = client.submit(service([sys.executable, str(script)], name="demo", replicas=2))
         job.endpoints(wait=60)
         assert {replica["node"] for replica in job.status()["replicas"]} == {"n1", "n3"}

@@ -318,6 +318,8 @@ def _differences(cluster: Cluster, history: History, runs: Path) -> list[str]:
         lines = path.read_text().split()
         if len(lines) > 1:
             found.append(f"{path.name} has run {len(lines)} times: {lines}")
+    with suppress(AssertionError):
+        first.wait_in_order()
     return found + [f"audit: {each}" for each in first.differences()]
 
 

@@ -149,8 +149,9 @@ def test_a_node_whose_datagrams_are_dropped_stays_alive_and_it_is_said(cluster: 
     time.sleep(LOSS_SECONDS)
     assert watched.deaths() == []
     assert all(other.states()["n4"] in ("alive", "suspect") for other in cluster.nodes)
-    warnings = [warning for each in cluster.nodes for warning in each.warnings()]
-    assert any("UDP" in warning or "datagram" in warning for warning in warnings), warnings
+    cluster.wait_for(
+        lambda: any("UDP" in text or "datagram" in text for each in cluster.nodes for text in each.warnings())
+    )
 
 
 # --- cuts -----------------------------------------------------------------------------------------------------------
@@ -163,7 +164,7 @@ def test_two_halves_of_a_cut_cluster_are_one_again_by_themselves(cluster: Cluste
     # Half of what they try fails, so that each doubts itself first: one may say sooner than another that they are dead.
     time.sleep(CUT_SECONDS)
     for here, there in ((cluster[1], "n3"), (cluster[2], "n4"), (cluster[3], "n1"), (cluster[4], "n2")):
-        assert here.states()[there] in ("suspect", "silent"), cluster.told()
+        cluster.wait_for(lambda here=here, there=there: here.states()[there] in ("suspect", "silent"))
     assert all_alive(pids.values()), "nobody ends what runs for a cut"
     cluster.lan.heal()
     cluster.wait_for_one_view()

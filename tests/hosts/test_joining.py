@@ -20,6 +20,8 @@ from tests.hosts.hosts import PEER_PORT, Cluster, Node, Watched, stays_so
 from tests.integration.daemon import GPULAYER, wait_for
 
 BRIDGE_ADDRESS = "172.30.0.1"
+# For the second that a test adds: else both would vote after two seconds, and their end would be that of n1's majority.
+NO_VOTE = ("--voter", "no")
 
 
 @pytest.fixture(scope="module")
@@ -146,7 +148,7 @@ def test_who_comes_is_logged_by_name(first: Node, host: Node) -> None:
             lambda: [each for each in here.log_events("member.alive") if each["id"] == there.id],  # noqa: B023
             what=here.log_tail,
         )
-        assert [each["member"] for each in seen] == [there.name]
+        assert {each["member"] for each in seen} == {there.name}
     host.stop()
     kept = json.loads((host.data_dir / "peers.json").read_text())["peers"]
     assert [each["name"] for each in kept if each["id"] == first.id] == [first.name], "so it is called while it is away"
@@ -262,7 +264,8 @@ def test_a_token_that_is_used_up_lets_nobody_else_in(cluster: Cluster, first: No
     assert "has no uses left" in said
     assert "gpulayer token create --join" in said
     assert late.name not in first.nodes()
-    assert joins(late, first).name in first.nodes(), "with a token of its own it is let in, in the same directory"
+    joins(late, first, *NO_VOTE)
+    assert late.name in first.nodes(), "with a token of its own it is let in, in the same directory"
 
 
 def test_a_token_that_has_expired_lets_nobody_in(first: Node, host: Node) -> None:
@@ -343,7 +346,7 @@ def test_a_cloned_host_is_told_apart_and_the_original_is_not_harmed(cluster: Clu
     first.cancel(job)
     first.wait_ended(job)
 
-    joins(copy, first, "--abandon-state")
+    joins(copy, first, "--abandon-state", *NO_VOTE)
     two_see_each_other(first, copy)
     assert copy.id != host.id
 
@@ -430,7 +433,7 @@ def test_a_node_that_leaves_is_not_taken_for_dead_and_joins_again_with_a_new_tok
 ) -> None:
     joins(host, first)
     third = next(node for node in cluster.nodes if node.process is None)
-    joins(third, first)
+    joins(third, first, *NO_VOTE)
     two_see_each_other(third, host)
     watched = Watched(cluster)
     job = cluster.serve_on(host)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -41,6 +42,12 @@ def listed(node: Node, job: str) -> set[str]:
     return {each["endpoint"] for each in node.endpoints(job)}
 
 
+def wait_until_all_list(cluster: Cluster, job: str) -> None:
+    """The leader knows it first."""
+    ready = set(cluster[1].wait_ready(job))
+    cluster.wait_for(lambda: all(listed(node, job) == ready for node in cluster.running()))
+
+
 def attempts(cluster: Cluster, job: str) -> list[int]:
     return [replica["attempt"] for replica in cluster[1].job(job)["replicas"]]
 
@@ -55,7 +62,7 @@ def test_a_service_runs_elsewhere_when_its_host_is_off_and_only_what_was_there_m
     cluster.wait_for(lambda: sorted(attempts(cluster, job)) == [1, 1, 2])
     cluster[1].wait_ready(job)
     cluster.wait_for(lambda: all(dead not in listed(node, job) for node in cluster.running()), what="nobody is there")
-    assert [each["verified"] for each in cluster[1].endpoints(job)] == [True] * 3
+    cluster.wait_for(lambda: [each["verified"] for each in cluster[1].endpoints(job)] == [True] * 3)
     for node in cluster.running():
         if node.name in kept:
             assert node.runs_of(job)[0]["pid"] == kept[node.name]
@@ -73,7 +80,7 @@ def test_a_service_runs_elsewhere_when_its_host_is_off_and_only_what_was_there_m
 
 def test_a_batch_is_not_lost_to_a_host_that_has_gone_and_is_not_missed_yet(cluster: Cluster) -> None:
     """It has one attempt, and takes all GPUs that there are: a place on that host would cost it."""
-    led = cluster[1].call("GET", "/v1/cluster")["leader"]
+    led = cluster[1].by_leader()["leader"]
     gone = next(node for node in cluster.nodes[1:] if node.name != led)
     gone.host.power_off()
     job = cluster[1].batch(["/bin/true"], replicas=8, gpus=1, spread="any")
@@ -83,7 +90,7 @@ def test_a_batch_is_not_lost_to_a_host_that_has_gone_and_is_not_missed_yet(clust
 
 def test_nothing_moves_while_a_daemon_is_away_for_a_moment_or_its_host_stands_still(cluster: Cluster) -> None:
     job = cluster[1].submit(serve(), name="stays", replicas=4)
-    cluster[1].wait_ready(job)
+    wait_until_all_list(cluster, job)
     pids = {node.name: node.runs_of(job)[0]["pid"] for node in cluster.nodes}
     voters = cluster.wait_for(lambda: len(found := cluster[1].call("GET", "/v1/cluster")["voters"]) == 3 and found)
     # Of three that vote two go on, and lead.
@@ -132,17 +139,18 @@ def test_what_must_not_run_twice_stops_itself_without_its_daemon_before_it_is_pl
 
 def test_a_drained_service_is_ready_elsewhere_before_it_is_stopped(cluster: Cluster) -> None:
     job = cluster[1].submit(serve(), name="moves", replicas=2)
-    cluster[1].wait_ready(job)
+    wait_until_all_list(cluster, job)
     drained = node_of(cluster, job)
     asked = next(node for node in cluster.nodes if node is not drained)
     slow = asked.batch(sh("trap 'sleep 2; exit 0' TERM; sleep 1000 & wait"), labels={"host": drained.name})
     pid = asked.wait_replica(slow, lambda replica: replica["pid"] is not None)["pid"]
-    asked.cli("node", "drain", drained.name)
-    least = 2
-    while drained.runs_of(job):
-        least = min(least, len(cluster[1].endpoints(job)))
-        time.sleep(0.02)
-    assert least == 2
+    cluster.wait_for(lambda: asked.cli("node", "drain", drained.name).returncode == 0)
+
+    def has_moved() -> bool:
+        assert len(cluster[1].endpoints(job)) == 2
+        return not drained.runs_of(job)
+
+    cluster.wait_for(has_moved)
     assert is_alive(pid), "a batch runs to its end, or to the deadline"
     done = asked.cli("node", "drain", drained.name, "--deadline", "0s", "--wait")
     assert not is_alive(pid), "it takes two seconds to stop, and that is waited for"
@@ -158,37 +166,49 @@ def test_a_drained_service_is_ready_elsewhere_before_it_is_stopped(cluster: Clus
 
 
 def test_an_update_loses_no_request_and_outlives_its_leader(cluster: Cluster, tmp_path: Path) -> None:
-    """Asked without a pause by a client that looks up the addresses twice a second."""
+    """Asked without a pause by a client that looks up the addresses five times a second."""
     job = cluster[1].submit(serve(), name="changed", replicas=3, gpus=1, env={"VERSION": "one"})
-    cluster[1].wait_ready(job)
-    name = cluster[1].call("GET", "/v1/cluster")["leader"]
+    wait_until_all_list(cluster, job)
+    name = cluster[1].by_leader()["leader"]
     leader = next(node for node in cluster.nodes if node.name == name)
     node = next(node for node in cluster.nodes if node is not leader)
-    addresses = tmp_path / "addresses"
+    addresses, is_over = tmp_path / "addresses", threading.Event()
 
     def look_up() -> None:
         fresh = tmp_path / "fresh"
         fresh.write_text(" ".join(each["endpoint"] for each in node.endpoints(job)))
         fresh.replace(addresses)
 
+    def keep_looking_up() -> None:
+        """Also while the test waits for an election."""
+        try:
+            while not is_over.wait(0.2):
+                look_up()
+        finally:
+            addresses.write_text("")
+
     def is_updated() -> bool:
-        look_up()
         with suppress(Answered):  # nobody leads for a moment
             return bool(node.job(job)["rollout"] is None)
         return False
 
     look_up()
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(2) as pool:
         answers = pool.submit(node.host.run, *python(ASK_ON), str(addresses), "/env/VERSION")
-        changes = {"changes": {"env": {"VERSION": "two"}}, "min_healthy_seconds": 1}
-        assert node.call("POST", f"/v1/jobs/{job}/update", changes)["revision"] == 2
-        cluster.wait_for(lambda: is_updated() or any(each["revision"] == 2 for each in node.job(job)["replicas"]))
-        leader.kill9()
-        leader.up()
-        cluster.wait_for(is_updated)
-        time.sleep(1.0)
-        addresses.write_text("")
+        looking = pool.submit(keep_looking_up)
+        try:
+            changes = {"changes": {"env": {"VERSION": "two"}}, "min_healthy_seconds": 1}
+            assert node.call("POST", f"/v1/jobs/{job}/update", changes)["revision"] == 2
+            cluster.wait_for(lambda: is_updated() or any(each["revision"] == 2 for each in node.job(job)["replicas"]))
+            leader.kill9()
+            leader.up()
+            cluster.wait_for(is_updated)
+            time.sleep(1.0)
+        finally:
+            is_over.set()
+        looking.result()
         told = answers.result()
+    leader.wait_until_ready()
     assert set(told.split()) == {"one", "two"}, told[-2000:]
     assert [each["attempt"] for each in node.job(job)["replicas"]] == [2, 2, 2]
     cluster.wait_for_one_view()
@@ -267,11 +287,11 @@ def test_hundreds_of_jobs_that_fit_nowhere_cost_no_leader_its_place(cluster: Clu
         list(pool.map(lambda number: cluster[1 + number % 4].batch(["/bin/true"], gpus=8), range(300)))
 
     def leads_on() -> bool:
-        before = cluster[2].call("GET", "/v1/cluster")
+        before = cluster[2].by_leader()
         for node in cluster.nodes:
-            assert node.status()["jobs"]["waiting"] >= 300
+            assert node.by_leader("/v1/status")["jobs"]["waiting"] >= 300
         assert cluster[1].wait_ended(cluster[1].batch(["/bin/true"]))["state"] == "succeeded"
-        after = cluster[2].call("GET", "/v1/cluster")
+        after = cluster[2].by_leader()
         return bool((after["leader"], after["term"]) == (before["leader"], before["term"]))
 
     # The machine may stand still for longer than a leader may; the queue would cost one its place each time.
@@ -298,7 +318,7 @@ def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster)
 
     # Four that are one have no place on three nodes: none of them runs until it is content with fewer.
     asked.wait_job(one, lambda status: {replica["state"] for replica in status["replicas"]} == {"waiting"})
-    assert "4 replicas start together, and 3 have a place now" in asked.replica(one)["reason"]["text"]
+    asked.wait_replica(one, lambda each: "4 replicas start together, and 3 have a place now" in each["reason"]["text"])
     whole.wait_for(lambda: all(node.runs_of(one) == [] for node in whole.running()))
     asked.call("POST", f"/v1/jobs/{one}/scale", {"replicas": 3})
     asked.wait_ready(one)

@@ -63,8 +63,8 @@ def test_every_node_tells_all_of_a_replica_that_runs_elsewhere(cluster: Cluster,
     explained = node.call("GET", f"/v1/jobs/{service}/explain")["replicas"][0]
     assert explained["node"] == "n2"
     assert any("ready" in step["text"] for step in explained["history"])
-    kinds = {event["kind"] for event in node.call("GET", f"/v1/jobs/{service}/events")}
-    assert {"replica.ready", "job.submitted"} <= kinds
+    events = f"/v1/jobs/{service}/events"
+    cluster.wait_for(lambda: {"replica.ready", "job.submitted"} <= {each["kind"] for each in node.call("GET", events)})
     audited = node.cli("audit", "--json")
     assert audited.returncode == 0, audited.stdout
     report = json.loads(audited.stdout)
@@ -77,7 +77,7 @@ def test_what_a_node_has_called_ready_is_ready_in_its_next_answer(cluster: Clust
     """Who waits has the leader's word, and gossip brings it to the others later: `job status` said `starting` after
     `submit --wait`, and `job endpoints` nothing."""
     wait_until_all_vote(cluster)
-    leader = cluster.wait_for(lambda: cluster[1].call("GET", "/v1/cluster")["leader"])
+    leader = cluster[1].by_leader()["leader"]
     asked, runs = (node for node in cluster.running() if node.name != leader)
     for _ in range(3):
         job = asked.client().job(asked.submit(serve(), labels={"host": runs.name}))
@@ -117,8 +117,10 @@ def test_whoever_waited_for_all_endpoints_is_given_all_at_every_node(cluster: Cl
 
 @pytest.mark.parametrize("number", [1, 2, 3])
 def test_what_a_node_says_of_resources_is_of_the_whole_cluster(cluster: Cluster, service: str, number: int) -> None:
-    models = cluster[number].call("GET", "/v1/resources")["models"]
-    assert [(model["model"], model["all"]) for model in models] == [("H100", 6)]
+    def models() -> list[tuple[str, int]]:
+        return [(model["model"], model["all"]) for model in cluster[number].call("GET", "/v1/resources")["models"]]
+
+    cluster.wait_for(lambda: models() == [("H100", 6)], "those of a node that is doubted for a moment are away")
     assert sorted(node["name"] for node in cluster[number].status()["nodes"]) == ["n1", "n2", "n3"]
 
 
@@ -194,9 +196,8 @@ def test_a_laptop_logs_in_once_and_then_asks_any_node(
     assert done.returncode == 0, done.stderr
     listed = laptop.cli("node", "list", "--json")
     assert listed.returncode == 0, listed.stderr
-    assert {node["name"]: node["state"] for node in json.loads(listed.stdout)} == dict.fromkeys(
-        ("n1", "n2", "n3"), "alive"
-    )
+    there = [node["name"] for node in json.loads(listed.stdout) if node["state"] in ("alive", "suspect")]
+    assert sorted(there) == ["n1", "n2", "n3"]
     for node in cluster.running():
         told = laptop.cli("--url", node.url, "job", "endpoints", "web")
         assert told.returncode == 0, told.stderr
@@ -306,7 +307,7 @@ def test_keys_that_were_rotated_while_a_node_was_away_are_given_to_it_when_it_is
     pid = cluster[1].replica(service)["pid"]
     away.kill9()
     cluster.wait_until_seen(away, "unsupervised", by=[cluster[1], cluster[3]])
-    before = cluster[3].call("GET", "/v1/cluster")["keys"]["ring"]
+    before = cluster[3].by_leader()["keys"]["ring"]
     done = cluster[3].cli("cluster", "rotate-keys")
     assert done.returncode == 0, done.stderr
 

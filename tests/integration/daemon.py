@@ -263,6 +263,10 @@ class Daemon:
         lines = content.decode().splitlines()
         return json.loads(content) if len(lines) <= 1 else [json.loads(line) for line in lines if line]
 
+    def by_leader(self, path: str = "/v1/cluster") -> Json:
+        """Of that or /v1/status, which a node answers by itself where no leader does within a second."""
+        return dict(wait_for(lambda: (told := self.call("GET", path))["leader"] and not told["log_unknown"] and told))
+
     def submit(self, command: list[str], kind: str = "service", **spec: Any) -> str:
         """The id of an acknowledged job. With a key, as the client does it: the next leader is asked again."""
         key = {"Idempotency-Key": os.urandom(8).hex()}
@@ -279,7 +283,14 @@ class Daemon:
         return dict(self.job(job)["replicas"][index])
 
     def cancel(self, job: str) -> None:
-        self.call("POST", f"/v1/jobs/{job}/cancel")
+        path = f"/v1/jobs/{job}/cancel"
+        try:
+            self.call("POST", path)
+        except Answered as error:
+            if error.code != "no_answer":
+                raise
+            # The leader changed under it, and it may have been done.
+            wait_for(lambda: self.request("POST", path)[0] in (202, 409))
 
     def wait_job(self, job: str, predicate: Callable[[Json], bool]) -> Json:
         """The first status of the job for which the predicate holds."""

@@ -96,3 +96,16 @@ def add(node: Daemon, name: str) -> str:
 
 def jobs_of(node: Daemon) -> set[str]:
     return {job["id"] for job in once_led(lambda: node.call("GET", "/v1/jobs?state=all&limit=1000"))["jobs"]}
+
+
+def stale_jobs_of(node: Daemon) -> set[str]:
+    """By its own copy of the log; none while it has none."""
+    try:
+        return {job["id"] for job in node.call("GET", "/v1/jobs?state=all&limit=1000&stale=ok")["jobs"]}
+    except Answered:
+        return set()
+
+
+def wait_for_copy(node: Daemon, jobs: set[str]) -> None:
+    """Until its own copy of the log has them: jobs_of() is the leader's word."""
+    wait_for(lambda: jobs <= stale_jobs_of(node), what=node.log_tail)

@@ -13,7 +13,7 @@ from contextlib import closing
 import pytest
 
 from tests.integration.daemon import SECONDS_MAX, Answered, UnixConnection, is_alive, wait_for
-from tests.integration.several import SLEEP, Hosts, add, jobs_of
+from tests.integration.several import SLEEP, Hosts, add, jobs_of, wait_for_copy
 
 
 def test_when_the_leader_is_killed_the_next_command_works_and_nothing_is_lost(
@@ -35,7 +35,7 @@ def test_when_the_leader_is_killed_the_next_command_works_and_nothing_is_lost(
     wait_for(lambda: f"node {hosts.leader().name} leads" in other.cli("events").stdout)
     led.start()
     wait_for(lambda: hosts.wait_for_members(voters=3)["leader"])
-    assert done | {service} <= jobs_of(led)
+    wait_for_copy(led, done | {service})
     other.cancel(service)
     wait_for(lambda: not is_alive(pid))
 
@@ -56,6 +56,7 @@ def test_all_killed_at_once_have_everything_that_was_acknowledged(cluster: Calla
         for each in hosts.all:
             missing = done - jobs_of(each)
             assert not missing, (turn, each.name, missing)
+            wait_for_copy(each, done)
 
 
 def test_a_read_of_the_own_copy_is_answered_while_nobody_leads_and_says_its_age(
@@ -144,5 +145,6 @@ def test_a_leader_that_stood_still_finds_another_and_does_nothing_of_its_own(clu
         job = add(other, "meanwhile")
     finally:
         os.kill(led.pid, signal.SIGCONT)
+    assert led.call("GET", f"/v1/jobs/{job}/spec")["name"] == "meanwhile", "its own copy, once that is current"
     assert job in jobs_of(led)
     assert add(led, "meanwhile") == job

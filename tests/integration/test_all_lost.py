@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.daemon import Answered, Daemon, wait_for
-from tests.integration.several import SLEEP, Hosts, add, jobs_of
+from tests.integration.daemon import Daemon, wait_for
+from tests.integration.several import SLEEP, Hosts, add, jobs_of, stale_jobs_of, wait_for_copy
 
 
 def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
@@ -46,7 +46,7 @@ def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
     status = wait_for(lambda: (found := hosts.status())["standbys"] == ["n1"] and found, what=first.log_tail)
     assert status["leader"] == "n2"
     assert status["generation"] > 1
-    assert {job, later} <= jobs_of(first)
+    wait_for_copy(first, {job, later})
 
 
 def test_a_node_that_is_said_not_to_lag_has_everything_on_its_disk(cluster: Callable[[int], Hosts]) -> None:
@@ -79,11 +79,10 @@ def test_a_stopped_node_is_recovered_by_its_data_directory(cluster: Callable[[in
     assert done.returncode == 0, done.stderr
     hosts[2].start()
     assert job in jobs_of(hosts[2])
+    assert hosts[2].by_leader()["leader"] == "n2"
     for each in (hosts[1], hosts[3]):
         each.start()
-    status = hosts.wait_for_members(voters=3)
-    assert status["leader"] == "n2"
-    assert status["generation"] > 1
+    wait_for(lambda: hosts.wait_for_members(voters=3)["generation"] > 1)
 
 
 @pytest.mark.parametrize("loss", ["gone", "damaged"])
@@ -274,12 +273,4 @@ def test_those_who_stood_still_during_a_recovery_give_up_what_they_had(cluster: 
             os.kill(each.pid, signal.SIGCONT)
     wait_for(lambda: all({kept, job} <= stale_jobs_of(each) for each in hosts.all), what=hosts.status)
     assert hosts.wait_for_members(voters=3)["generation"] > 1
-    assert len({json.dumps(sorted(jobs_of(each))) for each in hosts.all}) == 1
-
-
-def stale_jobs_of(node: Daemon) -> set[str]:
-    """By its own copy of the log; none while it has none."""
-    try:
-        return {job["id"] for job in node.call("GET", "/v1/jobs?state=all&stale=ok")["jobs"]}
-    except Answered:
-        return set()
+    assert len({json.dumps(sorted(stale_jobs_of(each))) for each in hosts.all}) == 1

@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.programs import serve
-from tests.integration.several import Hosts, jobs_of
+from tests.integration.several import Hosts, jobs_of, wait_for_copy
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_a_daemon_that_is_killed_after_its_goodbye_has_left_at_its_next_start(ho
     first, second = hosts.all
     job = first.submit(serve(), gpus=1, env={"PASSWORD": "hunter2"})
     wait_for(lambda: first.call("GET", "/v1/cluster")["members"][1]["lag"] == 0)
-    assert job in jobs_of(second)
+    wait_for_copy(second, {job})
     kill_after_goodbye(second)
 
     second.start()

@@ -68,7 +68,7 @@ def test_a_node_that_fails_whatever_is_started_there_is_blocked_by_itself_and_th
         jobs = [well.submit(SLEEP, name=f"s{number}", port=False) for number in range(10)]
         for job in jobs:
             assert well.wait_job(job, lambda job: job["state"] == "running")["replicas"][0]["node"] == well.name
-        (block,) = well.client().node(broken.name)["blocks"]
+        (block,) = wait_for(lambda: well.client().node(broken.name)["blocks"])
         assert block["by_itself"]
         assert "3 jobs could not be started there (s" in block["reason"]
         assert well.client().node(well.name)["blocks"] == []
