@@ -262,7 +262,7 @@ class Leader:
 
     def _plan(self, now: Instant) -> list[Propose]:
         if now >= self._retry_at:
-            self._retry_at, self._planned = NEVER, None
+            self._retry_at = NEVER
         self._again_at = NEVER
         self._unanswered = {node: until for node, until in self._unanswered.items() if until > now}
         if self._plan_in_flight is not None or self._retry_at != NEVER:
@@ -324,7 +324,7 @@ class Leader:
     def _notice_failure(self, failed: ProposalFailed, now: Instant) -> None:
         command = failed.command
         if command == self._plan_in_flight:
-            self._plan_in_flight = None
+            self._plan_in_flight = self._planned = None
             self._tried.pop()
             if failed.unanswered:
                 self._unanswered.update(dict.fromkeys(failed.unanswered, Instant(now + UNANSWERED_SECONDS)))

@@ -253,6 +253,30 @@ def test_what_has_a_lease_or_one_attempt_is_placed_only_where_somebody_answers(s
     assert [placement.node for placement in second.placements] == ["n-n2"]
 
 
+def test_what_one_node_has_refused_and_another_not_answered_for_is_planned_again() -> None:
+    """When both had passed, all was as for the plan that had come to nothing, and so there was no other."""
+    led = Led(admit("n1"), admit("n2"), submit(batch("a")))
+
+    def n1_does_not_answer() -> None:
+        led.step(ProposalFailed(command=led.proposed.pop(), unanswered=frozenset({NodeId("n-n1")})))
+
+    n1_does_not_answer()
+    led.commit()
+    led.do(ended(failed(), job="j-a"))
+    led.now += 2
+    led.do(submit(batch("b")))
+    led.commit()
+    led.do(
+        ReplicaRefused(job=JobId("j-b"), replica=0, attempt=1, reason=Reason(code="device_unavailable"), observed=())
+    )
+    led.now += 3
+    led.step(Tick())
+    n1_does_not_answer()
+    led.now = led.leader.deadline
+    led.step(Tick())
+    assert [type(command) for command in led.proposed] == [CommitPlan]
+
+
 def test_a_plan_that_failed_is_made_again_after_a_moment() -> None:
     led = Led(admit("n1"), submit(service()))
     failed_plan = led.proposed.pop()
