@@ -877,23 +877,25 @@ class AttemptShell:
             return
         run.is_stopping = True
         self._services.checks.forget(self.id, run.number)
-        link = await self._living_link()
-        if link is None:
-            assert self._nursery is not None
-            self._nursery.start_soon(self._sweep, run)
+        given_up_at = trio.current_time() + UNREACHABLE_SECONDS_MAX
+        while (link := await self._living_link()) is not None:
+            try:
+                await link.request(
+                    "stop",
+                    timeout_seconds=STOP_ANSWER_SECONDS_MAX,
+                    signal=effect.signal,
+                    grace_seconds=effect.grace_seconds,
+                    reason=effect.why,
+                )
+            except (ShimGone, ShimSilent) as error:
+                if isinstance(error, ShimGone) and trio.current_time() < given_up_at:
+                    # Perhaps only the link is; a second stop does no harm.
+                    await trio.sleep(RECONNECT_PAUSE_SECONDS[0])
+                    continue
+                await self._kill_shim(link.shim)
             return
-        try:
-            await link.request(
-                "stop",
-                timeout_seconds=STOP_ANSWER_SECONDS_MAX,
-                signal=effect.signal,
-                grace_seconds=effect.grace_seconds,
-                reason=effect.why,
-            )
-        except ShimSilent:
-            await self._kill_shim(link.shim)
-        except ShimGone:
-            pass  # its follower sweeps
+        assert self._nursery is not None
+        self._nursery.start_soon(self._sweep, run)
 
     async def _note(self, text: str) -> None:
         link = self._link
@@ -909,6 +911,7 @@ class AttemptShell:
         # The shim's copies go with it, at its end below.
         self._services.devices.release(self.id)
         link = await self._living_link()
+        self._services.devices.release(self.id)  # what a shim has handed over that was reached only now
         if link is not None:
             await self._quit(link)
         elif self._has_spawned:  # a walk through all of /proc; not for each old sandbox at the daemon's start

@@ -11,7 +11,7 @@ import pytest
 
 from tests.fakes.nvml import FakeNvml
 from tests.integration.conftest import DaemonMaker
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import standing_still, wait_for
 from tests.integration.gpus import SLEEP, devices, held, ready
 
 DECLARED = '[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\n'
@@ -61,6 +61,22 @@ def test_a_daemon_that_is_back_takes_nothing_of_its_own_for_that_of_others(make_
     assert daemon.replica(job)["run"] == 1
     time.sleep(1.5)  # one more look
     assert "used_by_others" not in daemon.log_path.read_text()
+
+
+def test_the_gpus_of_what_ended_without_a_daemon_are_free_though_its_shim_answers_late(
+    make_daemon: DaemonMaker,
+) -> None:
+    """Their locks came from the shim after they had been given back, and stayed with the daemon until its end."""
+    daemon = make_daemon(config=DECLARED + "count = 3\n").start()
+    jobs = [daemon.batch(SLEEP, gpus=1) for _ in range(3)]
+    pids = [daemon.wait_replica(job, lambda replica: replica["pid"])["pid"] for job in jobs]
+    daemon.kill9()
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    wait_for(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
+    with standing_still(daemon.shims_on_host()):
+        daemon.start()
+    assert daemon.wait_ended(daemon.batch(["true"], gpus=3))["state"] == "succeeded"
 
 
 def test_a_process_that_outlived_both_daemon_and_shim_keeps_others_from_its_gpu(

@@ -52,6 +52,7 @@ from gpulayer.runtime.shim_link import ShimGone, ShimLink, living_shim
 from gpulayer.runtime.supervisor import Supervisor
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim import notes, tree
+from tests.integration.daemon import standing_still
 
 NODE = NodeId("n-0123456789abcdef")
 BOOT = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -415,6 +416,19 @@ async def test_a_shim_that_does_not_answer_a_stop_is_ended_with_its_tree(
     await daemon.event(order, TreeGone)
     assert not is_alive(main)
     assert daemon.kinds(order) == ["RunStarted", "ShimDied", "TreeGone"]
+
+
+async def test_a_stop_that_is_lost_with_the_link_to_a_living_shim_is_sent_again(daemon: Daemon) -> None:
+    """The job was `stopping` for good, and ran on."""
+    order = an_order("sleep", "300")
+    daemon.start_run(order)
+    await daemon.event(order, RunStarted)
+    with standing_still({shim_pid(daemon, order)}):
+        daemon.supervisor._attempts[order.assignment.id]._link._stream.socket.shutdown(socket.SHUT_WR)
+        daemon.stop_run(order)
+        await trio.testing.wait_all_tasks_blocked()
+    assert (await daemon.event(order, RunExited)).exit.signal == signal.SIGTERM
+    await daemon.event(order, TreeGone)
 
 
 async def test_a_start_that_hangs_is_broken_off(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:

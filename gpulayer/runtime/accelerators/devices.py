@@ -296,7 +296,8 @@ class Devices:
             device = self.inventory.device(uuid)
             path = self._locks.path(uuid, is_declared=device is not None and device.source == "declared")
             text = await trio.to_thread.run_sync(_text_of, Held(milli_free=0, path=path))
-            self._elsewhere[uuid] = replace(self._elsewhere[uuid], text=text)
+            if uuid in self._elsewhere:  # still
+                self._elsewhere[uuid] = replace(self._elsewhere[uuid], text=text)
         if unnamed:
             self.inventory.step(ElsewhereSeen(elsewhere=self._elsewhere), Instant(trio.current_time()))
 
@@ -380,7 +381,10 @@ class Devices:
             share, held = found
             now = trio.current_time()
             is_given_back = now < self._given_back.get(share.uuid, -math.inf) + GIVING_BACK_SECONDS_MAX
-            milli = self._milli_elsewhere(share.uuid)
+            try:
+                milli = self._milli_elsewhere(share.uuid)
+            except GpulayerError as error:
+                return self._not_taken(shares, error.message)
             if now >= deadline or (milli and not is_given_back):
                 text = await trio.to_thread.run_sync(_text_of, held)  # walks through /proc
                 seen = {share.uuid: Elsewhere(milli=milli, text=text)} if milli else {}
