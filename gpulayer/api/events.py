@@ -44,7 +44,7 @@ async def _answer(request: Request, job: JobId | None) -> Response:
     # What this client has done before it asks is to be among what it gets.
     await node.events.flush()
     begin = (last_seen if after is None else after) or None
-    return Stream(request, _events(node, begin, job, follow=follow, limit=limit))
+    return Stream(request, _events(node, begin, job, follow=follow, limit=limit), of_leader=follow)
 
 
 async def _events(

@@ -140,7 +140,7 @@ async def get_job(request: Request) -> Response:
 async def watch_job(request: Request) -> Response:
     Query(request, ())
     job = resolve_job(node_of(request).state, request.path_params["job"])
-    return Stream(request, _statuses(moments_of(request), job.id))
+    return Stream(request, _statuses(moments_of(request), job.id), of_leader=True)
 
 
 async def _statuses(moments: Moments, job_id: JobId) -> AsyncIterator[Sequence[Item]]:

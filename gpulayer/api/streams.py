@@ -18,7 +18,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from gpulayer.api.requests import REFUSED_LATER
+from gpulayer.api.facade import NodeFacade
+from gpulayer.api.requests import REFUSED_LATER, node_of
 from gpulayer.model.errors import GpulayerError
 from gpulayer.wire.http import dump
 
@@ -71,14 +72,21 @@ class Stream(Response):
     """Sends what a source yields. What can be refused is refused before this is made."""
 
     def __init__(
-        self, request: Request, source: Source, *, afterwards: Callable[[], Awaitable[None]] | None = None
+        self,
+        request: Request,
+        source: Source,
+        *,
+        afterwards: Callable[[], Awaitable[None]] | None = None,
+        of_leader: bool = False,
     ) -> None:
-        """`afterwards` is done once the client was told all, or has gone, or the source has failed."""
+        """`afterwards` is done once the client was told all, or has gone, or the source has failed.
+        `of_leader`: it is cut when another node leads, so that its client goes on where the news are."""
         self.status_code = 200
         self.background = None
         self._sse = wants_sse(request)
         self._source = source
         self._afterwards = afterwards
+        self._leader = node_of(request) if of_leader else None
         self.init_headers(
             {
                 "content-type": SSE if self._sse else NDJSON,
@@ -97,6 +105,8 @@ class Stream(Response):
                 if REFUSED_LATER in scope:
                     nursery.start_soon(_cancel_when_revoked, scope[REFUSED_LATER], nursery.cancel_scope)
                 await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+                if self._leader is not None:
+                    nursery.start_soon(_cancel_when_replaced, self._leader, nursery.cancel_scope)
                 if scope["method"] != "HEAD":
                     await self._send_all(send)
                 has_ended = True
@@ -152,6 +162,12 @@ async def _cancel_when_gone(receive: Receive, scope: trio.CancelScope) -> None:
 async def _cancel_when_revoked(refused: Callable[[], Awaitable[None]], cancel_scope: trio.CancelScope) -> None:
     """A token that is refused from now on gets nothing more out of what it began before."""
     await refused()
+    cancel_scope.cancel()
+
+
+async def _cancel_when_replaced(node: NodeFacade, cancel_scope: trio.CancelScope) -> None:
+    while node.leader in (None, node.node_id):
+        await node.wait_for_change(node.version_of_view)
     cancel_scope.cancel()
 
 

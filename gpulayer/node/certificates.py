@@ -19,12 +19,15 @@ from gpulayer.model.ids import NodeId
 from gpulayer.node.config import Config
 from gpulayer.node.place import Place
 from gpulayer.runtime import trust
+from gpulayer.runtime.looks import next_look
 from gpulayer.runtime.trust_files import TrustFiles
 from gpulayer.wire.peer import CertificateGiven, CertificateWanted
 
 log = structlog.get_logger()
 
 LOOKS_SECONDS = 6 * 3600.0
+# And twice as long each time: a name that is another node's is never given.
+ASKED_AGAIN_SECONDS = 1.0
 
 
 class Certificates:
@@ -59,20 +62,25 @@ class Certificates:
 
     async def run(self) -> None:
         """Looks for good whether there has to be a new one, once the node has its place."""
+        pause = ASKED_AGAIN_SECONDS
         while True:
             try:
                 held = await trio.to_thread.run_sync(partial(self.files.read, self._node, may_be_expired=True))
                 if trust.needs_renewal(held.certificate_pem, self.names):
-                    await self._renew()
+                    await self._ask()
+                    await trio.sleep(pause)
+                    pause = min(2 * pause, LOOKS_SECONDS)
+                    continue
             except GpulayerError as error:
                 log.warning("certificate.not_looked_at", reason=error.message)
+            pause = ASKED_AGAIN_SECONDS
             await trio.sleep(LOOKS_SECONDS)
 
-    async def _renew(self) -> None:
-        leader = self._place.leader
-        if leader is not None:
-            wanted = CertificateWanted(public_key_pem=self.files.public_key_pem(), names=self.names)
-            self._place.send(leader, wanted)
+    async def _ask(self) -> None:
+        """As soon as somebody leads."""
+        while (leader := self._place.leader) is None:
+            await next_look(ASKED_AGAIN_SECONDS)
+        self._place.send(leader, CertificateWanted(public_key_pem=self.files.public_key_pem(), names=self.names))
 
     def certify_self(self, state: ClusterState) -> None:
         """Where the log lies here and nobody else votes on it: its own certificate, where there is none yet or it does

@@ -34,7 +34,15 @@ from gpulayer.core.consensus.messages import Message, SendSnapshot
 from gpulayer.core.gossip.messages import MemberChanged
 from gpulayer.core.inventory import Inventory
 from gpulayer.core.losses import while_away
-from gpulayer.core.orders.messages import FollowOrders, OrdersAsked, OrdersDenied, ReportAnswered, Reported
+from gpulayer.core.orders.messages import (
+    FollowOrders,
+    OrdersAsked,
+    OrdersDenied,
+    OrderStamp,
+    RegistryLearned,
+    ReportAnswered,
+    Reported,
+)
 from gpulayer.core.orders.reports import LogReport, report_of
 from gpulayer.core.replica.messages import (
     AgentEffect,
@@ -149,6 +157,7 @@ class Daemon:
         self._relay: EventRelay | None = None
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
+        self._registry_heard: RegistryLearned | None = None
         self._registry_told: Mapping[NodeId, str] | None = None
         self._trust = TrustFiles(data.path)
         self._certificates = Certificates(node=self._node, config=config, files=self._trust, place=self._place)
@@ -579,12 +588,9 @@ class Daemon:
             seen = state = await self._place.voter.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
             if self._place.leads and (before is None or before.nodes is not state.nodes):
                 self._own_record.say()  # which tells everybody of the marks
+            self._tell_registry()
             mesh = self._place.mesh
             if mesh is not None and state.nodes:
-                registry = {id: node.name for id, node in state.nodes.items()}
-                if registry != self._registry_told:
-                    self._registry_told = registry
-                    mesh.set_registry(registry)
                 mesh.set_ring(state.key_ring)
             self._bump()
 
@@ -599,11 +605,22 @@ class Daemon:
                 self._own_events.leader_named(leader)
         self._bump()
 
-    def _registry_learned(self, nodes: frozenset[NodeId]) -> None:
-        """By the leader's word; where the log lies here, it says so itself."""
-        mesh = self._place.mesh
-        if mesh is not None and not self._place.has_log:
-            mesh.set_registry({node: mesh.name_of(node) for node in nodes})
+    def _registry_learned(self, learned: RegistryLearned) -> None:
+        self._registry_heard = learned
+        self._tell_registry()
+
+    def _tell_registry(self) -> None:
+        """The later of the leader's word and this node's log. Of a leader that is no member here no log is taken."""
+        mesh, state, heard = self._place.mesh, self._place.state, self._registry_heard
+        if mesh is None:
+            return
+        registry = {id: node.name for id, node in state.nodes.items()}
+        agreed = OrderStamp(state.generation, state.term, state.index)
+        if heard is not None and heard.stamp > agreed and not self._place.voter.leads:
+            registry = {id: registry.get(id) or mesh.name_of(id) for id in heard.nodes}
+        if registry and registry != self._registry_told:
+            self._registry_told = registry
+            mesh.set_registry(registry)
 
     def _admission(self) -> Admission:
         voter = self._place.voter

@@ -20,6 +20,7 @@ from gpulayer.core.orders.messages import (
     OrdersConfirmed,
     OrdersDelta,
     OrdersDenied,
+    RegistryLearned,
     ReportAnswered,
     ReturnWanted,
 )
@@ -75,7 +76,7 @@ class Following:
         first: NodeId | None,
         ways: Ways,
         on_orders: Callable[[FollowOrders], None],
-        on_registry: Callable[[frozenset[NodeId]], None],
+        on_registry: Callable[[RegistryLearned], None],
         found: Callable[[], tuple[AttemptId, ...] | None],
         on_lease: Callable[[float], None],
     ) -> None:

@@ -111,7 +111,7 @@ class OrdersHere:
 
     send(leader, message)   to the leader; dropping it is allowed, for it is said again
     on_orders(told)         for the agent, in order: what to do, and whether it is current
-    on_registry(nodes)      who may exist
+    on_registry(learned)    who may exist
     found()                 what a leader is told that had given this node up; None while it is not known yet
     on_lease(since)         what has a lease (`--stop-after`) may go on, counted from then by uptime()
     """
@@ -123,7 +123,7 @@ class OrdersHere:
         *,
         send: Callable[[NodeId, NodeToLeader | LeaseWanted], None],
         on_orders: Callable[[FollowOrders], None],
-        on_registry: Callable[[frozenset[NodeId]], None],
+        on_registry: Callable[[RegistryLearned], None],
         found: Callable[[], tuple[AttemptId, ...] | None] = lambda: (),
         on_lease: Callable[[float], None] = lambda _: None,
         uptime: Callable[[], float] = uptime,
@@ -260,8 +260,8 @@ class OrdersHere:
             case FollowOrders(orders=orders):
                 self._orders = _by_attempt(orders)
                 self._on_orders(effect)
-            case RegistryLearned(nodes=nodes):
-                self._on_registry(nodes)
+            case RegistryLearned():
+                self._on_registry(effect)
             case _:
                 assert_never(effect)
 

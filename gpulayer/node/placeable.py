@@ -23,7 +23,8 @@ class Placeable:
         self._node, self._place, self._table = node, place, table
         self._kept_empty: dict[NodeId, float] = {}
         """Until when."""
-        self._told: Mapping[NodeId, str] = {}
+        self._told: tuple[int, Mapping[NodeId, str]] | None = None
+        """And in which term."""
 
     def now(self) -> Mapping[NodeId, str]:
         """Per node why nothing may be placed there; empty text: it may."""
@@ -50,10 +51,10 @@ class Placeable:
 
     def look(self) -> None:
         """Tells the leader what has changed."""
-        now = self.now()
-        if self._place.leading is not None and now != self._told:
+        leading = self._place.leading
+        if leading is not None and (now := (leading.term, self.now())) != self._told:
             self._told = now
-            self._place.leading.placeable_changed()
+            leading.placeable_changed()
 
     async def run(self) -> None:
         """For good: what comes to an end by itself, as a node that was to be kept empty and did not leave."""

@@ -12,7 +12,7 @@ import trio
 
 from gpulayer.core.cluster.commands import CreateCluster, ReplicaAccepted, ReplicaEnded, WithdrawUnaccepted
 from gpulayer.core.leader import as_command
-from gpulayer.core.orders.messages import FollowOrders, LeaderToNode, NodeToLeader, OrdersConfirmed
+from gpulayer.core.orders.messages import FollowOrders, LeaderToNode, NodeToLeader, OrdersConfirmed, RegistryLearned
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.errors import Refused, Unreachable
 from gpulayer.model.ids import JobId, NodeId
@@ -58,8 +58,8 @@ class Pair:
         if node == HERE and not self.is_cut and not self.drops(message):
             self.here.from_leader(LEADER, message)
 
-    def _learn(self, nodes: frozenset[NodeId]) -> None:
-        self.registry = nodes
+    def _learn(self, learned: RegistryLearned) -> None:
+        self.registry = learned.nodes
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:

@@ -269,7 +269,7 @@ class Follower:
         """Who may exist is no order, and harms nobody if it is forgotten again: it does not wait for the disk."""
         if not heard.registry or (before is not None and before.registry == heard.registry):
             return []
-        return [RegistryLearned(nodes=frozenset(heard.registry))]
+        return [RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)]
 
     def _persisted(self, stamp: OrderStamp) -> list[FollowerEffect]:
         if self._writing is None or self._writing.stamp != stamp:

@@ -193,6 +193,8 @@ class FollowOrders(Struct, frozen=True, kw_only=True):
 
 class RegistryLearned(Struct, frozen=True, kw_only=True):
     nodes: frozenset[NodeId]
+    stamp: OrderStamp
+    """As of when: a copy of the log may know better, or not yet."""
 
 
 FollowerEffect: TypeAlias = ToLeader | Persist | FollowOrders | RegistryLearned

@@ -123,7 +123,7 @@ def test_orders_are_durable_before_anybody_acts_on_them() -> None:
     assert node.effects == [ToLeader(node=LEADER, message=OrdersAsked(serial=1, heard=OrderStamp(0, 0, 0)))]
     node.answer(A, stamp=at(7), registry=(LEADER, HERE))
     assert node.asked(Persist) == [Persist(stamp=at(7), orders=(A,), registry=(LEADER, HERE))]
-    assert node.asked(RegistryLearned) == [RegistryLearned(nodes=frozenset({LEADER, HERE}))]
+    assert node.asked(RegistryLearned) == [RegistryLearned(nodes=frozenset({LEADER, HERE}), stamp=at(7))]
     assert node.told is None
     node.hear(OrdersPersisted(stamp=at(7)))
     assert node.effects == [
@@ -146,7 +146,7 @@ def test_it_asks_every_second_until_it_is_answered() -> None:
 def test_what_was_kept_is_followed_after_a_restart_but_is_not_current() -> None:
     node = Node(HeardOrders(stamp=at(7), orders=(A,), registry=(LEADER,)))
     assert node.effects == [
-        RegistryLearned(nodes=frozenset({LEADER})),
+        RegistryLearned(nodes=frozenset({LEADER}), stamp=at(7)),
         FollowOrders(orders=(A,), is_current=False),
     ]
     node.hear(LeaderReached(node=LEADER))
@@ -188,7 +188,7 @@ def test_the_registry_follows_without_being_sent_whole() -> None:
     node.answer(stamp=at(7), registry=(LEADER, HERE))
     node.write()
     node.say(OrdersDelta(after=at(7), stamp=at(8), admitted=(OTHER,), removed=(HERE,)))
-    assert node.asked(RegistryLearned) == [RegistryLearned(nodes=frozenset({LEADER, OTHER}))]
+    assert node.asked(RegistryLearned) == [RegistryLearned(nodes=frozenset({LEADER, OTHER}), stamp=at(8))]
     node.write()
     assert node.told is None, "the orders are as they were"
 
