@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
+from functools import partial
 from time import perf_counter
 from typing import Any
 from urllib.parse import quote
@@ -22,7 +23,7 @@ from starlette.responses import Response
 from gpulayer.api.forwarding import ask_leader
 from gpulayer.api.query import Query
 from gpulayer.api.requests import ASKED_BY_PEER, LocalRoute, Moment, Moments, answer, moments_of
-from gpulayer.api.streams import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
+from gpulayer.api.streams import KEEPALIVE, Item, Silence, Stream
 from gpulayer.core.cluster.known_jobs import known_jobs, resolve_known_job
 from gpulayer.core.cluster.resolve import resolve_job
 from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
@@ -66,23 +67,21 @@ async def endpoints(request: Request) -> Response:
 
 async def _watch(moments: Moments, job: JobId) -> AsyncIterator[Sequence[Item]]:
     last: list[tuple[int, str, bool]] | None = None
-    said_at = trio.current_time()
+    silence = Silence()
     while True:
         began = perf_counter()
         moment = moments.now()
         documents = await _documents(moments, moment, job)
         shown = [(each["replica"], each["endpoint"], each["verified"]) for each in documents]
         if shown != last:
-            last, said_at = shown, trio.current_time()
+            last = shown
+            silence.broken()
             yield [Item.of(documents)]
-        elif trio.current_time() - said_at >= KEEPALIVE_SECONDS:
-            said_at = trio.current_time()
-            yield KEEPALIVE
         if await _has_ended(moment, job):
             return
         await trio.sleep(min(LOOK_SECONDS, (perf_counter() - began) * PAUSE_PER_LOOK))
-        with trio.move_on_after(LOOK_SECONDS):
-            await moments.node.wait_for_change(moment.version)
+        if await silence.outlasts(partial(moments.node.wait_for_change, moment.version), LOOK_SECONDS):
+            yield KEEPALIVE
 
 
 # --- which job --------------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from starlette.routing import Route
 from gpulayer.api.facade import NodeFacade
 from gpulayer.api.query import Query
 from gpulayer.api.requests import node_of
-from gpulayer.api.streams import KEEPALIVE, Item, Stream, last_event_id, news_or_none
+from gpulayer.api.streams import KEEPALIVE, Item, Silence, Stream, last_event_id
 from gpulayer.core.cluster.resolve import resolve_job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import JobId, NodeId
@@ -50,7 +50,7 @@ async def _answer(request: Request, job: JobId | None) -> Response:
 async def _events(
     node: NodeFacade, after: str | None, job: JobId | None, *, follow: bool, limit: int | None
 ) -> AsyncIterator[Sequence[Item]]:
-    left = limit
+    left, silence = limit, Silence()
     while left is None or left > 0:
         # Taken before reading, or an event could come in between.
         written = node.events.written
@@ -59,10 +59,11 @@ async def _events(
         if page.items:
             if left is not None:
                 left -= len(page.items)
+            silence.broken()
             yield [Item.of(_document(node, event, offset), offset) for offset, event in page.items]
         elif not follow:
             return
-        elif await news_or_none(partial(node.events.wait_for_more, written)) is None:
+        elif await silence.outlasts(partial(node.events.wait_for_more, written)):
             yield KEEPALIVE
 
 

@@ -26,7 +26,7 @@ from gpulayer.api.requests import (
     moments_of,
     node_of,
 )
-from gpulayer.api.streams import KEEPALIVE, Item, Stream, news_or_none
+from gpulayer.api.streams import KEEPALIVE, Item, Silence, Stream
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
 from gpulayer.core.cluster.commands import RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
@@ -145,6 +145,7 @@ async def watch_job(request: Request) -> Response:
 
 async def _statuses(moments: Moments, job_id: JobId) -> AsyncIterator[Sequence[Item]]:
     shown_last: JobView | None = None
+    silence = Silence()
     while True:
         began = perf_counter()
         moment = moments.now()
@@ -155,11 +156,12 @@ async def _statuses(moments: Moments, job_id: JobId) -> AsyncIterator[Sequence[I
         is_news, took_seconds = view != shown_last, perf_counter() - began
         if is_news:
             shown_last = view
+            silence.broken()
             yield [Item.of(await _status(moment, job))]
         if job.outcome is not None:
             return
         await trio.sleep(took_seconds * PAUSE_PER_LOOK)
-        if await news_or_none(partial(moments.node.wait_for_change, moment.version)) is None:
+        if await silence.outlasts(partial(moments.node.wait_for_change, moment.version)):
             yield KEEPALIVE
 
 

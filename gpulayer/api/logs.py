@@ -23,7 +23,7 @@ from gpulayer.api.owners import Owners
 from gpulayer.api.query import Query
 from gpulayer.api.remote_log import RemoteLog
 from gpulayer.api.requests import KnownRoute, moments_of, node_of
-from gpulayer.api.streams import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream, last_event_id
+from gpulayer.api.streams import KEEPALIVE, Item, Silence, Stream, last_event_id
 from gpulayer.core.cluster.known_jobs import as_agreed, known_jobs
 from gpulayer.core.cluster.resolve import check_replica, resolve_job_or_replica
 from gpulayer.model.cluster import ClusterState, Job, Replica
@@ -274,7 +274,7 @@ async def _lines(
             yield _items(kept)
         if tail is not None and not asked.follow:
             return
-        interval, quiet_since = POLL_SECONDS_LEAST, trio.current_time()
+        interval, silence = POLL_SECONDS_LEAST, Silence()
         while True:
             version = node.version_of_view
             asked = _with_added(node, asked)
@@ -287,7 +287,8 @@ async def _lines(
                 await reader.look()
             while (items := await reader.items(is_last=is_last)) is not None:
                 yield items
-                interval, quiet_since = POLL_SECONDS_LEAST, trio.current_time()
+                interval = POLL_SECONDS_LEAST
+                silence.broken()
             if outlived:
                 await _in_thread(partial(reader.merge.drop, outlived))
             if await _go_to_newer_attempts(node, owners, asked, reached, reader):
@@ -296,12 +297,9 @@ async def _lines(
                 if rest := await reader.rest():
                     yield _items(rest)
                 return
-            if trio.current_time() - quiet_since >= KEEPALIVE_SECONDS:
-                quiet_since = trio.current_time()
-                yield KEEPALIVE
             await trio.sleep(PAUSE_SECONDS + PAUSE_SECONDS_PER_REPLICA * len(asked.replicas))
-            with trio.move_on_after(interval):
-                await node.wait_for_change(version)
+            if await silence.outlasts(partial(node.wait_for_change, version), interval):
+                yield KEEPALIVE
             interval = min(POLL_SECONDS_MOST, interval * 1.5)
     finally:
         reader.merge.close()

@@ -7,9 +7,9 @@ chunk, which only the first has.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import TypeVar
 
 import structlog
 import trio
@@ -32,8 +32,6 @@ KEEPALIVE_SECONDS = 15.0
 # As much as goes out with one send: large enough to be fast, small enough that 512 clients take 32 MiB together.
 CHUNK_BYTES = 64 * 1024
 
-T = TypeVar("T")
-
 
 class Item(Struct, frozen=True):
     encoded: bytes
@@ -52,11 +50,23 @@ KEEPALIVE: Sequence[Item] = ()
 Source = AsyncIterator[Sequence[Item]]
 
 
-async def news_or_none(wait: Callable[[], Awaitable[T]]) -> T | None:
-    """What `wait` gives, or None after KEEPALIVE_SECONDS; then the source yields KEEPALIVE and asks again."""
-    with trio.move_on_after(KEEPALIVE_SECONDS):
-        return await wait()
-    return None
+class Silence:
+    """Of a source, since it last yielded: also one that is woken all the time may have nothing to say."""
+
+    def __init__(self) -> None:
+        self.broken()
+
+    def broken(self) -> None:
+        self._until = trio.current_time() + KEEPALIVE_SECONDS
+
+    async def outlasts(self, wait: Callable[[], Awaitable[object]], seconds_max: float = math.inf) -> bool:
+        """Waits for that, but not beyond the time for a KEEPALIVE. True: one is to be yielded now."""
+        with trio.move_on_at(min(self._until, trio.current_time() + seconds_max)):
+            await wait()
+        if trio.current_time() < self._until:
+            return False
+        self.broken()
+        return True
 
 
 def wants_sse(request: Request) -> bool:

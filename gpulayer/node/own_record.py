@@ -171,14 +171,13 @@ class OwnRecord:
         meter = LoadMeter(self._data_dir)
         while True:
             await next_look(LOAD_SECONDS)
-            before = self._load, self._room.mib, self._volumes
             self._load = meter.look()
             free_mib = disk_free_mib(self._data_dir)
             if free_mib is not None:
                 self._room.look(free_mib, sum(order.assignment.disk_mib for order in self._place.orders.values()))
             await self.look_at_volumes()
-            if before != (self._load, self._room.mib, self._volumes):
-                self.say()
+            # Also without news, which costs no traffic: so no change that went untold lasts longer than this.
+            self.say()
 
     async def look_at_volumes(self) -> None:
         """Which of them are there. A file system that hangs takes its own along, and nothing else."""

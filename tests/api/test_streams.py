@@ -9,6 +9,7 @@ import signal
 import socket
 import time
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -240,6 +241,22 @@ def test_a_quiet_stream_shows_that_it_is_alive(daemon: Daemon) -> None:
     assert as_sse.readline() == b":\n"
     assert time.monotonic() - started > 14
     daemon.ask("POST", f"/v1/jobs/{job}/cancel")
+
+
+def test_the_stream_of_a_quiet_job_shows_that_it_is_alive_while_others_come_and_go(daemon: Daemon) -> None:
+    """Each change of anything put its sign of life off, until its client gave it up."""
+    job = daemon.submit("sleep", "300")
+    daemon.wait_for(job, lambda status: status["replicas"][0]["state"] == "ready")
+    streams = [open_stream(daemon, f"/v1/jobs/{job}/{what}") for what in ("watch", "events?follow=1")]
+    with ThreadPoolExecutor(2) as pool:
+        heard = [pool.submit(any, (line == b"\n" for line in stream)) for stream in streams]
+        for _ in range(15):
+            if not (silent := wait(heard, timeout=3).not_done):
+                break
+            daemon.submit("true")
+        daemon.ask("POST", f"/v1/jobs/{job}/cancel")
+    assert not silent
+    assert all(each.result() for each in heard)
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])

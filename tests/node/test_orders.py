@@ -190,7 +190,7 @@ async def test_what_was_being_written_while_the_host_slept_is_not_acted_on_when_
 
 
 async def _is_seen_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """False: the host fell asleep too late, when it was written."""
+    """False: the host fell asleep too late, when it was written; or the leader was asked anew before it was."""
     async with pair(directory) as both:
         both.lead()
         await wait_for(lambda: both.here.is_current)
@@ -204,12 +204,10 @@ async def _is_seen_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> bool:
         before = len(both.told)
         both.asleep += 20.0
         await wait_for(lambda: bool(both.here.orders))
-        assert [(told.is_current, len(told.orders)) for told in both.told[before : before + 2]] == [
-            (False, 0),
-            (False, 1),
-        ]
+        woken, written = ((told.is_current, len(told.orders)) for told in both.told[before : before + 2])
+        assert woken == (False, 0)
         await wait_for(lambda: both.here.is_current)
-        return True
+        return written == (False, 1)
 
 
 async def test_without_confirmations_orders_are_not_current_after_three_seconds(tmp_path: Path) -> None:
