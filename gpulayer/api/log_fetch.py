@@ -31,6 +31,10 @@ class Fetching:
         self._owners = owners
         self._not_before: dict[NodeId, float] = {}
 
+    def end_pauses(self) -> None:
+        """Before a log is read for the last time: its node may be back."""
+        self._not_before.clear()
+
     async def look(self, logs: Iterable[RemoteLog]) -> None:
         """For news in logs that had come to their end."""
         await self._fetch([log for log in logs if log.is_worth_a_look])

@@ -214,7 +214,7 @@ class _Reader:
 
     def __init__(self, node: NodeFacade, owners: Owners, asked: _Asked) -> None:
         self.merge = Merge(since_utc=asked.since_utc, places=asked.after)
-        self._fetching = Fetching(node, owners)
+        self.fetching = Fetching(node, owners)
         self._is_wanted = asked.is_wanted
 
     async def add(self, wanted: Wanted, *, tail: int | None = None) -> None:
@@ -227,7 +227,7 @@ class _Reader:
         await _in_thread(self.merge.until_now)
 
     async def look(self) -> None:
-        await self._fetching.look(self.merge.remote)
+        await self.fetching.look(self.merge.remote)
 
     async def lines(self) -> list[Json] | None:
         """The next ones that are wanted, perhaps none of these; None where there are no more now."""
@@ -246,7 +246,7 @@ class _Reader:
     async def _next(self, read: Callable[[], T]) -> T:
         """What it reads, as soon as that is not held up by what has to be fetched."""
         while True:
-            await self._fetching.fill(self.merge.remote)
+            await self.fetching.fill(self.merge.remote)
             found = await _in_thread(read)
             # An attempt on another node may just have had its turn.
             if found or not self.merge.is_behind:
@@ -281,6 +281,8 @@ async def _lines(
             # Asked before the files are read: what a job wrote before it ended is there when it has ended.
             is_last = not asked.follow or _is_over(node, asked, reader.merge.copies)
             outlived = _outlived(node, asked, reader.merge.copies)
+            if is_last or outlived:
+                reader.fetching.end_pauses()
             if is_last:
                 await reader.until_now()
             else:

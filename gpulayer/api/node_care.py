@@ -106,10 +106,8 @@ async def drained(request: Request) -> Response:
 async def remove(request: Request) -> Response:
     node, named = _asked(request)
     is_abandoned = parse_removal(body_of(request))
-    seen = node.table().nodes.get(named)
     name = node.state.nodes[named].name
-    if named == node.node_id or (seen is not None and seen.state in ("alive", "suspect")):
-        raise Refused(f"{name} is there", hint=f"run gpulayer leave on {name}: that takes it out of the cluster")
+    seen = _away(node, named, name)
     what = _may_run_on(node.table(), seen) if seen is not None else ""
     if what and not is_abandoned and await node.host_answers(named):
         raise Refused(
@@ -126,6 +124,7 @@ async def remove(request: Request) -> Response:
             f"{name} has a vote, and no other node could take it over within {VOTE_SECONDS:g} s",
             hint="gpulayer cluster status shows who votes, and who is missing",
         )
+    seen = _away(node, named, name)  # still
     if is_abandoned and (held := node.state.assignments(named)):
         outcomes = outcomes_said(seen.replicas) if seen is not None else {}
         why = Reason(code="node_lost", text=f"{name} was removed, and its replicas were given up with it")
@@ -135,6 +134,14 @@ async def remove(request: Request) -> Response:
         await node.propose(lost)
     await node.propose(RemoveNode(node=named))
     return answer({"name": name, "id": named})
+
+
+def _away(node: NodeFacade, named: NodeId, name: str) -> NodeSeen | None:
+    """How it is seen; Refused where it is there."""
+    seen = node.table().nodes.get(named)
+    if named == node.node_id or (seen is not None and seen.state in ("alive", "suspect")):
+        raise Refused(f"{name} is there", hint=f"run gpulayer leave on {name}: that takes it out of the cluster")
+    return seen
 
 
 def _may_run_on(table: Table, away: NodeSeen) -> str:

@@ -191,7 +191,9 @@ class Owners:
         return self._roots.get((owner, self._epoch(owner)))
 
     def _note_root(self, owner: NodeId, attempt: AttemptId, sandbox: str) -> None:
-        if sandbox and len(self._roots) < ROOTS_MAX:
+        if len(self._roots) >= ROOTS_MAX:
+            del self._roots[next(iter(self._roots))]  # the oldest
+        if sandbox:
             self._roots[owner, self._epoch(owner)] = sandbox.removesuffix(str(attempt))
 
     def _epoch(self, owner: NodeId) -> int:

@@ -105,7 +105,7 @@ class RemoteLog:
 
     def stop_at_present_end(self) -> None:
         """Where that is, its node says: it has to be asked once more."""
-        self._is_until_now, self._until, self.is_behind = True, None, not self._is_missing
+        self._is_until_now, self._until, self.is_behind = True, None, True
 
     def go_on(self) -> None:
         self._is_until_now, self._until, self._seen = False, None, None
