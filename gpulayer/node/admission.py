@@ -33,6 +33,8 @@ REACH_SECONDS = 2.0
 # A daemon that has ended is taken for alive until gossip is sure of it, and whoever set up its host anew asks by then.
 DOUBT_SECONDS = 8.0
 AT_A_TIME_MAX = 16
+# Told to a host that joins: more than enough to meet everybody.
+PEERS_TOLD_MAX = 16
 # No route to there from here, no matter how long is waited. (EHOSTUNREACH may be a host that is slow to answer ARP.)
 _UNROUTABLE = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EINVAL})
 
@@ -104,7 +106,7 @@ class Admission(Struct, frozen=True, kw_only=True):
             ca_certificate_pem=state.authority.certificate_pem,
             key_ring=state.key_ring,
             voter=self.voter,
-            peers=self.peers(),
+            peers=self.peers()[:PEERS_TOLD_MAX],
             warnings=tuple(filter(None, (trouble, before))),
         )
 

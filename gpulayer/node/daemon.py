@@ -8,6 +8,7 @@ go on. starting.py makes one; what handlers see of it is facade.py.
 from __future__ import annotations
 
 import json
+import math
 import os
 import secrets
 from collections.abc import Callable, Mapping
@@ -362,7 +363,8 @@ class Daemon:
             registry=registry,
             cache=PeerCache(self._data.path / "peers.json"),
             seeds=self._config.seeds,
-            leader=first,
+            # Who leads turns away whom its registry lacks; that of one who has only led last may be old.
+            leader=first if first != self._node or self._is_alone else None,
             entropy=secrets.token_bytes(64),
             on_frame=self._peer_frame,
             on_link=self._link_changed,
@@ -371,6 +373,7 @@ class Daemon:
             on_change=self._bump,
             on_join=self._following.admit,
             on_bulk=self._serve_peer,
+            known_until_utc=self._known_until_utc,
         )
         mesh.set_ring(self._place.state.key_ring)
         self._place.mesh, self._place.bulk = mesh, BulkRequests(mesh.open_stream)
@@ -553,7 +556,6 @@ class Daemon:
                 send=place.send,
                 tell_all=place.tell_all,
                 answers=place.answers,
-                peers=place.peers,
                 keys_held=place.keys_held,
                 sights=place.sights,
                 host_answers=place.host_answers,
@@ -621,6 +623,13 @@ class Daemon:
         if registry and registry != self._registry_told:
             self._registry_told = registry
             mesh.set_registry(registry)
+
+    def _known_until_utc(self) -> float:
+        """Cluster time after which voters may have joined that nobody can tell this node of."""
+        agreement = self._place.voter.agreement
+        if agreement is None or not agreement.tip.nodes or self._following.is_current:
+            return math.inf
+        return agreement.tip.time_utc
 
     def _admission(self) -> Admission:
         voter = self._place.voter
@@ -790,7 +799,7 @@ class Daemon:
     async def _serve_peer(self, run: Run, stream: FrameStream) -> None:
         if stream.hello is not None and stream.hello.use == "raft":
             assert self._log_links is not None
-            await self._log_links.links.serve(run, stream)
+            await self._log_links.serve(run, stream)
             return
         await self._peers_served.wait()
         assert self._peer_api is not None

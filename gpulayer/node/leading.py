@@ -40,7 +40,6 @@ from gpulayer.core.losses import (
 )
 from gpulayer.core.orders.messages import LeaseGiven, LeaseWanted, OrdersAsked, OrdersHeard, Reported, Returned
 from gpulayer.core.placement.plan import Planner
-from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
@@ -96,8 +95,6 @@ class Outside(Struct, frozen=True, kw_only=True):
     tell_all: Callable[[PeerFrame], None]
     answers: Callable[[NodeId], Awaitable[bool]]
     """Whether a run of that node is alive now, asked and not remembered."""
-    peers: Callable[[], tuple[tuple[NodeId, Address], ...]]
-    """Where members are reached, this node first."""
     keys_held: Callable[[], Mapping[NodeId, tuple[int, ...]]]
     """Of each member that is not dead or gone: the gossip keys that it can open."""
     sights: Callable[[], Mapping[NodeId, Sight]]

@@ -60,7 +60,8 @@ class LogLinks:
         self._is_restored = is_restored
         self._is_needless = trio.Event()
         """The cluster that the backup is of goes on."""
-        self._appended_at = 0.0
+        self._looks_unheard = 0
+        """In a row, with a leader and no word of its log. Not seconds, in which this process may have stood still."""
         self._was_member = False
         self._is_opening = False
         self.distrusted: dict[NodeId, str] = {}
@@ -71,6 +72,7 @@ class LogLinks:
         """Of the cluster, by the word of whoever sends us the log."""
         self._epochs: dict[NodeId, int] = {}
         """Of the runs that were heard last."""
+        self._runs = trio.Event()
         self._nursery: trio.Nursery | None = None
         self.links = VoterLinks(
             Outside(
@@ -86,18 +88,24 @@ class LogLinks:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """For good."""
-        self._appended_at = trio.current_time()
         async with trio.open_nursery() as self._nursery:
             await self._nursery.start(self.links.run)
             if self._voter.agreement is not None:
                 self.members_changed(self._voter.agreement.consensus.config, True)
             self._nursery.start_soon(self._end_if_needless)
+            self._runs.set()
             task_status.started()
             while True:
                 await next_look(LOOKS_SECONDS)
                 await self._remember()
+                self._looks_unheard = self._looks_unheard + 1 if self._has_leader() else 0
                 if self._is_surplus():
                     await self._voter.discard()
+
+    async def serve(self, run: Run, stream: FrameStream) -> None:
+        """A link that another member has opened, perhaps before this runs; until its end."""
+        await self._runs.wait()
+        await self.links.serve(run, stream)
 
     async def _end_if_needless(self) -> None:
         await self._is_needless.wait()
@@ -128,7 +136,7 @@ class LogLinks:
         agreement = self._voter.agreement
         if agreement is None or self._voter.failed is not None:
             return False
-        is_unheard = self._has_leader() and trio.current_time() - self._appended_at > UNHEARD_SECONDS
+        is_unheard = self._looks_unheard * LOOKS_SECONDS > UNHEARD_SECONDS
         return agreement.is_surplus(was_member=self._was_member, is_unheard=is_unheard)
 
     # --- what others say ----------------------------------------------------------------------------------------------
@@ -167,7 +175,7 @@ class LogLinks:
         self._marks.heard(run.node, run.epoch, message)
         self._tell_heard(run)
         if isinstance(message, Append):
-            self._appended_at = trio.current_time()
+            self._looks_unheard = 0
             if not self._voter.has_log and not self._is_opening:
                 assert self._nursery is not None, "it runs"
                 self._is_opening = True

@@ -142,18 +142,20 @@ class Mesh:
         on_change: Callable[[], None],
         on_join: Callable[[JoinRequest, Address], Awaitable[JoinAccepted | JoinRejected]],
         on_bulk: Callable[[Run, FrameStream], Awaitable[None]],
+        known_until_utc: Callable[[], float] = lambda: math.inf,
         profile: Profile | None = None,
         uptime: Callable[[], float] = uptime,
     ) -> None:
         """`registry`: the names of those that are admitted, as far as known. `leader`: who led last. `entropy`: 64
-        bytes of chance. `uptime`: of the host, in seconds, its sleep included.
+        bytes of chance. `uptime`: of the host, in seconds, its sleep included. `known_until_utc`: who was certified
+        later may be a voter though the registry lacks it.
 
         Callbacks without `await` never wait: `on_frame` gets what is not gossip's, `on_link` is told whether a link to
         a node stands, `on_member` of what changed in a member, `on_record` whose record has changed, `on_change`
         that the table has."""
         profile = profile or Profile()
         self.name, self.cluster_id, self.leader = name, cluster_id, leader
-        self._own_run, self._uptime = own, uptime
+        self._own_run, self._uptime, self._known_until_utc = own, uptime, known_until_utc
         self._trust, self._cache, self._seeds = trust, cache, tuple(seeds)
         self._on_frame, self._on_link, self._on_member = on_frame, on_link, on_member
         self._on_record, self._on_change, self._on_bulk = on_record, on_change, on_bulk
@@ -351,6 +353,7 @@ class Mesh:
             now = trio.current_time()
             self._entered = {node: at for node, at in self._entered.items() if node in names} | dict.fromkeys(come, now)
         self._registry = dict(names)
+        self._cache.update((), gone=gone)
         self._removed -= names.keys()
         self._parting = {node: until for node, until in self._parting.items() if node not in names}
         for node in gone:
@@ -620,7 +623,7 @@ class Mesh:
         return NODE_ID_PATTERN.sub(named, text)
 
     def _remember(self, member: Member, name: str) -> None:
-        if member.addresses:
+        if member.addresses and member.id not in self._parting:
             peer = CachedPeer(id=member.id, name=name, addresses=member.addresses, epoch=member.run.epoch)
             self._cache.update([peer])
 
@@ -641,8 +644,14 @@ class Mesh:
         """Who may have more than gossip: the keys, and answers."""
         return self._registry is None or node in self._registry
 
+    def _may_be_new_voter(self, stream: FrameStream) -> bool:
+        """It may need this node's vote before anybody can tell of it (Ongaro's dissertation, §4.1). Whom the log here
+        has removed was certified before that."""
+        is_of_log = stream.hello is not None and stream.hello.use == "raft"
+        return is_of_log and stream.certified_at_utc > self._known_until_utc()
+
     async def _stream_opened(self, run: Run, stream: FrameStream) -> None:
-        if self._is_admitted(run.node) or run.node in self._parting:
+        if self._is_admitted(run.node) or run.node in self._parting or self._may_be_new_voter(stream):
             await self._on_bulk(run, stream)
         else:
             log.warning("bulk.refused", node=run.node)
@@ -675,7 +684,9 @@ class Mesh:
             self._on_link(node, False)
 
     def _frame(self, run: Run, frame: PeerFrame) -> None:
-        self._disowned = ""  # a link alone is no proof: who has opened it may think better of it
+        # Neither a link is proof, nor the word of another one, who may have forgotten that this node was removed.
+        if self.leader in (run.node, self._own_run.node):
+            self._disowned = ""
         match frame:
             case GossipFrame(payload=payload):
                 try:

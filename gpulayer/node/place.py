@@ -21,8 +21,6 @@ from gpulayer.node.voter import Voter
 from gpulayer.runtime.knock import is_anybody_there
 from gpulayer.wire.peer import PeerFrame
 
-# Told to a host that joins: more than enough to meet everybody.
-PEERS_TOLD_MAX = 16
 # Of a host that is doubted: long for a network, short beside the seconds in which it is judged.
 TRY_SECONDS = 0.5
 ENDPOINTS_TRIED = 16
@@ -143,7 +141,7 @@ class Place:
         members = sorted(self.mesh.gossip.members().values(), key=lambda member: member.id != own)
         return tuple(
             (member.id, member.addresses[0]) for member in members if member.state != "left" and member.addresses
-        )[:PEERS_TOLD_MAX]
+        )
 
     def keys_held(self) -> Mapping[NodeId, tuple[int, ...]]:
         """Of each member that is not dead or gone: the gossip keys that it can open."""

@@ -600,6 +600,8 @@ class PeerLinks:
         key = (refusal.node or refusal.address.host, refusal.code, refusal.by_us)
         now = trio.current_time()
         if now < self._said.get(key, -math.inf) + SAY_AGAIN_SECONDS:
+            if refusal.code == "not_a_member":  # no mere warning: whether `leave` works depends on it
+                self._on_refused(refusal)
             return
         self._said[key] = now
         self._said.move_to_end(key)

@@ -228,6 +228,11 @@ def identity_of(certificate: Mapping[str, Any] | str | bytes | x509.Certificate)
     return Identity(found[0][1], NodeId(found[0][2]))
 
 
+def issued_at_utc(certificate: Mapping[str, Any]) -> float:
+    """Of a verified peer's `getpeercert()`: whole seconds, by the clock of who led then."""
+    return ssl.cert_time_to_seconds(certificate["notBefore"]) + BACKDATED.total_seconds()
+
+
 def check_issued(certificate_pem: str, authority_pem: str) -> None:
     """That the CA has signed it. PermissionDenied."""
     try:

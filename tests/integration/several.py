@@ -39,6 +39,15 @@ class Hosts:
             wait_for(lambda: all(member["lag"] == 0 for member in self.status()["members"]), what=self.status)
         return self
 
+    def join(self, by: Daemon) -> Daemon:
+        """One more, which has the log when this returns."""
+        name = f"n{len(self.all) + 1}"
+        self.all.append(new := Daemon(by.home.parent / name, name=name, peer_port=free_port()))
+        token = once_led(lambda: by.call("POST", "/v1/join-tokens", {"advertise": "127.0.0.1"}))["token"]
+        new.start("--join", f"127.0.0.1:{by.peer_port}", env={"GPULAYER_JOIN_TOKEN": token})
+        wait_until_caught_up(new)
+        return new
+
     def end(self) -> None:
         with ExitStack() as stack:
             for each in self.all:
@@ -109,3 +118,10 @@ def stale_jobs_of(node: Daemon) -> set[str]:
 def wait_for_copy(node: Daemon, jobs: set[str]) -> None:
     """Until its own copy of the log has them: jobs_of() is the leader's word."""
     wait_for(lambda: jobs <= stale_jobs_of(node), what=node.log_tail)
+
+
+def wait_until_caught_up(node: Daemon) -> None:
+    wait_for(
+        lambda: (node.name, 0) in {(each["name"], each["lag"]) for each in node.by_leader()["members"]},
+        what=node.log_tail,
+    )

@@ -2,35 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from gpulayer.runtime import trust
 from tests.integration.daemon import SECONDS_MAX, Daemon, standing_still, wait_for
-from tests.integration.several import SLEEP, Hosts, add
-from tests.own_ports import free_port
+from tests.integration.programs import sh
+from tests.integration.several import SLEEP, Hosts, add, wait_for_copy, wait_until_caught_up
 
 
-def test_a_standby_takes_the_log_from_a_leader_that_joined_while_it_was_away(
-    cluster: Callable[[int], Hosts], tmp_path: Path
-) -> None:
+def test_a_standby_takes_the_log_from_a_leader_that_joined_while_it_was_away(cluster: Callable[[int], Hosts]) -> None:
     """By its own log that one was no member, and so it never got the entry that says otherwise."""
     hosts = cluster(2)
     first, away = hosts.all
     away.stop()
-    new = Daemon(tmp_path / "n3", name="n3", peer_port=free_port())
-    hosts.all.append(new)
-    token = first.call("POST", "/v1/join-tokens", {"advertise": "127.0.0.1"})["token"]
-    new.start("--join", f"127.0.0.1:{first.peer_port}", env={"GPULAYER_JOIN_TOKEN": token})
-
-    def has_caught_up(node: Daemon) -> bool:
-        return (node.name, 0) in {(each["name"], each["lag"]) for each in new.by_leader()["members"]}
-
-    wait_for(lambda: has_caught_up(new))
+    new = hosts.join(first)
     wait_for(lambda: first.cli("leave").returncode == 0, what=first.log_tail)
     away.start("--join", f"127.0.0.1:{new.peer_port}")
-    wait_for(lambda: has_caught_up(away), what=away.log_tail)
+    wait_until_caught_up(away)
 
 
 def test_a_node_with_a_new_address_gets_its_certificate_when_somebody_leads_again(
@@ -62,3 +52,79 @@ def test_who_follows_the_events_goes_on_with_those_of_the_next_leader(cluster: C
     pool.shutdown(wait=False)
     assert told.result(SECONDS_MAX)
     events.close()
+
+
+def test_a_voter_that_returns_makes_a_majority_with_one_that_joined_meanwhile(cluster: Callable[[int], Hosts]) -> None:
+    """It took nothing from a node that its log did not know, and no leader was there to tell it."""
+    hosts = cluster(3)
+    dies, away, leaves = hosts.all
+    away.stop()
+    time.sleep(1.0)  # a certificate tells its time in whole seconds
+    new = hosts.join(dies)
+    wait_for(lambda: not leaves.is_running or leaves.cli("leave").returncode == 0, what=leaves.log_tail)
+    wait_for_copy(new, {add(dies, "before")})
+    assert new.by_leader()["voters"] == ["n1", "n2", "n4"]
+    dies.kill9()
+    away.start()
+    add(new, "after")
+
+
+def test_who_led_last_does_not_disown_a_node_that_joined_after_its_end(cluster: Callable[[int], Hosts]) -> None:
+    """That one then advised `leave`, which removes the newest log there is."""
+    hosts = cluster(3)
+    led = hosts.leader()
+    others = [each for each in hosts.all if each is not led]
+    led.kill9()
+    new = hosts.join(others[0])
+    for each in others:
+        each.kill9()
+    led.start("--join", f"127.0.0.1:{new.peer_port}")
+    wait_for(lambda: new.name in [each["name"] for each in led.call("GET", "/v1/nodes")], what=led.log_tail)
+    assert "no member" not in str(new.call("GET", "/v1/status")["warnings"])
+
+
+def remove(node: Daemon, *, by: Daemon) -> None:
+    node.kill9()
+    wait_for(lambda: by.request("POST", f"/v1/nodes/{node.name}/remove", {})[0] in (200, 404))
+    wait_for(lambda: node.name not in [each["name"] for each in by.call("GET", "/v1/nodes")])
+
+
+def test_a_removed_node_can_leave_though_one_that_has_forgotten_it_speaks_to_it(
+    cluster: Callable[[int], Hosts],
+) -> None:
+    """Any word made it a member again in its own eyes, and `leave` waited for a leader."""
+    hosts = cluster(3)
+    *others, removed = hosts.all
+    remove(removed, by=others[0])
+    hosts.wait_for_members(voters=1, standbys=1)
+    leader = hosts.leader()
+    forgets = next(each for each in others if each is not leader)
+    forgets.restart9()
+    removed.start()
+    wait_for(lambda: removed.call("GET", f"/v1/nodes/{forgets.name}")["state"] == "alive")
+    wait_for(lambda: "no member" in str(removed.call("GET", "/v1/status")["warnings"]), what=removed.log_tail)
+    done = removed.cli("leave", "--stop-all")
+    assert done.returncode == 0, done.stderr
+
+
+def test_the_last_node_does_not_miss_one_that_was_removed(cluster: Callable[[int], Hosts]) -> None:
+    last, removed = cluster(2).all
+    remove(removed, by=last)
+    last.stop()
+    assert last.start().call("GET", "/v1/nodes/n1")["conditions"] == []
+
+
+def test_who_follows_a_job_gets_its_last_lines_from_a_daemon_that_is_just_back(cluster: Callable[[int], Hosts]) -> None:
+    """That node was not to be asked again yet, and the stream ended as if it were whole."""
+    asked, runs = cluster(2).all
+    asked.call("POST", "/v1/nodes/n1/cordon")
+    go = runs.home / "go"
+    job = asked.batch(sh(f"echo begun; while [ ! -e {go} ]; do sleep 0.2; done; echo result"))
+    lines = asked.client().job(job).logs(follow=True)
+    assert any(line.text == "begun" for line in lines)
+    runs.kill9()
+    assert any(line.kind == "gap" for line in lines)
+    runs.start()
+    wait_for(lambda: asked.call("GET", "/v1/nodes/n2")["state"] == "alive")
+    go.touch()
+    assert "result" in [line.text for line in lines]

@@ -50,7 +50,6 @@ async def leading(path: Path) -> AsyncIterator[House]:
         send=lambda node, frame: sent.append(frame),
         tell_all=sent.append,
         answers=_not_there,
-        peers=tuple,
         keys_held=dict,
         sights=dict,
         host_answers=_not_there,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -54,6 +56,7 @@ async def running(
     registry: tuple[NodeId, ...] = (OWN, VOTER, OTHER),
     uptime: Callable[[], float] = uptime,
     given_early: KeyRing = RING,
+    known_until_utc: float = math.inf,
 ) -> AsyncIterator[tuple[Mesh, Address]]:
     """The mesh of OWN, and where it is."""
     contexts_of(directory / OWN, OWN)
@@ -85,6 +88,7 @@ async def running(
             on_change=lambda: None,
             on_join=_no_join,
             on_bulk=bulk,
+            known_until_utc=lambda: known_until_utc,
             uptime=uptime,
         )
         async with trio.open_nursery() as nursery:
@@ -144,7 +148,7 @@ async def test_a_certificate_alone_opens_no_link_to_who_has_the_log(tmp_path: Pa
     async with running(tmp_path, voter=OWN, registry=(OWN, VOTER)) as (_, at), end(tmp_path, OTHER) as other:
         tell(other, at, KeyRingWanted(have=0))
         await wait_for(lambda: other.refusals)
-        assert [refusal.code for refusal in other.refusals] == ["not_a_member"]
+        assert {refusal.code for refusal in other.refusals} == {"not_a_member"}
 
 
 async def test_who_is_in_no_registry_gets_neither_keys_nor_answers(tmp_path: Path) -> None:
@@ -161,6 +165,21 @@ async def test_who_is_in_no_registry_gets_neither_keys_nor_answers(tmp_path: Pat
         mesh.set_registry({node: str(node) for node in (OWN, VOTER, OTHER)})
         tell(other, at, KeyRingWanted(have=0))
         await wait_for(lambda: rings_of(other))
+
+
+@pytest.mark.parametrize(("use", "certified_later_seconds"), [("raft", -3600), ("bulk", 3600)])
+async def test_a_stranger_is_heard_only_about_the_log_and_only_if_it_is_newer_than_that(
+    tmp_path: Path, use: str, certified_later_seconds: int
+) -> None:
+    known_until_utc = time.time() - certified_later_seconds
+    async with (
+        running(tmp_path, registry=(OWN, VOTER), known_until_utc=known_until_utc) as (_, at),
+        end(tmp_path, OTHER) as other,
+    ):
+        stream = await other.links.open_stream(OWN, (at,), use=use)
+        with trio.fail_after(60), pytest.raises(LinkEnded) as caught:
+            await stream.receive_frame()
+        assert caught.value.code == "not_a_member"
 
 
 async def test_what_gossip_warns_of_names_nodes_as_people_do(tmp_path: Path) -> None:

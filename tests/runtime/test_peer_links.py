@@ -435,7 +435,7 @@ async def test_a_node_that_was_removed_is_told_so(tmp_path: Path) -> None:
     async with end(tmp_path, "n1", is_allowed=lambda node: node != "n2") as n1, end(tmp_path, "n2") as n2:
         n2.say(n1)
         await wait_for(lambda: n2.downs == [("n1", "failed")])
-        assert [refusal.code for refusal in n2.refusals] == ["not_a_member"]
+        assert {refusal.code for refusal in n2.refusals} == {"not_a_member"}
         assert "removed" in n2.refusals[0].hint
         assert n1.ups == []
 

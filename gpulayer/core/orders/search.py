@@ -64,8 +64,7 @@ class LeaderSearch:
     def look(self, voters: Collection[NodeId], now: Instant) -> None:
         """`voters`: those that may be there."""
         if self._agreed is not None:
-            self.asked = self.leader = self._agreed
-            self.deadline = NEVER
+            self._look_at_agreed(self._agreed, now)
             return
         if self.asked is not None and now < self.deadline:
             return
@@ -86,3 +85,14 @@ class LeaderSearch:
         chosen = min(fresh, key=merit)
         self._tried[chosen] = now
         self.asked, self.deadline = chosen, Instant(now + ANSWER_SECONDS)
+
+    def _look_at_agreed(self, leader: NodeId, now: Instant) -> None:
+        """A standby holds no election: by its log one leads still whose host refuses every try at once."""
+        self.leader, self.deadline = leader, NEVER
+        if self.asked == leader:
+            return
+        again_at = Instant(self._tried.get(leader, -NEVER) + PAUSE_SECONDS)
+        if self._missed == leader and now < again_at:
+            self.asked, self.deadline = None, again_at
+        else:
+            self.asked, self._tried[leader] = leader, now

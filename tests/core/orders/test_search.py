@@ -21,6 +21,18 @@ def test_whoever_has_the_log_knows_it_from_there() -> None:
     assert (search.asked, search.leader, search.deadline) == (B, B, NEVER)
 
 
+def test_a_leader_by_the_log_that_cannot_be_reached_is_tried_again_after_a_pause() -> None:
+    """A standby holds no election: it dialled its dead leader 750 times a second."""
+    search = LeaderSearch(None)
+    search.agreed(B)
+    search.look((B,), START)
+    search.unreached(B)
+    search.look((B,), later(0.001))
+    assert (search.asked, search.leader, search.deadline) == (None, B, later(PAUSE_SECONDS))
+    search.look((B,), search.deadline)
+    assert (search.asked, search.deadline) == (B, NEVER)
+
+
 def test_it_begins_with_whom_it_followed_last() -> None:
     search = LeaderSearch(C)
     search.look((), START)
