@@ -170,35 +170,13 @@ class _Guard:
             await send(message)
 
         try:
-            caller, route, matched = await self._judge(scope)
-            body = await _read_body(scope, receive)
-            scope.update(matched)
-            scope[MOMENTS], scope[BODY] = self._moments, body
-            if isinstance(route, LocalRoute):
-                await route.handle(scope, receive, watched_send)
-                return
-            if isinstance(route, ReadRoute) and _takes_stale(scope) and self._node.has_log:
-                await route.handle(scope, receive, _with_age(self._node.age_seconds, watched_send))
-                return
-            assert caller is not None
-            until = trio.current_time() + ELECTION_SECONDS
-            while True:
-                try:
-                    if await self._may_answer(route, scope):
-                        await route.handle(scope, receive, watched_send)
-                    else:
-                        await self._pass_on(caller, scope, receive, watched_send)
-                    return
-                except Unreachable as error:
-                    # Who led when it was asked does not any more, and has done nothing; it may be this node's turn.
-                    if has_started or error.code != "no_leader" or ASKED_BY_PEER in scope:
-                        raise
-                    if trio.current_time() > until or not may_elect(self._node.table()):
-                        if not isinstance(route, KnownRoute):
-                            raise
-                        await route.handle(scope, receive, watched_send)
-                        return
-                    await trio.sleep(LOOKS_SECONDS)
+            await self._answer(scope, receive, watched_send, lambda: has_started)
+            if not has_started and ASKED_BY_PEER not in scope:  # a peer asks whoever leads next
+                raise Unreachable(
+                    f"the daemon of {self._node.node_name} stopped before it had answered",
+                    hint="it may have done what was asked; look before you ask again",
+                    code="no_answer",
+                )
         except Exception as error:  # noqa: BLE001
             # The edge of one request. A stream that began is cut, so that its client knows that there is more.
             if isinstance(error, GpulayerError):
@@ -207,6 +185,38 @@ class _Guard:
                 answer = answer_for_bug(error, scope["method"], scope["path"])
             if not has_started:
                 await _refuse(answer, scope, receive, send)
+
+    async def _answer(self, scope: Scope, receive: Receive, send: Send, has_started: Callable[[], bool]) -> None:
+        """Returns without a word where the daemon stops, or the client goes, meanwhile."""
+        caller, route, matched = await self._judge(scope)
+        body = await _read_body(scope, receive)
+        scope.update(matched)
+        scope[MOMENTS], scope[BODY] = self._moments, body
+        if isinstance(route, LocalRoute):
+            await route.handle(scope, receive, send)
+            return
+        if isinstance(route, ReadRoute) and _takes_stale(scope) and self._node.has_log:
+            await route.handle(scope, receive, _with_age(self._node.age_seconds, send))
+            return
+        assert caller is not None
+        until = trio.current_time() + ELECTION_SECONDS
+        while True:
+            try:
+                if await self._may_answer(route, scope):
+                    await route.handle(scope, receive, send)
+                else:
+                    await self._pass_on(caller, scope, receive, send)
+                return
+            except Unreachable as error:
+                # Who led when it was asked does not any more, and has done nothing; it may be this node's turn.
+                if has_started() or error.code != "no_leader" or ASKED_BY_PEER in scope:
+                    raise
+                if trio.current_time() > until or not may_elect(self._node.table()):
+                    if not isinstance(route, KnownRoute):
+                        raise
+                    await route.handle(scope, receive, send)
+                    return
+                await trio.sleep(LOOKS_SECONDS)
 
     async def _may_answer(self, route: Route, scope: Scope) -> bool:
         """Whether this node's copy of the log will do. A read waits until it is current, also where this node leads: it

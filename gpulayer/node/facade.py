@@ -151,7 +151,7 @@ class Facade:
 
     @property
     def state(self) -> ClusterState:
-        return self._place.state
+        return self._place.voter.last_known
 
     @property
     def observed_state(self) -> ClusterState:

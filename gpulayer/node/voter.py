@@ -1,6 +1,6 @@
 """This node's copy of the log and its part in agreeing on it: core/agreement.py with a disk and links.
 
-Nothing is seen by anyone before it is committed. A node that is no member of the log has an empty one, and gets it when
+Nothing is acted on before it is committed. A node that is no member of the log has an empty one, and gets it when
 a leader wants to have it there; one that was taken out of the members throws it away. The first write that fails ends
 all of this for good, and nothing else of the node: its replicas run on, others vote (lifecycle of a voter's disk, P10).
 """
@@ -213,6 +213,8 @@ class Voter:
         profile: Profile | None = None,
     ) -> None:
         self.own, self.outside = own, outside
+        self._opened_at: int | None = None
+        """The index of the snapshot that the log was opened with."""
         self.state: Watch[ClusterState] = Watch(ClusterState(cluster_id=cluster_id))
         self.standing: Watch[Standing] = Watch(Standing())
         self.failed: StorageFailed | None = None
@@ -324,7 +326,7 @@ class Voter:
             is_lost=is_lost,
         )
         self.store, self.agreement, self._snapshot_index = store, agreement, state.index
-        self._bases = deque([state], maxlen=BASES_KEPT)
+        self._bases, self._opened_at = deque([state], maxlen=BASES_KEPT), state.index
         self._publish(state)
         log.info(
             "voter.recovered", index=consensus.log.last, term=term, snapshot=state.index, digest=digest(state)[:16]
@@ -342,6 +344,12 @@ class Voter:
     async def close(self) -> None:
         if self.store is not None:
             await self.store.close()
+
+    @property
+    def last_known(self) -> ClusterState:
+        """`state`, to be shown. After a start only a leader can say what is committed: until then, all of the log."""
+        state = self.state.value
+        return self.agreement.tip if self.agreement is not None and state.index == self._opened_at else state
 
     @property
     def cluster_id(self) -> str:
@@ -430,7 +438,7 @@ class Voter:
         """How old the state here is at most, as a copy of what was agreed: since a leader was heard; before that, since
         its last entry was made."""
         age = self.agreement.consensus.age(now()) if self.agreement is not None else math.inf
-        return age if age < math.inf else max(0.0, self.outside.now_utc() - self.state.value.time_utc)
+        return age if age < math.inf else max(0.0, self.outside.now_utc() - self.last_known.time_utc)
 
     @property
     def trouble(self) -> str:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 from gpulayer.runtime import trust
-from tests.integration.daemon import SECONDS_MAX, Daemon, standing_still, wait_for
+from tests.integration.daemon import SECONDS_MAX, Daemon, UnixConnection, standing_still, wait_for
 from tests.integration.programs import sh
-from tests.integration.several import SLEEP, Hosts, add, wait_for_copy, wait_until_caught_up
+from tests.integration.several import SLEEP, Hosts, add, stale_jobs_of, wait_for_copy, wait_until_caught_up
 
 
 def test_a_standby_takes_the_log_from_a_leader_that_joined_while_it_was_away(cluster: Callable[[int], Hosts]) -> None:
@@ -128,3 +129,29 @@ def test_who_follows_a_job_gets_its_last_lines_from_a_daemon_that_is_just_back(c
     wait_for(lambda: asked.call("GET", "/v1/nodes/n2")["state"] == "alive")
     go.touch()
     assert "result" in [line.text for line in lines]
+
+
+def test_the_first_that_is_back_after_all_were_down_tells_what_it_knows(cluster: Callable[[int], Hosts]) -> None:
+    """Until somebody led there was "no job", as if all were lost."""
+    hosts = cluster(3)
+    first = hosts[1]
+    job = first.submit(sh("echo begun; sleep 300"), port=False, replicas=3)
+    first.wait_ready(job)
+    wait_for(lambda: first.output(job) == ["begun"] * 3)
+    wait_until_caught_up(first)
+    for each in hosts.all:
+        each.kill9()
+    first.start()
+    assert job in stale_jobs_of(first)
+    assert first.output(job) == ["begun"]
+    assert first.call("GET", "/v1/cluster")["voters"] == ["n1", "n2", "n3"]
+
+
+def test_a_daemon_that_stops_while_it_waits_for_the_leader_says_so(cluster: Callable[[int], Hosts]) -> None:
+    """It answered 500 without a word, which ended a command that would have waited for it."""
+    leader, asked = cluster(2).all
+    with standing_still({leader.pid}), closing(UnixConnection(asked.socket, SECONDS_MAX)) as connection:
+        connection.request("GET", "/v1/events?follow=1")
+        assert all(asked.is_ready() for _ in range(3))  # and has read what came before
+        asked.stop()
+        assert connection.getresponse().status == 503
