@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from urllib.parse import unquote
+from urllib.parse import parse_qs, unquote
 
 import structlog
 import trio
@@ -35,6 +35,8 @@ KEPT_PER_NODE_MAX = 8
 KEPT_MAX = 128
 # Below what a peer takes of one node (64), so that it is said here, and at once, what the matter is.
 UNDER_WAY_PER_NODE_MAX = 60
+# No stream is begun beside so many: it may last for days, and a status or a cancel has to get through.
+STREAMS_PER_NODE_MAX = 56
 # A client may rest while it reads (`| less`), and with it all that is between it and the source. The other ends of
 # links that are dead are found by gossip, and by the kernel where something waits to be sent.
 READER_RESTS_SECONDS_MAX = 3600.0
@@ -69,9 +71,9 @@ class BulkRequests:
     @asynccontextmanager
     async def ask(self, node: NodeId, head: RequestHead) -> AsyncIterator[_Answer]:
         """As NodeFacade.ask()."""
-        if self._under_way[node] >= UNDER_WAY_PER_NODE_MAX:
+        if self._under_way[node] >= (STREAMS_PER_NODE_MAX if _is_stream(head) else UNDER_WAY_PER_NODE_MAX):
             raise Unreachable(
-                f"{UNDER_WAY_PER_NODE_MAX} requests to {node} are under way, no more are begun",
+                f"{self._under_way[node]} requests to {node} are under way, no more are begun",
                 hint="try again, or ask that node itself",
             )
         self._under_way[node] += 1
@@ -182,6 +184,10 @@ async def _asked(node: NodeId, stream: FrameStream, head: RequestHead) -> _Answe
     raise Unreachable(
         f"{node} did not answer within {ANSWER_SECONDS_MAX:g} s", hint="see its daemon's log", code="no_answer"
     )
+
+
+def _is_stream(head: RequestHead) -> bool:
+    return head.path.endswith("/watch") or "follow" in parse_qs(head.query)
 
 
 def _is_repeatable(head: RequestHead) -> bool:

@@ -334,6 +334,7 @@ class Leading:
         if node not in state.nodes or state.authority is None:
             return
         others = {name for other in state.nodes.values() if other.id != node for name in (other.name, other.advertise)}
+        others.discard(state.nodes[node].advertise)  # as when it joined: two may listen on one host
         try:
             names = tuple(name for name in trust.checked_names(wanted.names) if name not in others)
             pem = trust.issue(state.authority, node, state.cluster_id, wanted.public_key_pem, names)

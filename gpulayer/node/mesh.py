@@ -42,6 +42,7 @@ from gpulayer.core.gossip.messages import (
     Warned,
 )
 from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.orders.messages import OrdersConfirmed
 from gpulayer.model.address import Address
 from gpulayer.model.errors import StorageFailed, Unreachable
 from gpulayer.model.ids import NODE_ID_PATTERN, NodeId
@@ -201,7 +202,10 @@ class Mesh:
         self._entered: dict[NodeId, float] = {}
         """Those that were admitted while this node ran, and when it was told."""
         self._removed: set[NodeId] = set()
-        self._disowned = ""
+        self._disowned_by: set[Address] = set()
+        """Who has said that this node is no member, since a leader last treated it as one."""
+        self._proved_wrong: set[Address] = set()
+        """Who had said so before that."""
         self._parting: dict[NodeId, float] = {}
         """Removed a moment ago, and until when they are heard still."""
         self._listening_since = 0.0
@@ -534,8 +538,14 @@ class Mesh:
 
     @property
     def disowned(self) -> str:
-        """What a member says where this node is none any more, and nobody has talked to it since; else empty."""
-        return self._disowned
+        """What a member says where this node is none any more, and no leader has given it orders since; else empty."""
+        if not self._disowned_by:
+            return ""
+        host = min(address.host for address in self._disowned_by)
+        return (
+            f"this node is no member of its cluster any more, says the one at {host}: "
+            "it was removed, or was lost for three days"
+        )
 
     def counters(self) -> dict[str, int]:
         return {
@@ -685,8 +695,9 @@ class Mesh:
 
     def _frame(self, run: Run, frame: PeerFrame) -> None:
         # Neither a link is proof, nor the word of another one, who may have forgotten that this node was removed.
-        if self.leader in (run.node, self._own_run.node):
-            self._disowned = ""
+        if self.leader == self._own_run.node or (self.leader == run.node and isinstance(frame, OrdersConfirmed)):
+            self._proved_wrong |= self._disowned_by
+            self._disowned_by.clear()
         match frame:
             case GossipFrame(payload=payload):
                 try:
@@ -731,10 +742,8 @@ class Mesh:
         if refusal.code == "duplicate_id" and refusal.node is not None:
             self._warn_duplicate(refusal.node, str(refusal.address))
         elif refusal.code == "not_a_member" and not refusal.by_us:
-            self._disowned = (
-                f"this node is no member of its cluster any more, says the one at {refusal.address.host}: "
-                "it was removed, or was lost for three days"
-            )
+            if refusal.address not in self._proved_wrong or (refusal.node is not None and refusal.node == self.leader):
+                self._disowned_by.add(refusal.address)
         elif refusal.code in TOLD_REFUSALS:
             about = refusal.code, refusal.node or refusal.address.host
             self._warn(about, f"{self._with_names(refusal.text)}; {refusal.hint}" if refusal.hint else refusal.text)

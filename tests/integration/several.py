@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.integration.daemon import Answered, Daemon, Json, wait_for
+from tests.integration.daemon import SECONDS_MAX, Answered, Daemon, Json, UnixConnection, wait_for
 from tests.own_ports import free_port
 
 T = TypeVar("T")
@@ -109,10 +110,11 @@ def jobs_of(node: Daemon) -> set[str]:
 
 def stale_jobs_of(node: Daemon) -> set[str]:
     """By its own copy of the log; none while it has none."""
-    try:
-        return {job["id"] for job in node.call("GET", "/v1/jobs?state=all&limit=1000&stale=ok")["jobs"]}
-    except Answered:
-        return set()
+    with closing(UnixConnection(node.socket, SECONDS_MAX)) as connection:
+        connection.request("GET", "/v1/jobs?state=all&limit=1000&stale=ok")
+        answer = connection.getresponse()
+        is_its_own = answer.status == 200 and answer.getheader("Age") is not None
+        return {job["id"] for job in json.load(answer)["jobs"]} if is_its_own else set()
 
 
 def wait_for_copy(node: Daemon, jobs: set[str]) -> None:

@@ -273,4 +273,4 @@ def test_those_who_stood_still_during_a_recovery_give_up_what_they_had(cluster: 
             os.kill(each.pid, signal.SIGCONT)
     wait_for(lambda: all({kept, job} <= stale_jobs_of(each) for each in hosts.all), what=hosts.status)
     assert hosts.wait_for_members(voters=3)["generation"] > 1
-    assert len({json.dumps(sorted(stale_jobs_of(each))) for each in hosts.all}) == 1
+    wait_for(lambda: all(stale_jobs_of(each) == {kept, job} for each in hosts.all))

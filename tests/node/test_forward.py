@@ -334,6 +334,21 @@ async def test_too_many_requests_to_one_node_are_said(tmp_path: Path, monkeypatc
                     pass
 
 
+async def test_streams_leave_room_for_what_is_answered_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sixty clients that waited for their jobs kept every other command from the leader."""
+    monkeypatch.setattr(forward, "STREAMS_PER_NODE_MAX", 1)
+    async with running(tmp_path, "ab") as (a, b), b.http() as client:
+        watch = f"/v1/jobs/{await a.place('web', a)}/watch"
+        async with client.stream("GET", watch):
+            for path, query in ((watch, ""), ("/v1/events", "follow=1")):
+                with pytest.raises(Unreachable, match="under way"):
+                    async with b.ask(
+                        a.node_id, RequestHead(method="GET", path=path, query=query, headers=(), role="admin")
+                    ):
+                        pass
+            assert (await client.get("/v1/jobs")).is_success
+
+
 # --- what only owners know ------------------------------------------------------------------------------------------
 
 

@@ -13,6 +13,7 @@ import trio
 import trio.testing
 
 from gpulayer.core.gossip.messages import Alive
+from gpulayer.core.orders.messages import OrdersConfirmed, OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, Run
@@ -62,7 +63,7 @@ async def running(
     contexts_of(directory / OWN, OWN)
 
     def heard(run: Run, frame: PeerFrame) -> None:
-        raise AssertionError(f"{run} said {frame}")
+        assert isinstance(frame, OrdersConfirmed), f"{run} said {frame}"
 
     async def bulk(run: Run, stream: FrameStream) -> None:
         await echo(run, stream)
@@ -180,6 +181,27 @@ async def test_a_stranger_is_heard_only_about_the_log_and_only_if_it_is_newer_th
         with trio.fail_after(60), pytest.raises(LinkEnded) as caught:
             await stream.receive_frame()
         assert caught.value.code == "not_a_member"
+
+
+async def test_whom_the_leader_has_proved_wrong_does_not_disown_this_node_again(tmp_path: Path) -> None:
+    """As one that leads what was the cluster before it was recovered. Who believes it is advised to leave."""
+    async with (
+        running(tmp_path) as (mesh, at),
+        end(tmp_path, VOTER) as leader,
+        end(tmp_path, OTHER, is_allowed=lambda node: False) as wrong,
+    ):
+
+        async def is_disowned_by_it() -> bool:
+            with pytest.raises(LinkEnded):
+                await mesh.links.open_stream(OTHER, (wrong.address,))
+            return bool(mesh.disowned)
+
+        assert await is_disowned_by_it()
+        tell(leader, at, OrdersConfirmed(stamp=OrderStamp(1, 1, 1)))
+        await wait_for(lambda: not mesh.disowned)
+        assert not await is_disowned_by_it()
+        mesh.follow(OTHER)
+        assert await is_disowned_by_it()
 
 
 async def test_what_gossip_warns_of_names_nodes_as_people_do(tmp_path: Path) -> None:
