@@ -26,6 +26,7 @@ from tests.integration.daemon import (
     end_process,
     environment,
     get,
+    interrupted,
     is_alive,
     living,
     opens_below,
@@ -608,8 +609,7 @@ def test_ctrl_c_before_anything_runs_leaves_nothing(host: Host) -> None:
     for milliseconds in (50, 150, 250, 400, 600, 800, 1000):
         command = host.start("--target", "local", "--", "sleep", "300")
         time.sleep(milliseconds / 1000)
-        interrupt(command)
-        _, stderr = command.communicate(timeout=60)
+        _, stderr = interrupted(command)
         # The first may come before Python itself is ready.
         is_early = "import runpy" in stderr or "Fatal Python error" in stderr
         assert command.returncode in (130, -signal.SIGINT) or is_early, (milliseconds, stderr)

@@ -473,7 +473,7 @@ def remove(path: Path) -> None:
 
 def interrupted(command: subprocess.Popen[str]) -> tuple[str, str]:
     """What it said until Ctrl-C ended it, pressed again if need be: of one that comes right between two instructions,
-    when it is about to wait, Python knows only after the wait."""
+    when it is about to wait, Python knows only after the wait; one in a callback of an import it drops."""
     for _ in range(6):
         os.killpg(command.pid, signal.SIGINT)
         try:
