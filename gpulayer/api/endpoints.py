@@ -22,6 +22,7 @@ from starlette.responses import Response
 
 from gpulayer.api.forwarding import ask_leader
 from gpulayer.api.query import Query
+from gpulayer.api.reach import Claim
 from gpulayer.api.requests import ASKED_BY_PEER, LocalRoute, Moment, Moments, answer, moments_of
 from gpulayer.api.streams import KEEPALIVE, Item, Silence, Stream
 from gpulayer.core.cluster.known_jobs import known_jobs, resolve_known_job
@@ -51,6 +52,11 @@ class Listed(Struct, frozen=True, kw_only=True):
     replica: int
     node: NodeSeen
     endpoint: Endpoint
+    ready_since_utc: float | None
+
+    @property
+    def claim(self) -> Claim:
+        return Claim(node=self.node.id, endpoint=self.endpoint, ready_since_utc=self.ready_since_utc)
 
 
 async def endpoints(request: Request) -> Response:
@@ -154,12 +160,8 @@ async def _documents(moments: Moments, moment: Moment, job: JobId) -> list[Json]
     listed = _listed(moment, job)
     doubtful = frozenset(seen.id for seen in moment.table.nodes.values() if not seen.is_up_to_date)
     moments.reach.forget_but(doubtful)
-    reached = await moments.reach.reached((each.node.id, each.endpoint) for each in listed if each.node.id in doubtful)
-    return [
-        _document(moment, each)
-        for each in listed
-        if each.node.id not in doubtful or (each.node.id, each.endpoint) in reached
-    ]
+    reached = await moments.reach.reached(each.claim for each in listed if each.node.id in doubtful)
+    return [_document(moment, each) for each in listed if each.node.id not in doubtful or each.claim in reached]
 
 
 def _listed(moment: Moment, job: JobId) -> list[Listed]:
@@ -169,7 +171,7 @@ def _listed(moment: Moment, job: JobId) -> list[Listed]:
         if found is None:
             return []
         return [
-            Listed(replica=view.index, node=seen, endpoint=view.endpoint)
+            Listed(replica=view.index, node=seen, endpoint=view.endpoint, ready_since_utc=view.ready_since_utc)
             for view in moment.view(found).replicas
             if view.endpoint is not None and view.node_id is not None
             if (seen := moment.table.nodes.get(view.node_id)) is not None
@@ -178,9 +180,9 @@ def _listed(moment: Moment, job: JobId) -> list[Listed]:
     if known is None:
         return []
     return [
-        Listed(replica=index, node=replica.node, endpoint=replica.said.status.endpoint)
+        Listed(replica=index, node=replica.node, endpoint=status.endpoint, ready_since_utc=status.ready_since_utc)
         for index, replica in sorted(known.replicas.items())
-        if replica.said.status.state == "ready" and replica.said.status.endpoint is not None
+        if (status := replica.said.status).state == "ready" and status.endpoint is not None
         if replica.node.state != "left"
     ]
 

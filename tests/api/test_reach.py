@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from gpulayer.api import reach as reach_module
-from gpulayer.api.reach import Reach
+from gpulayer.api.reach import Claim, Reach
 from gpulayer.model.ids import NodeId
 from gpulayer.model.replica import Endpoint
 from tests.own_ports import free_port
@@ -35,9 +35,9 @@ def connections(listener: socket.socket) -> int:
         count += 1
 
 
-async def is_reached(reach: Reach, endpoint: Endpoint) -> bool:
+async def is_reached(reach: Reach, endpoint: Endpoint, *, ready_since_utc: float = 1.0) -> bool:
     with trio.fail_after(60):
-        return bool(await reach.reached([(AWAY, endpoint)]))
+        return bool(await reach.reached([Claim(node=AWAY, endpoint=endpoint, ready_since_utc=ready_since_utc)]))
 
 
 def test_who_listens_is_reached_and_everybody_is_answered_from_one_try(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,7 +83,7 @@ def test_one_who_asks_and_goes_away_leaves_nobody_waiting() -> None:
                 each.connect_ex((endpoint.address, endpoint.port))
             await trio.sleep(0.05)
             with trio.move_on_after(0.1):
-                await reach.reached([(AWAY, endpoint)])
+                await is_reached(reach, endpoint)
             assert not await is_reached(reach, endpoint)
             for each in kept:
                 each.close()
@@ -96,3 +96,37 @@ def test_what_is_no_address_is_not_reached() -> None:
         assert not await is_reached(Reach(), Endpoint(address="no address", port=80))
 
     trio.run(check)
+
+
+async def test_what_was_reached_is_listed_though_another_request_has_found_its_node_back() -> None:
+    reach = Reach()
+
+    async def forget() -> None:
+        for _ in range(100):
+            await trio.lowlevel.checkpoint()
+            reach.forget_but(frozenset())
+
+    with listening() as (_, endpoint):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(forget)
+            assert await is_reached(reach, endpoint)
+
+
+@pytest.mark.parametrize("steps", range(1, 6))
+async def test_a_try_that_its_asker_broke_off_says_nothing_to_the_next(steps: int) -> None:
+    reach = Reach()
+    with listening() as (_, endpoint):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(is_reached, reach, endpoint)
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            nursery.cancel_scope.cancel()
+        assert await is_reached(reach, endpoint)
+
+
+async def test_a_refusal_does_not_hide_a_later_run_on_the_same_port() -> None:
+    """Nobody may have asked while its node was back."""
+    reach, endpoint = Reach(), Endpoint(address="127.0.0.1", port=free_port())
+    assert not await is_reached(reach, endpoint)
+    with listening(endpoint.port):
+        assert await is_reached(reach, endpoint, ready_since_utc=2.0)
