@@ -1,9 +1,9 @@
 """How fast and how dear gossip is, on simulated time: python -m tests.bench.bench_gossip_sim [what …] [options].
 
 what: power (a host loses power), kill (kill -9 of a daemon), bytes (idle; one phase change a second; starved and loss),
-record (a change at everybody), join (all started together), heal (a partition), hours (false deaths, for long). All of
-them where none is named. Every number is of the product's core, codec and sealing; only the network and the clock are
-simulated: 0.5 to 1.5 ms of latency, 1 % loss unless a row says otherwise.
+record (a change at everybody), last (one just before a kill), join (all started together), heal (a partition), hours
+(false deaths, for long). All of them where none is named. Every number is of the product's core, codec and sealing;
+only the network and the clock are simulated: 0.5 to 1.5 ms of latency, 1 % loss unless a row says otherwise.
 
 More than 150 hosts begin as old acquaintances, save for `join`: how they meet costs more to simulate than all the rest.
 """
@@ -160,6 +160,31 @@ def records(size: int, times: int, seed: int) -> None:
             row(f"a change of {change} B everywhere", size, everywhere, "s", node_seconds, spent())
 
 
+def last_words(size: int, times: int, seed: int) -> None:
+    """A daemon says `starting`, then `ready`, and is killed within 0.3 s. 30 s stand for never."""
+    cluster = settled(seed, size)
+    chance = cluster.stream("last words")
+    for whose, hosts in (("a follower", cluster.hosts[1:]), ("the leader", cluster.hosts[:1])):
+        found, began_at = [], cluster.now
+        with timed() as spent:
+            for _ in range(times):
+                host, value = chance.choice(hosts), chance.randbytes(400)
+                assert host.process is not None
+                for said in (bytes(400), value):
+                    host.process.set_own({KEY: said})
+                    cluster.run(chance.uniform(0.01, 0.3))
+                cluster.kill(host)
+                killed_at = cluster.now
+                for process in cluster.processes():
+                    while process.gossip.record(host.disk.node).get(KEY) != value and cluster.now < killed_at + 30.0:
+                        cluster.run(0.02)
+                found.append(cluster.now - killed_at)
+                cluster.start(host)
+                cluster.settle(60.0)
+                cluster.run(3.0)
+            row(f"last word of {whose} everywhere", size, found, "s", (cluster.now - began_at) * size, spent())
+
+
 def joins(size: int, times: int, seed: int) -> None:
     found, node_seconds = [], 0.0
     with timed() as spent:
@@ -216,7 +241,7 @@ def hours(size: int, seconds: float, seed: int, loss: float, is_stressed: bool) 
             print(opinions.told(opinions.false_deaths()[:20]))
 
 
-WHAT = ("power", "kill", "bytes", "record", "join", "heal", "hours")
+WHAT = ("power", "kill", "bytes", "record", "last", "join", "heal", "hours")
 
 
 def main() -> None:
@@ -238,6 +263,8 @@ def main() -> None:
             cost(size, arguments.seed)
         if "record" in arguments.what:
             records(size, arguments.times, arguments.seed)
+        if "last" in arguments.what:
+            last_words(size, arguments.times, arguments.seed)
         if "join" in arguments.what:
             joins(size, min(arguments.times, 20), arguments.seed)
         if "heal" in arguments.what:

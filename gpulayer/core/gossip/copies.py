@@ -7,6 +7,7 @@ a large record goes down a tree of many instead of being drawn from its owner by
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
@@ -48,6 +49,8 @@ SYNC_SOON = 1.0
 # Who ends each link at once wants nothing of us, and a sync would open the next one.
 MEET_AGAIN = 1.0
 MEMBERS_PER_MESSAGE = 64
+# To so many members the leader pushes its own record, as all others push theirs to it.
+LEADER_PUSHES = 2
 # Records that one answer to a sync carries; what is left is pulled.
 SYNC_RECORDS_BYTES_MAX = 4 * 1024 * 1024
 
@@ -128,8 +131,8 @@ class Copies:
         self._outbox.do(RecordChanged(node=own.id, keys=keys, is_complete=True))
         self._tell_own_version(now)
         deltas = self._records.deltas(own.id, before, FRAME_ROOM)
-        if self.leader is not None and self.leader != own.id and self._members.is_live(self.leader):
-            self._outbox.frame(self.leader, [self._members.word_of(own.id), *deltas])
+        for node in self._told_first():
+            self._outbox.frame(node, [self._members.word_of(own.id), *deltas])
         # One that is still being told is told again from where it began, or those who missed it could not go on.
         pending = self._spread.pending(own.id, Delta)
         if isinstance(pending, Delta):
@@ -138,6 +141,14 @@ class Copies:
             deltas = longer if self._rides_along(longer) else deltas
         if self._rides_along(deltas):
             self._spread.add(deltas[0], now, is_urgent=False, times=self._profile.delta_owner_transmissions)
+
+    def _told_first(self) -> list[NodeId]:
+        """Who gets a change at once, so that it outlives this daemon. Always the same ones: a delta joins on to the one
+        before."""
+        if self.leader == self._members.own.id:
+            well = (node for node in self._members.live if node not in self._members.suspects)
+            return heapq.nsmallest(LEADER_PUSHES, well)
+        return [self.leader] if self.leader is not None and self._members.is_live(self.leader) else []
 
     def outbid(self, version: tuple[int, int], now: Instant) -> None:
         """Somebody has a record of our run that is newer than ours."""
@@ -168,7 +179,9 @@ class Copies:
         if self._members.hear_version(node, epoch, version):
             self._untold.add(node)
         applied = self._records.announced(node, epoch, version)
-        if applied.wanted is not None and node not in self._pulls:
+        pull = self._pulls.get(node)
+        is_in_vain = pull is not None and member.state != "alive" and (pull.source == node or pull.tries > 1)
+        if applied.wanted is not None and (pull is None or is_in_vain):
             # Long enough that what rides in the same packet is there before.
             self._pulls[node] = _Pull(source, Instant(now + self._jitter(node, source)))
         self._settle(node, applied, now)
@@ -198,6 +211,16 @@ class Copies:
     def hear_pull(self, pull: Pull, source: NodeId, at: Address | None, now: Instant) -> None:
         self._give(source, self._records.answer(pull, FRAME_ROOM), at, now)
 
+    def tell_held_version(self, node: NodeId, now: Instant) -> None:
+        """How far the copy here is. Once more when its owner dies, whose probes would have told whom rumours miss."""
+        member = self._members.get(node)
+        if member is None or member.state == "left":
+            return
+        gc_version, version = self._records.version_at(node, member.run.epoch)
+        if version:
+            newer = Newer(node=node, epoch=member.run.epoch, gc_version=gc_version, version=version)
+            self._spread.add(newer, now, is_urgent=False)
+
     def forget(self, node: NodeId) -> None:
         self._met.pop(node, None)
         self._records.forget(node)
@@ -218,8 +241,7 @@ class Copies:
         self._pulls.pop(node, None)
         if node in self._untold:
             self._untold.discard(node)
-            if self._members.is_live(node):
-                self._spread.add(self._members.newer_of(node), now, is_urgent=False)
+            self.tell_held_version(node, now)
 
     def _jitter(self, node: NodeId, source: NodeId) -> float:
         """An owner may be asked by all at once; who passes it on is asked by a few."""

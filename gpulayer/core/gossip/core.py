@@ -259,6 +259,9 @@ class Gossip:
         kinds = {type(effect) for effect in effects}
         if MemberChanged in kinds:
             self._contacts.noticed(now)
+            for effect in effects:
+                if isinstance(effect, MemberChanged) and effect.after.state == "dead":
+                    self._copies.tell_held_version(effect.after.id, now)
         if SendFrame in kinds or CloseLink in kinds:
             for effect in effects:
                 if isinstance(effect, SendFrame):

@@ -172,3 +172,54 @@ def test_a_node_that_is_not_known_or_has_said_nothing_is_not_behind() -> None:
     hosts = net.start(2)
     for node in (hosts[0].id, hosts[1].id, NodeId("n-00000000000000aa")):
         assert (hosts[0].gossip.announced_version(node), hosts[0].gossip.behind_since(node)) == (0, None)
+
+
+# --- last words: the replicas of a daemon that is killed serve on, and only its record says where ---------------------
+
+
+def led_by_the_first(net: Net, count: int) -> list[Host]:
+    hosts = net.start(count)
+    for host in hosts:
+        net.give(host, SetLeader(node=hosts[0].id))
+    net.run(0.5)
+    return hosts
+
+
+@pytest.mark.parametrize("size", [SMALL, LARGE])
+@pytest.mark.parametrize("number", [0, 5], ids=["leader", "follower"])
+def test_what_a_daemon_said_just_before_it_was_killed_gets_to_everybody_soon(number: int, size: int) -> None:
+    net = Net(3)
+    hosts = led_by_the_first(net, 24)
+    owner = hosts.pop(number)
+    for value in (b"starting", b"r" * size):
+        net.give(owner, SetOwn(values={KEY: value}))
+        net.run(0.01)
+    net.kill(owner)
+    assert net.run_until(lambda: have(hosts, owner, b"r" * size), 30.0) < 1.0
+
+
+def test_who_has_missed_a_change_hears_of_it_with_the_death_of_its_owner() -> None:
+    net = Net(3)
+    *_, unlucky, owner = hosts = led_by_the_first(net, 4)
+    net.is_cut = lambda _, to, kind: to is unlucky
+    net.give(owner, SetOwn(values={KEY: b"ready"}))
+    net.run(0.3)
+    rumour = heard(owner, owner.gossip.own.version[1])
+    for host in hosts[:2] * 6:
+        net.give(host, rumour)  # so often that they tell it no more
+    net.kill(owner)
+    net.is_cut = lambda *_: False
+    assert net.run_until(lambda: have([unlucky], owner, b"ready"), 30.0) < 1.0
+
+
+def test_who_asked_an_owner_in_vain_asks_the_next_that_has_its_record() -> None:
+    net = Net(3)
+    first, *_, asking, owner = led_by_the_first(net, 12)
+    net.kill(owner)
+    net.run(1.0)
+    net.give(asking, heard(owner, 9))
+    net.run(2.5)  # its pauses are long by now
+    asked = asking.gossip.counters()["pulls"]
+    net.give(asking, heard(first, 9, node=owner.id))
+    net.run(0.1)
+    assert asking.gossip.counters()["pulls"] == asked + 1
