@@ -436,6 +436,7 @@ class Gossip:
             alive = Alive(run=event.run, incarnation=0, addresses=event.addresses)
             if self._members.meet(alive, now) is News.JOINED:
                 self._words.joined(member, node, now)
+                self._copies.hear_version(node, event.run.epoch, (0, 0), node, now)
         self._contacts.link_up(node, now, is_ours=event.is_ours)
         self._streams.opened(now)
         self._heard(event.run, None, now)

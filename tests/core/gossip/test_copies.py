@@ -9,6 +9,7 @@ import pytest
 from gpulayer.core.gossip.messages import (
     GossipEvent,
     LeaveWanted,
+    LinkUp,
     Newer,
     Received,
     RecordChanged,
@@ -18,6 +19,7 @@ from gpulayer.core.gossip.messages import (
     SetRegistry,
 )
 from gpulayer.model.ids import NodeId
+from gpulayer.model.member import Run
 from tests.core.gossip.net import Host, Net
 
 KEY = "r/j-abcdefghij.0.1"
@@ -172,6 +174,17 @@ def test_a_node_that_is_not_known_or_has_said_nothing_is_not_behind() -> None:
     hosts = net.start(2)
     for node in (hosts[0].id, hosts[1].id, NodeId("n-00000000000000aa")):
         assert (hosts[0].gossip.announced_version(node), hosts[0].gossip.behind_since(node)) == (0, None)
+
+
+def test_the_record_of_the_run_before_is_stale_from_the_first_link_of_the_next() -> None:
+    """A daemon asks for its orders seconds before it has looked at its GPUs and says anything."""
+    net = Net(3)
+    host, owner = net.start(2)
+    net.give(owner, SetOwn(values={KEY: b"ready"}))
+    net.run(1.0)
+    assert not host.gossip.is_stale(owner.id)
+    net.give(host, LinkUp(run=Run(owner.id, 2, 7), addresses=(owner.address,), is_ours=False))
+    assert host.gossip.is_stale(owner.id)
 
 
 # --- last words: the replicas of a daemon that is killed serve on, and only its record says where ---------------------
