@@ -24,6 +24,8 @@ _CONDITIONS = (
     (DISK_LOW, "disk_low"),
 )
 _NO_RECORD = NodeRecord()
+# Of two nodes one is isolated as soon as the other has missed a probe. As long as the shortest suspicion.
+_REFUTES_WITHIN_SECONDS = 3.0
 
 
 def make_table(
@@ -68,7 +70,8 @@ def make_table(
             state, reason = _state_of(member, now, host_answers=node in hosts_up, host_is_silent=node in hosts_silent)
             if registry is not None and node not in registry and state not in ("alive", "left"):
                 reason = "it is no longer of the cluster"
-        if is_isolated and not is_self and member is not None and state in ("alive", "suspect"):
+        may_refute = state == "suspect" and now - heard_at < _REFUTES_WITHIN_SECONDS
+        if is_isolated and not is_self and member is not None and state in ("alive", "suspect") and not may_refute:
             # It may be this node that is deaf, so gossip accuses nobody; but of none of them anything is certain now.
             state, reason = "silent", _unheard(member, now)
         if is_self:

@@ -216,6 +216,14 @@ def test_who_is_isolated_vouches_for_nobody() -> None:
     assert gone.state == "unsupervised"
 
 
+def test_the_only_other_node_is_a_suspect_before_it_is_silent() -> None:
+    """Of two hosts one was `silent`, and led no more, as soon as it had missed a probe."""
+    doubted = member(B, "suspect")
+    found = table(doubted, is_isolated=True, heard_at=NOW - 1, leader=B)
+    assert (found.nodes[B].state, found.leader) == ("suspect", B)
+    assert seen(doubted, is_isolated=True, heard_at=NOW - 4).state == "silent"
+
+
 def test_the_record_of_an_older_run_verifies_nothing() -> None:
     found = seen(member(), stale={B})
     assert (found.state, found.is_stale, found.is_verified) == ("alive", True, False)
