@@ -31,6 +31,8 @@ LOOK_INTERVAL = Duration(1.0)
 # Ten heartbeats.
 ANSWERS_WITHIN = Duration(1.0)
 CAUGHT_UP_FOR = Duration(2.0)
+# So long a standby that does not answer is waited for, before fewer vote for want of it.
+BUSY_FOR = Duration(5.0)
 # Longer than a daemon takes to start anew, or a switch.
 SILENT_FOR = Duration(60.0)
 DEGRADED_FOR = Duration(60.0)
@@ -255,6 +257,10 @@ class Voters:
             seen is not None and seen.state == "alive" and self._silence(node) < ANSWERS_WITHIN
         )
 
+    def _may_be_busy(self, node: NodeId) -> bool:
+        seen = self._nodes.get(node)
+        return seen is not None and seen.state in ("alive", "suspect") and self._silence(node) < BUSY_FOR
+
     def _gone(self, node: NodeId) -> str:
         seen = self._nodes.get(node)
         if seen is None:
@@ -358,7 +364,7 @@ class Voters:
         lost = leaving | {node for node in config.voters if self._is_distrusted(node)}
         spare = [id for id, node in self._nodes.items() if id not in config.members and not _unfit(node)]
         size = _odd(len(config.voters) - len(lost))
-        spare += [node for node in config.learners if self._is_up(node)]
+        spare += [node for node in config.learners if self._is_up(node) or self._may_be_busy(node)]
         if not lost or spare or lost == config.voters or len(config.voters - leaving) - size > STANDBYS_MAX:
             return None
         kept = frozenset(min(combinations(sorted(config.voters - lost), size), key=self._as_kept))

@@ -49,6 +49,7 @@ log = structlog.get_logger()
 LEAVE_SECONDS = 15.0
 # Two elections.
 HAND_OVER_SECONDS = 3.0
+HAND_OVER_AGAIN_SECONDS = 0.3
 
 
 class Facade:
@@ -326,10 +327,12 @@ class Facade:
             return
         if agreement.consensus.config.electors == {self.node_id}:
             await self._give_the_vote_away(agreement.consensus.config.learners)
-        else:
-            voter.hand_over()
         with trio.move_on_after(HAND_OVER_SECONDS):
-            await voter.standing.wait_for(lambda standing: standing.role != "leader")
+            while voter.standing.value.role == "leader":
+                if self.node_id in agreement.consensus.config.voters:
+                    voter.hand_over()  # declined while one is under way, and given up where the successor is busy
+                with trio.move_on_after(HAND_OVER_AGAIN_SECONDS):
+                    await voter.standing.wait_for(lambda standing: standing.role != "leader")
             while self._place.leads:
                 await self.wait_for_change(self._view.value)
             return

@@ -740,6 +740,18 @@ def test_the_last_one_keeps_its_vote_also_while_it_leaves() -> None:
     assert led.go_on(REMOVAL_INTERVAL) == []
 
 
+@pytest.mark.parametrize(("seconds", "kind"), [(2.0, "swap"), (10.0, "shrink")])
+def test_who_leaves_waits_a_moment_for_a_standby_that_is_busy(seconds: float, kind: str) -> None:
+    """For one missed answer three voters became one."""
+    led = Led(voters="abc", learners="d")
+    led.silence("d")
+    led.set("c", state="left")
+    led.go_on(seconds)
+    led.hear("d")
+    led.go_on()
+    assert led.done[0].kind == kind
+
+
 def test_who_leaves_waits_for_a_standby_that_is_about_to_be_ready() -> None:
     led = Led(voters="abc", learners="d")
     led.caught_up_since[NodeId("d")] = None
