@@ -96,6 +96,8 @@ class Tokens:
             self._approved.pop(digest, None)
             raise
         except Unreachable:
+            if self._node.leads:  # by the election that was waited for
+                return caller_of(digest, self._node.state)
             known = self._known(digest, APPROVED_SECONDS_ALONE)
             if known is None:
                 raise

@@ -35,7 +35,7 @@ async def cluster_status(request: Request) -> Response:
     recovered."""
     Query(request, ())
     node = node_of(request)
-    unknown = None
+    unknown = None if node.leads else f"{node.node_name}, which was asked, does not lead"
     if not node.leads and ASKED_BY_PEER not in request.scope:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:

@@ -29,7 +29,7 @@ SHOWN_MAX = 100
 # A person waits for it; whoever leads answers within milliseconds, or not at all.
 LEADER_SECONDS_MAX = 1.0
 # What only the log knows.
-_OF_THE_LOG = ("cluster_id", "index", "jobs", "queued", "unhealthy")
+_OF_THE_LOG = ("cluster_id", "index", "jobs", "queued", "unhealthy", "log_unknown")
 
 
 async def status(request: Request) -> Response:
@@ -80,13 +80,13 @@ def _jobs_of_log(moment: Moment) -> Json:
 
 async def _jobs_elsewhere(moment: Moment, *, may_ask: bool) -> Json:
     """By the leader's word where it answers in time; else what runs by the nodes' records, and why there is no more."""
-    why = "no node that is asked leads"
+    why = f"{moment.node.node_name}, which was asked, does not lead"
     if may_ask:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 told = json.loads(await ask_leader(moment.node, head))
-            return {key: told[key] for key in _OF_THE_LOG} | {"log_unknown": None}
+            return {key: told[key] for key in _OF_THE_LOG}
         except trio.TooSlowError:
             why = why_no_answer(moment.node.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:

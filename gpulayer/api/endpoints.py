@@ -105,6 +105,8 @@ async def _resolve(moment: Moment, text: str, *, may_ask: bool) -> JobId:
             raise Unreachable("a request is passed on once")
         return JobId((await _ask_leader(moment, text))["id"])
     except Unreachable as error:
+        if moment.node.leads:  # by the election that was waited for
+            return resolve_job(moment.node.state, text).id
         raise Unreachable(
             f"no node here runs a job {text!r}, and whoever leads cannot be asked for it: {error.message}",
             hint="gpulayer node list shows whom this node sees; only the leader knows what waits or has ended, and so "

@@ -106,6 +106,9 @@ class Node:
         assert self.voter is not None, "the log is elsewhere"
         await self.voter.read()
 
+    def log_status(self) -> None:
+        return None
+
     def end_all_here(self) -> None:
         self.running_here = 0
 

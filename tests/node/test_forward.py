@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Callable
 from pathlib import Path
@@ -47,6 +48,29 @@ async def test_what_is_submitted_to_any_node_is_in_the_log_of_the_voter(tmp_path
         again = await client.post("/v1/jobs", json=TRUE, headers={"Idempotency-Key": "k1"})
         assert (again.status_code, again.json()["id"], again.json()["replayed"]) == (200, made.json()["id"], True)
         assert (await client.get("/v1/jobs")).json()["jobs"][0]["name"] == "work"
+
+
+@pytest.mark.parametrize("path", ["/v1/status", "/v1/cluster"])
+async def test_what_a_replaced_leader_says_is_not_passed_off_as_the_leaders_word(tmp_path: Path, path: str) -> None:
+    async with running(tmp_path, "abc") as (a, b, c):
+        c.states[a.node_id] = "silent"
+        c.peers[b.node_id] = dataclasses.replace(b, voter=a.voter)  # as c still sees it
+        assert "does not lead" in (await c.get(path)).json()["log_unknown"]
+
+
+@pytest.mark.parametrize("has_token", [True, False])
+async def test_a_node_that_wins_the_election_which_it_waits_for_answers_itself(tmp_path: Path, has_token: bool) -> None:
+    async with running(tmp_path, "ab") as (a, b), trio.open_nursery() as nursery:
+        token = await a.token("admin") if has_token else None
+        await a.place("web", a)
+        voter, a.voter = a.voter, None
+
+        async def win() -> None:
+            await trio.sleep(0.3)
+            b.voter = voter
+
+        nursery.start_soon(win)
+        assert (await b.get("/v1/jobs/we/endpoints", token)).json() == []
 
 
 async def test_an_error_of_the_voter_is_the_answer(tmp_path: Path) -> None:
