@@ -7,6 +7,7 @@ no member any more. A node whose disk was set back is not listened to, and hears
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -34,6 +35,8 @@ LOOKS_SECONDS = 5.0
 # A leader speaks to each member four times a second. Whoever has heard of another leader and none of its entries for so
 # long, and has no vote, was taken out while it was away.
 UNHEARD_SECONDS = 30.0
+# For so long after its last leader a cluster counts as going on: it may be electing the next.
+LED_SECONDS = 30.0
 
 
 class LogLinks:
@@ -62,6 +65,8 @@ class LogLinks:
         """The cluster that the backup is of goes on."""
         self._looks_unheard = 0
         """In a row, with a leader and no word of its log. Not seconds, in which this process may have stood still."""
+        self._looks_unled = math.inf
+        """Since it last had a leader."""
         self._was_member = False
         self._is_opening = False
         self.distrusted: dict[NodeId, str] = {}
@@ -99,6 +104,7 @@ class LogLinks:
                 await next_look(LOOKS_SECONDS)
                 await self._remember()
                 self._looks_unheard = self._looks_unheard + 1 if self._has_leader() else 0
+                self._looks_unled = 0 if self._has_leader() else self._looks_unled + 1
                 if self._is_surplus():
                     await self._voter.discard()
 
@@ -112,7 +118,7 @@ class LogLinks:
         raise Refused(
             "this node was restored from a backup, and the cluster that it is of goes on, with all it has done since",
             hint="it can join again like a new host: gpulayer token create --join, on a member, prints the command; "
-            "add --abandon-state to it",
+            f"add --abandon-state to it. If that cluster has only just failed, start again in {LED_SECONDS:g}s",
             code="cluster_lives",
         )
 
@@ -154,7 +160,7 @@ class LogLinks:
 
     def _disk(self) -> DiskHeld:
         has_log = self._voter.has_log
-        is_led = has_log and self._has_leader()
+        is_led = has_log and (self._has_leader() or self._looks_unled * LOOKS_SECONDS < LED_SECONDS)
         return replace(self._voter.disk, is_restored=self._is_restored and has_log, is_led=is_led)
 
     def _judged(self, run: Run, disk: DiskHeld) -> str:
@@ -174,6 +180,8 @@ class LogLinks:
     def _heard(self, run: Run, message: Message) -> None:
         self._marks.heard(run.node, run.epoch, message)
         self._tell_heard(run)
+        if self._has_leader():
+            self._looks_unled = 0
         if isinstance(message, Append):
             self._looks_unheard = 0
             if not self._voter.has_log and not self._is_opening:

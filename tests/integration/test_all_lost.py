@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.daemon import Daemon, wait_for
+from tests.integration.daemon import Daemon, standing_still, wait_for
 from tests.integration.several import SLEEP, Hosts, add, jobs_of, stale_jobs_of, wait_for_copy
 
 
@@ -274,3 +274,20 @@ def test_those_who_stood_still_during_a_recovery_give_up_what_they_had(cluster: 
     wait_for(lambda: all({kept, job} <= stale_jobs_of(each) for each in hosts.all), what=hosts.status)
     assert hosts.wait_for_members(voters=3)["generation"] > 1
     wait_for(lambda: all(stale_jobs_of(each) == {kept, job} for each in hosts.all))
+
+
+def test_a_voter_that_has_only_just_lost_its_leader_keeps_its_log_beside_a_restored_one(
+    cluster: Callable[[int], Hosts],
+) -> None:
+    """It may be in an election, or have stood still for a second."""
+    lost, asked, busy = cluster(3).all
+    lost.kill9()
+    lost.copy_data_dir(lost.home / "copy")
+    late = add(asked, "late")
+    lost.place(lost.home / "copy")
+    assert lost.cli("cluster", "recover", "--yes").returncode == 0
+    wait_for_copy(asked, {late, add(asked, "later")})
+    with standing_still({busy.pid}):
+        wait_for(lambda: asked.call("GET", "/v1/cluster")["leader"] is None)
+        assert lost.spawn().wait(30) == 5
+    assert late in jobs_of(asked)

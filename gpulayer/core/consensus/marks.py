@@ -29,7 +29,7 @@ class DiskHeld(Struct, frozen=True, kw_only=True):
     is_restored: bool = False
     """It came out of a backup, and no other node has taken it over yet."""
     is_led: bool = False
-    """Somebody leads the cluster by this log now."""
+    """Somebody leads the cluster by this log, or did a moment ago."""
 
     def is_needless_beside(self, other: DiskHeld) -> bool:
         """A backup was restored, and the cluster that it is of goes on: it would lose all that it has done since."""
