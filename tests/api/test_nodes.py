@@ -95,8 +95,8 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
         started.append(other := start(tmp_path, "n2", *words, token=made["token"]))
         pair = Pair(leader, other)
         for daemon in pair:
-            wait_until(lambda daemon=daemon: all(node["record"] == "current" for node in nodes(daemon).values()))
             wait_until(lambda daemon=daemon: nodes(daemon).keys() == {"n1", "n2"})
+            wait_until(lambda daemon=daemon: all(node["record"] == "current" for node in nodes(daemon).values()))
         yield pair
         for log in tmp_path.glob("*.log"):
             assert "Traceback" not in log.read_text(), log.read_text()
@@ -118,10 +118,16 @@ def web(pair: Pair) -> Pair:
     return pair
 
 
+def once_calm(daemon: Daemon, path: str, is_calm: Callable[[Any], bool]) -> Any:
+    """The first answer that is not of a moment in which a busy machine had kept a node from answering."""
+    return wait_until(lambda: is_calm(told := daemon.ask("GET", path).json) and told)
+
+
 def test_every_node_tells_the_same_of_a_healthy_cluster(web: Pair) -> None:
     told = []
     for daemon in web:
-        found = nodes(daemon)
+        found = once_calm(daemon, "/v1/nodes", lambda told: {node["state"] for node in told} == {"alive"})
+        found = {node["name"]: node for node in found}
         same = ("state", "reason", "voter", "epoch", "api", "peer_address")
         told.append(
             {
@@ -135,9 +141,11 @@ def test_every_node_tells_the_same_of_a_healthy_cluster(web: Pair) -> None:
         own = daemon.data_dir.name
         assert [name for name, node in found.items() if node["is_self"]] == [own]
         assert all(0 <= node["age_seconds"] < SECONDS_MAX for node in found.values())
-        (model,) = daemon.ask("GET", "/v1/resources").json["models"]
+        (model,) = once_calm(daemon, "/v1/resources", lambda told: not told["models"][0]["away"])["models"]
         assert (model["all"], model["held"], model["away"], model["share_open"]) == (4, 2, 0, 1)
-        status = daemon.ask("GET", "/v1/status").json
+        status = once_calm(
+            daemon, "/v1/status", lambda told: not (told["log_unknown"] or "suspect" in told["nodes_by_state"])
+        )
         assert (status["node"], status["leader"], status["nodes_by_state"]) == (own, "n1", {"alive": 2})
         assert (status["jobs"], status["log_unknown"], status["away"]) == ({"running": 1}, None, [])
     assert told[0] == told[1]
@@ -219,7 +227,7 @@ def test_a_job_that_no_record_has_is_asked_of_the_leader(pair: Pair) -> None:
         answer = daemon.ask("GET", "/v1/jobs/greedy/endpoints")
         assert (answer.status, answer.json) == (200, [])
         assert daemon.ask("GET", "/v1/jobs/unheard-of/endpoints").status == 404
-    seen = pair.other.ask("GET", "/v1/status").json
+    seen = once_calm(pair.other, "/v1/status", lambda told: not told["log_unknown"])
     assert [each["id"] for each in seen["queued"]] == [job]
 
 

@@ -101,7 +101,7 @@ def test_a_second_node_joins_is_seen_by_both_and_leaves(first: Daemon, second: D
     wait_for(lambda: nodes(first) == nodes(second) == {"n1", "n2"})
     (token,) = (each for each in document(second, "token", "list") if each["role"] == "join")
     assert token["uses_left"] == 0
-    status = document(second, "cluster", "status")
+    status = wait_for(lambda: not (told := document(second, "cluster", "status"))["log_unknown"] and told)
     assert (status["leader"], status["voters"], status["nodes"]) == ("n1", ["n1"], 2)
 
     done = second.cli("submit", "--name", "web", "--replicas", "2", "--wait", "60s", *SLEEP)

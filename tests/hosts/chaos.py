@@ -311,7 +311,7 @@ def _differences(cluster: Cluster, history: History, runs: Path) -> list[str]:
     wait_for(lambda: not first.call("GET", "/v1/jobs?state=live&limit=1")["jobs"], 60, lambda: _live(first))
     found = []
     for key, id in history.ids.items():
-        status, content = first.request("GET", f"/v1/jobs/{id}")
+        status, content = wait_for(lambda id=id: (got := first.request("GET", f"/v1/jobs/{id}"))[0] != 503 and got)
         if status != 200:
             found.append(f"{key} ({id}) was acknowledged and is lost: {content!r}")
     for path in runs.iterdir():

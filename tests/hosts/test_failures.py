@@ -75,7 +75,7 @@ def test_replicas_of_a_daemon_that_was_killed_serve_on_and_are_taken_up_by_the_n
     cluster.wait_for_one_view()
     assert pid_of(node, job) == pid
     cluster.wait_for(lambda: cluster[1].replica(job)["pid"] == pid)
-    cluster.wait_for(lambda: cluster[2].endpoints(job)[0]["verified"])
+    cluster.wait_for(lambda: [each["verified"] for each in cluster[2].endpoints(job)] == [True])
 
 
 def test_a_daemon_that_is_told_to_stop_says_so_before_it_goes(cluster: Cluster, services: dict[str, str]) -> None:

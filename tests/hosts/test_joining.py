@@ -448,10 +448,8 @@ def test_a_node_that_leaves_is_not_taken_for_dead_and_joins_again_with_a_new_tok
     assert host.all_on_host() == set()
     assert not (host.data_dir / "peers.json").exists()
     assert first.job(job)["state"] == "cancelled"
-    wait_for(lambda: host.name not in first.states() or first.states()[host.name] == "left")
-    wait_for(
-        lambda: host.name not in third.states() or third.states()[host.name] == "left", what=lambda: third.states()
-    )
+    wait_for(lambda: first.states().get(host.name) in (None, "left"))
+    wait_for(lambda: third.states().get(host.name) in (None, "left"), what=lambda: third.states())
     assert stays_so(lambda: not watched.deaths(of=host), 5.0), watched.deaths(of=host)
 
     joins(host, first)

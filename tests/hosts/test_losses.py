@@ -16,6 +16,7 @@ from tests.hosts.conftest import ClusterMaker
 from tests.hosts.hosts import Cluster, Node, stays_so
 from tests.integration.daemon import Answered, is_alive
 from tests.integration.programs import python, serve, sh
+from tests.integration.several import once_led
 
 # The daemon of a host that is being upgraded is away for less.
 AWAY_SECONDS = 20.0
@@ -157,7 +158,7 @@ def test_a_drained_service_is_ready_elsewhere_before_it_is_stopped(cluster: Clus
     assert done.stdout == f"{drained.name}: nothing is left there\n"
     assert asked.job(slow)["state"] == "waiting"
     cluster.wait_for(lambda: all(node.nodes()[drained.name]["marks"] == ["drained"] for node in cluster.nodes))
-    asked.cli("node", "uncordon", drained.name)
+    cluster.wait_for(lambda: asked.cli("node", "uncordon", drained.name).returncode == 0)
     cluster.wait_for(lambda: all(node.nodes()[drained.name]["marks"] == [] for node in cluster.nodes))
     asked.wait_replica(slow, lambda replica: replica["pid"] is not None and replica["attempt"] == 2)
     asked.cancel(slow)
@@ -320,7 +321,7 @@ def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster)
     asked.wait_job(one, lambda status: {replica["state"] for replica in status["replicas"]} == {"waiting"})
     asked.wait_replica(one, lambda each: "4 replicas start together, and 3 have a place now" in each["reason"]["text"])
     whole.wait_for(lambda: all(node.runs_of(one) == [] for node in whole.running()))
-    asked.call("POST", f"/v1/jobs/{one}/scale", {"replicas": 3})
+    once_led(lambda: asked.call("POST", f"/v1/jobs/{one}/scale", {"replicas": 3}))
     asked.wait_ready(one)
 
     # Who was forgotten and is there again is told what to do.

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from tests.hosts.conftest import ClusterMaker
 from tests.hosts.hosts import API_PORT, Cluster, Node
 from tests.integration.daemon import GPULAYER
 from tests.integration.programs import python, serve, sh
+from tests.integration.several import once_led
 
 
 @pytest.fixture(scope="module")
@@ -97,10 +99,10 @@ def test_a_job_that_waits_is_at_no_node_given_the_endpoints_of_one_whose_name_go
     cluster: Cluster, service: str
 ) -> None:
     waits = cluster[1].submit(serve(), name="we", gpus=64)
-    assert [node.endpoints("we") for node in cluster.running()] == [[], [], []]
+    assert [once_led(partial(node.endpoints, "we")) for node in cluster.running()] == [[], [], []]
     cluster[1].cancel(waits)
     cluster[1].wait_ended(waits)
-    assert [len(node.endpoints("we")) for node in cluster.running()] == [0, 0, 0], "it has ended"
+    assert [len(once_led(partial(node.endpoints, "we"))) for node in cluster.running()] == [0, 0, 0], "it has ended"
 
 
 def test_whoever_waited_for_all_endpoints_is_given_all_at_every_node(cluster: Cluster) -> None:
@@ -177,7 +179,7 @@ def laptop(cluster: Cluster, tmp_path: Path) -> Laptop:
 @pytest.fixture
 def token_file(cluster: Cluster, tmp_path: Path) -> Path:
     path = tmp_path / "token"
-    path.write_text(str(cluster[1].call("POST", "/v1/tokens", {"role": "admin"})["token"]))
+    path.write_text(str(once_led(lambda: cluster[1].call("POST", "/v1/tokens", {"role": "admin"}))["token"]))
     path.chmod(0o600)
     return path
 
@@ -288,7 +290,7 @@ with socket.create_connection(where, timeout=5) as sock:
 def test_a_token_that_is_revoked_is_good_at_no_node(
     cluster: Cluster, laptop: Laptop, tmp_path: Path, token_file: Path
 ) -> None:
-    made = cluster[2].call("POST", "/v1/tokens", {"role": "read"})
+    made = once_led(lambda: cluster[2].call("POST", "/v1/tokens", {"role": "read"}))
     header = f"Authorization: Bearer {made['token']}"
     for node in cluster.running():
         assert laptop.curl(f"{node.url}/v1/nodes", header)[0] == 200

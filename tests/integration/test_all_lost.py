@@ -43,7 +43,7 @@ def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
     later = add(second, "later")
 
     first.start()
-    status = wait_for(lambda: (found := hosts.status())["standbys"] == ["n1"] and found, what=first.log_tail)
+    status = wait_for(lambda: (found := first.by_leader())["standbys"] == ["n1"] and found, what=first.log_tail)
     assert status["leader"] == "n2"
     assert status["generation"] > 1
     wait_for_copy(first, {job, later})

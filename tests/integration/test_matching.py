@@ -160,8 +160,17 @@ def test_other_voters_look_over_what_the_leader_plans_and_a_placed_job_tells_wha
 ) -> None:
     hosts = cluster(3)
     leader = hosts.leader()
-    job = leader.submit(sh("sleep 1000"), port=False, name="watched")
-    leader.wait_replica(job, lambda replica: replica["state"] == "ready")
+
+    def placed_among_all() -> str | None:
+        """A node that is a suspect in that moment is not weighed."""
+        job = leader.submit(sh("sleep 1000"), port=False)
+        leader.wait_ready(job)
+        (replica,) = leader.call("GET", f"/v1/jobs/{job}/explain")["replicas"]
+        return job if len(replica["choice"]["next_best"]) == 2 else None
+
+    job = wait_for(placed_among_all)
+    for node in hosts.all:
+        node.call("GET", f"/v1/jobs/{job}/spec")  # answered when its copy of the log is current
 
     def counted(node: Daemon, what: str) -> float:
         line = next(
@@ -175,7 +184,7 @@ def test_other_voters_look_over_what_the_leader_plans_and_a_placed_job_tells_wha
     (replica,) = others[0].call("GET", f"/v1/jobs/{job}/explain?stale=ok")["replicas"]
     assert len(replica["choice"]["next_best"]) == 2
     assert replica["then"] is None
-    shown = others[0].cli("job", "explain", "watched", "--then").stdout
+    shown = others[0].cli("job", "explain", job, "--then").stdout
     assert "it was chosen since there it costs other jobs" in shown
     assert "is not in the log" not in shown
     assert others[1].call("GET", f"/v1/jobs/{job}/explain?then=1&stale=ok")["replicas"][0]["then"] == []

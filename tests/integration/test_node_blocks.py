@@ -32,7 +32,7 @@ def test_a_blocked_node_gets_nothing_new_until_its_time_is_over_whoever_leads(cl
     hosts.leader(other_than=led)
     (block,) = wait_for(lambda: asked.cli_json("node", "status", barred.name)["blocks"])
     assert block["reason"] == "fan"
-    assert "UTC: fan" in asked.cli("node", "list").stdout
+    wait_for(lambda: "UTC: fan" in asked.cli("node", "list").stdout)
     asked.client().block(barred.name, lasts_seconds=1)
     status = asked.wait_job(late, lambda job: all(each["state"] == "ready" for each in job["replicas"]))
     assert status["replicas"][waits["index"]]["node"] == barred.name

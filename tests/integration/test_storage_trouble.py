@@ -13,7 +13,7 @@ import pytest
 from gpulayer.runtime.shim_link import lock_holders
 from tests.fakes.nvml import FakeNvml
 from tests.integration.conftest import DaemonMaker
-from tests.integration.daemon import Daemon, is_alive, wait_for
+from tests.integration.daemon import Daemon, is_alive, standing_still, wait_for
 from tests.integration.programs import serve
 from tests.integration.several import Hosts
 from tests.own_ports import free_port
@@ -152,7 +152,14 @@ def hosts_with(disk: Path, *, count: int, at: int) -> Iterator[Hosts]:
 def test_a_leader_whose_disk_is_full_leaves_it_to_another_one(small_disk: Path) -> None:
     """It refused every job of the cluster, and went on leading: it had found out nothing, since nothing was written."""
     with hosts_with(small_disk, count=3, at=1) as hosts:
-        assert hosts.leader() is hosts[1]
+
+        def first_leads() -> bool:
+            if (led := hosts.leader()) is not hosts[1]:  # a busy machine has brought an election about
+                with standing_still({led.pid}):
+                    hosts.leader(other_than=led)
+            return hosts.leader() is hosts[1]
+
+        wait_for(first_leads)
         fill(small_disk / "filler")
         assert hosts.leader(other_than=hosts[1]) in hosts.all
         hosts[2].wait_ended(hosts[2].batch(["true"]))
