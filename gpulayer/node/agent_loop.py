@@ -19,9 +19,11 @@ class AgentLoop:
         """Neither of the two waits."""
         self._agent, self._perform, self._on_stepped = agent, perform, on_stepped
         self._inbox: Inbox[AgentEvent] = Inbox()
-        self._turned_at = 0.0
+        self._waits_since = 0.0
 
     def put_nowait(self, event: AgentEvent) -> None:
+        if not len(self._inbox):
+            self._waits_since = trio.current_time()
         self._inbox.put_nowait(event)
 
     async def run(self) -> None:
@@ -30,7 +32,7 @@ class AgentLoop:
 
     def waits_seconds(self) -> float:
         """For how long no step was taken, though there is something to take one for."""
-        return trio.current_time() - self._turned_at if len(self._inbox) else 0.0
+        return trio.current_time() - self._waits_since if len(self._inbox) else 0.0
 
     @property
     def deadline(self) -> Instant:
@@ -38,6 +40,6 @@ class AgentLoop:
 
     def step(self, event: AgentEvent, now: Instant) -> list[AgentEffect]:
         effects = self._agent.step(event, now)
-        self._turned_at = now
+        self._waits_since = now
         self._on_stepped()
         return effects
