@@ -63,6 +63,7 @@ async def endpoints(request: Request) -> Response:
     query = Query(request, ("watch",))
     moments = moments_of(request)
     may_ask = ASKED_BY_PEER not in request.scope
+    await _wait_for_first_records(moments)
     job = await _resolve(moments.now(), request.path_params["job"], may_ask=may_ask)
     if query.flag("watch"):
         return Stream(request, _watch(moments, job))
@@ -143,6 +144,14 @@ async def _ask_leader(moment: Moment, job: str, below: str = "") -> Any:
 
 
 # --- where it serves --------------------------------------------------------------------------------------------------
+
+
+async def _wait_for_first_records(moments: Moments) -> None:
+    """A daemon that has just started knows its own replicas a moment before those of the others."""
+    while perf_counter() < moments.made_at + GOSSIP_SECONDS_MAX:
+        if all(seen.is_self or (seen.epoch and not seen.is_stale) for seen in moments.node.table().nodes.values()):
+            return
+        await trio.sleep(GOSSIP_LOOKS_SECONDS)
 
 
 async def _wait_for_gossip(moments: Moments, job: JobId) -> None:

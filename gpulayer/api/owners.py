@@ -178,7 +178,8 @@ class Owners:
         if seen is None:
             raise Unreachable("it is no node of the cluster any more", hint="gpulayer node list shows the nodes")
         if seen.state not in ("alive", "suspect"):
-            raise Unreachable(f"it is {seen.state}", hint="gpulayer node list says since when")
+            why = "it has left" if seen.state == "left" else f"it is {seen.state}"
+            raise Unreachable(why, hint="gpulayer node list says since when")
 
     def name_of(self, owner: NodeId) -> str:
         seen = self._node.table().nodes.get(owner)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
+from time import perf_counter
 from typing import cast
 
 import trio
@@ -138,6 +139,7 @@ class Moments:
         self.node = node
         self.owners = Owners(node)
         self.reach = Reach()
+        self.made_at = perf_counter()
         self._lately: tuple[float, Moment] | None = None
         self._waiting = WaitingReasons(node)
 

@@ -85,6 +85,8 @@ class Node:
     running_here: int = 0
     hosts_up: set[NodeId] = field(default_factory=set)
     """Of nodes that are away."""
+    stale: set[NodeId] = field(default_factory=set)
+    """Whose record is not here yet."""
 
     @property
     def node_id(self) -> NodeId:
@@ -167,6 +169,7 @@ class Node:
             is_self=each is self,
             is_voter=each.leads,
             epoch=1,
+            is_stale=each.node_id in self.stale,
         )
 
     def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:

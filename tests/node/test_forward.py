@@ -12,13 +12,13 @@ import httpx
 import pytest
 import trio
 
-from gpulayer.api import access, forwarding, kept_readers, local
+from gpulayer.api import access, endpoints, forwarding, kept_readers, local
 from gpulayer.api.facade import AuditReport, Difference
 from gpulayer.core.cluster.commands import RevokeToken, StopJob
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.member import Run
-from gpulayer.model.replica import Reason
+from gpulayer.model.replica import Endpoint, Reason, ReplicaStatus
 from gpulayer.node import forward
 from gpulayer.node.forward import BulkRequests
 from gpulayer.runtime.frame_stream import FrameStream
@@ -71,6 +71,25 @@ async def test_a_node_that_wins_the_election_which_it_waits_for_answers_itself(t
 
         nursery.start_soon(win)
         assert (await b.get("/v1/jobs/we/endpoints", token)).json() == []
+
+
+async def test_a_daemon_that_has_just_started_lists_endpoints_when_it_has_heard_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It listed its own replicas alone, and a balancer sent everything there."""
+    monkeypatch.setattr(endpoints, "GOSSIP_SECONDS_MAX", ANSWER_SECONDS_MAX)
+    async with running(tmp_path, "ab") as (a, b), trio.open_nursery() as nursery:
+        attempt = AttemptId(ReplicaId(await a.place("web", b), 0), 1)
+        a.stale.add(b.node_id)
+
+        async def hear() -> None:
+            await trio.sleep(0.5)
+            endpoint = Endpoint(address="127.0.0.1", port=1)
+            a.observed[attempt] = ReplicaStatus(attempt=attempt, state="ready", endpoint=endpoint)
+            a.stale.clear()
+
+        nursery.start_soon(hear)
+        assert [each["node"] for each in (await a.get("/v1/jobs/web/endpoints")).json()] == ["b"]
 
 
 async def test_an_error_of_the_voter_is_the_answer(tmp_path: Path) -> None:
