@@ -181,7 +181,7 @@ class Copies:
         applied = self._records.announced(node, epoch, version)
         pull = self._pulls.get(node)
         is_in_vain = pull is not None and member.state != "alive" and (pull.source == node or pull.tries > 1)
-        if applied.wanted is not None and (pull is None or is_in_vain):
+        if applied.wanted is not None and (pull is None or (is_in_vain and source not in (node, pull.source))):
             # Long enough that what rides in the same packet is there before.
             self._pulls[node] = _Pull(source, Instant(now + self._jitter(node, source)))
         self._settle(node, applied, now)
