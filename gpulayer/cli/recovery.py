@@ -166,3 +166,8 @@ def cluster_restore(
         f"{counted(len(found.state.jobs), 'job')} of {utc(found.made_at_utc)} restored; start it with: "
         + " ".join(["gpulayer up", *words])
     )
+    if len(found.state.nodes) > 1:
+        note(
+            "nodes that follow it end what was submitted since; if one of them still has the log, "
+            "gpulayer cluster recover there keeps that"
+        )

@@ -37,7 +37,10 @@ from gpulayer.core.inventory import Inventory
 from gpulayer.core.losses import while_away
 from gpulayer.core.orders.messages import (
     FollowOrders,
+    Orders,
     OrdersAsked,
+    OrdersConfirmed,
+    OrdersDelta,
     OrdersDenied,
     OrderStamp,
     RegistryLearned,
@@ -68,7 +71,7 @@ from gpulayer.node.following import Following, Ways
 from gpulayer.node.forward import BulkRequests, PeerApi
 from gpulayer.node.leading import Leading
 from gpulayer.node.leading import Outside as LeadersOutside
-from gpulayer.node.log_links import LogLinks
+from gpulayer.node.log_links import LogLinks, cluster_lives
 from gpulayer.node.mesh import Mesh
 from gpulayer.node.notify import ServiceNotifier
 from gpulayer.node.orders import SentReport
@@ -309,6 +312,8 @@ class Daemon:
     async def _take_its_place(self, nursery: trio.Nursery, peers: PeerSockets | None) -> None:
         """Its copy of the log, its orders, and the circle of those that this node talks to."""
         voter = self._place.voter
+        if (noted := membership(self._data.path)) is not None and noted.is_needless:
+            raise cluster_lives()
         nursery.start_soon(voter.run)
         if self._is_alone:
             await self._found(closes_the_circle=peers is not None)
@@ -385,6 +390,7 @@ class Daemon:
             has_leader=lambda: self._following.is_current,
             heard=mesh.heard,
             is_restored=member.is_restored,
+            note_needless=lambda: self._note(lambda known: replace(known, is_needless=True)),
         )
         nursery.start_soon(self._place.bulk.run)
         await nursery.start(mesh.listen)
@@ -571,6 +577,8 @@ class Daemon:
                 log.info("leader.begun", term=leading.term)
                 self._own_record.tell_leader()
                 if place.mesh is not None:
+                    self._tell_registry()
+                    place.mesh.expel_strangers()
                     self._own_events.tell_kept(place.mesh.name_of)
                     if len(self.facade.state.nodes) > 1:
                         self._own_events.tell_of_lead(leading.term)
@@ -731,6 +739,10 @@ class Daemon:
                     self._nursery.start_soon(self._try_host, run.node, node)
             case OrdersAsked() | Reported() | JoinForwarded() | CertificateWanted() if not self._place.leads:
                 self._not_leading(run.node, frame)
+            case Orders(stamp=stamp) | OrdersDelta(stamp=stamp) | OrdersConfirmed(stamp=stamp) if (
+                run.node != self._node and self._log_links is not None and self._log_links.may_refuse(stamp.generation)
+            ):
+                log.debug("orders.of_another_generation", node=run.node)  # asked for again
             case _:
                 leading = self._place.leading
                 if not self._following.from_peer(run.node, frame) and not (

@@ -18,7 +18,7 @@ from msgspec.structs import asdict, replace
 
 from gpulayer.core.consensus.config import Config
 from gpulayer.core.consensus.marks import DiskHeld, Mark, Marks
-from gpulayer.core.consensus.messages import Append, Message, SendSnapshot
+from gpulayer.core.consensus.messages import Append, Appended, Message, SendSnapshot
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
@@ -39,6 +39,16 @@ UNHEARD_SECONDS = 30.0
 LED_SECONDS = 30.0
 
 
+def cluster_lives() -> Refused:
+    return Refused(
+        "this node was restored from a backup, and the cluster that it is of goes on, with all it has done since",
+        hint="it can join again like a new host: gpulayer token create --join, on a member, prints the command; add "
+        "--abandon-state to it. If nobody leads there, gpulayer cluster recover on a member loses least; here, it "
+        "goes on from the backup all the same, and what was done since is lost",
+        code="cluster_lives",
+    )
+
+
 class LogLinks:
     """`run` it once there are peers."""
 
@@ -52,15 +62,17 @@ class LogLinks:
         has_leader: Callable[[], bool],
         heard: Callable[[Run], None] = lambda run: None,
         is_restored: bool = False,
+        note_needless: Callable[[], None] = lambda: None,
     ) -> None:
         """`path`: where what others have promised is remembered. `note`: makes it durable that there is a log here (or
         not), and how many other nodes have it. `has_leader`: whether this node's orders are current. `heard`: is told
-        whose message has come. `is_restored`: the log here came out of a backup, and nobody else has it."""
+        whose message has come. `is_restored`: the log here came out of a backup, and nobody else has it.
+        `note_needless`: makes it durable that its cluster goes on without it."""
         self._voter, self._path, self._note, self._has_leader = voter, path, note, has_leader
         self._tell_heard = heard
         self._marks = Marks(_read(path))
         self._written = dict(self._marks.known)
-        self._is_restored = is_restored
+        self._is_restored, self._note_needless = is_restored, note_needless
         self._is_needless = trio.Event()
         """The cluster that the backup is of goes on."""
         self._looks_unheard = 0
@@ -115,12 +127,14 @@ class LogLinks:
 
     async def _end_if_needless(self) -> None:
         await self._is_needless.wait()
-        raise Refused(
-            "this node was restored from a backup, and the cluster that it is of goes on, with all it has done since",
-            hint="it can join again like a new host: gpulayer token create --join, on a member, prints the command; "
-            f"add --abandon-state to it. If that cluster has only just failed, start again in {LED_SECONDS:g}s",
-            code="cluster_lives",
-        )
+        self._note_needless()
+        raise cluster_lives()
+
+    def may_refuse(self, generation: int) -> bool:
+        """Whether the log here may outlast one of that later generation, which could be a backup's. Their greeting
+        settles it; to obey its orders before would end what the backup does not know."""
+        own = self._disk()
+        return own.is_led and 0 < own.generation < generation
 
     def members_changed(self, config: Config, has_log: bool) -> None:
         """Of the log, as it stands in it."""
@@ -160,7 +174,7 @@ class LogLinks:
 
     def _disk(self) -> DiskHeld:
         has_log = self._voter.has_log
-        is_led = has_log and (self._has_leader() or self._looks_unled * LOOKS_SECONDS < LED_SECONDS)
+        is_led = has_log and (self._has_leader() or self._looks_unled * LOOKS_SECONDS <= LED_SECONDS)
         return replace(self._voter.disk, is_restored=self._is_restored and has_log, is_led=is_led)
 
     def _judged(self, run: Run, disk: DiskHeld) -> str:
@@ -182,6 +196,8 @@ class LogLinks:
         self._tell_heard(run)
         if self._has_leader():
             self._looks_unled = 0
+        if isinstance(message, Appended):
+            self._is_restored = False  # another one has it now
         if isinstance(message, Append):
             self._looks_unheard = 0
             if not self._voter.has_log and not self._is_opening:

@@ -386,6 +386,12 @@ class Mesh:
         self.links.keep([leader] if leader is not None and leader != self._own_run.node else [])
         self._changed()
 
+    def expel_strangers(self) -> None:
+        """For a leader whose registry is current: while it did not lead, a certificate was enough for a link."""
+        for node in list(self.links.links):
+            if not self._is_allowed(node):
+                self.links.expel(node)
+
     def reach(self, node: NodeId) -> bool:
         """Whether a link to it stands. If not, one is opened, and what becomes of it is told."""
         if node in self.links.links:

@@ -328,6 +328,8 @@ class Membership(Struct, frozen=True, kw_only=True):
     """How many other nodes have the log that lies here."""
     is_restored: bool = False
     """It came out of a backup, and nobody else has it yet."""
+    is_needless: bool = False
+    """It came out of a backup, and its cluster was found to go on: it does not start without a person's word."""
 
 
 def membership(path: Path) -> Membership | None:
@@ -347,7 +349,13 @@ def membership(path: Path) -> Membership | None:
         _damaged(noted, "no usable copies")
     is_restored = record.get("is_restored") is True
     return Membership(
-        cluster_id=cluster_id, is_voter=is_voter, name=name, voter=voter, copies=copies, is_restored=is_restored
+        cluster_id=cluster_id,
+        is_voter=is_voter,
+        name=name,
+        voter=voter,
+        copies=copies,
+        is_restored=is_restored,
+        is_needless=record.get("is_needless") is True,
     )
 
 

@@ -188,7 +188,8 @@ class VoterLinks:
                 await stream.send_frame(LogGreeting(disk=self._outside.disk()))
                 answer = await stream.receive_frame()
                 if isinstance(answer, LogGreeting) and stream.hello is not None:
-                    self._outside.judged(node, answer.objection)
+                    if not answer.disk.is_needless_beside(self._outside.disk()):  # it ends, its word would stay
+                        self._outside.judged(node, answer.objection)
                     theirs = self._outside.objection(stream.hello.run, answer.disk)
                     if not answer.objection and not theirs:
                         return stream

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.daemon import Daemon, standing_still, wait_for
+from tests.integration.daemon import SECONDS_MAX, Daemon, is_alive, standing_still, wait_for
 from tests.integration.several import SLEEP, Hosts, add, jobs_of, stale_jobs_of, wait_for_copy
 
 
@@ -276,18 +276,32 @@ def test_those_who_stood_still_during_a_recovery_give_up_what_they_had(cluster: 
     wait_for(lambda: all(stale_jobs_of(each) == {kept, job} for each in hosts.all))
 
 
-def test_a_voter_that_has_only_just_lost_its_leader_keeps_its_log_beside_a_restored_one(
+def test_a_cluster_that_is_between_two_leaders_loses_nothing_to_a_restored_node(
     cluster: Callable[[int], Hosts],
 ) -> None:
-    """It may be in an election, or have stood still for a second."""
+    """A voter gave up its log, or took that node's orders and ended its replicas."""
     lost, asked, busy = cluster(3).all
     lost.kill9()
     lost.copy_data_dir(lost.home / "copy")
-    late = add(asked, "late")
     lost.place(lost.home / "copy")
     assert lost.cli("cluster", "recover", "--yes").returncode == 0
-    wait_for_copy(asked, {late, add(asked, "later")})
+    add(asked, "once-led")
+    late = asked.submit(SLEEP, port=False, replicas=2)
+    asked.wait_ready(late)
+    pids = [replica["pid"] for replica in asked.job(late)["replicas"]]
     with standing_still({busy.pid}):
         wait_for(lambda: asked.call("GET", "/v1/cluster")["leader"] is None)
-        assert lost.spawn().wait(30) == 5
+        with standing_still({asked.pid}):
+            lost.start()
+        assert lost.process is not None
+        assert lost.process.wait(SECONDS_MAX) == 5
+        with standing_still({asked.pid}):
+            assert lost.spawn().wait(SECONDS_MAX) == 5, "systemd would try until nobody objects"
     assert late in jobs_of(asked)
+    assert all(map(is_alive, pids))
+    assert not [text for text in asked.call("GET", "/v1/status")["warnings"] if "has no vote" in text]
+
+    for each in (asked, busy):
+        each.kill9()
+    assert lost.cli("cluster", "recover", "--yes").returncode == 0
+    lost.start()

@@ -152,6 +152,15 @@ async def test_a_certificate_alone_opens_no_link_to_who_has_the_log(tmp_path: Pa
         assert {refusal.code for refusal in other.refusals} == {"not_a_member"}
 
 
+async def test_a_new_leader_ends_the_link_that_a_removed_node_had_opened_before(tmp_path: Path) -> None:
+    async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), end(tmp_path, OTHER) as other:
+        tell(other, at, KeyRingWanted(have=0))
+        await wait_for(lambda: OTHER in mesh.links.links)
+        mesh.follow(OWN)
+        mesh.expel_strangers()
+        await wait_for(lambda: OTHER not in mesh.links.links)
+
+
 async def test_who_is_in_no_registry_gets_neither_keys_nor_answers(tmp_path: Path) -> None:
     """A node may hear of an admission a little later than the host that was admitted: gossip between them is taken."""
     async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), end(tmp_path, OTHER) as other:
