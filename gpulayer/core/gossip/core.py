@@ -381,7 +381,10 @@ class Gossip:
             case Vouch():
                 self._detection.hear_vouch(message, source, now)
             case Delta():
-                self._copies.hear_delta(message, source.node, now)
+                owner = self._members.get(message.node)
+                # A daemon with a copy of the owner's data directory counts the same versions, for other values.
+                if owner is not None and (source.node != owner.id or source == owner.run):
+                    self._copies.hear_delta(message, source.node, now)
             case Newer():
                 self._copies.hear_newer(message, source.node, now)
             case Pull():

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 import pytest
 
 from gpulayer.core.gossip.messages import (
+    Delta,
+    Entry,
     GossipEvent,
     LeaveWanted,
     LinkUp,
@@ -185,6 +187,18 @@ def test_the_record_of_the_run_before_is_stale_from_the_first_link_of_the_next()
     assert not host.gossip.is_stale(owner.id)
     net.give(host, LinkUp(run=Run(owner.id, 2, 7), addresses=(owner.address,), is_ours=False))
     assert host.gossip.is_stale(owner.id)
+
+
+def test_a_copy_of_a_node_does_not_write_into_the_record_of_the_original() -> None:
+    """Both count the same versions: two records of one version differed for good."""
+    net = Net(3)
+    host, owner = net.start(2)
+    entries = (Entry(key=KEY, version=1, value=b"of the copy"),)
+    delta = Delta(node=owner.id, epoch=1, gc_version=0, from_version=0, to_version=1, max_version=1, entries=entries)
+    net.give(owner, SetOwn(values={KEY: b"true"}))
+    net.give(host, Received(source=Run(owner.id, 1, owner.gossip.own.run.run_id + 1), messages=(delta,)))
+    net.run(3.0)
+    assert have([host], owner, b"true")
 
 
 # --- last words: the replicas of a daemon that is killed serve on, and only its record says where ---------------------
