@@ -202,6 +202,15 @@ class Clone(Fault):
 
     def end(self, cluster: Cluster) -> None:
         cluster.power_off(cluster.clones.pop(self.host))
+        original = cluster.hosts[self.host]
+        if original.process is None:
+            return
+        run = original.process.run
+        held = [member.run for each in cluster.processes() if (member := each.gossip.member(run.node)) is not None]
+        if any(other.epoch == run.epoch and other != run for other in held):
+            # Who has met the copy first takes the original for the copy until its next epoch; its warning says so.
+            cluster.kill(original)
+            cluster.start(original)
 
     def excused(self, cluster: Cluster) -> Iterable[int]:
         return (self.host, len(cluster.hosts))

@@ -97,6 +97,8 @@ class Sandbox:
     """Of one attempt. It is kept when nothing runs there any more."""
 
     has_shim: bool = False
+    starting: Order | None = None
+    """Whose GPUs are locked, and whose program is not executed yet."""
     last: Execution | None = None
     lease_until: float = math.inf
     boot: int = 0
@@ -224,15 +226,16 @@ class Machine:
             return
         if box is None:
             box = self.sandboxes[attempt] = Sandbox()
-        box.has_shim = True
+        box.has_shim, box.starting = True, order
         self._set_lease(box, order, self.uptime if start.run == 1 else None)
         self._after(EXEC_SECONDS, partial(self._execute, box, order, start))
 
     def _held(self, without: AttemptId) -> dict[str, int]:
         held: dict[str, int] = {}
-        for run in self.running():
-            if run.attempt != without:
-                for share in run.order.assignment.devices:
+        starting = [box.starting for box in self.sandboxes.values() if box.starting is not None and box.has_shim]
+        for order in [*starting, *(run.order for run in self.running())]:
+            if order.assignment.id != without:
+                for share in order.assignment.devices:
                     held[share.uuid] = held.get(share.uuid, 0) + share.milli
         return held
 
@@ -244,6 +247,7 @@ class Machine:
         if disk.is_hung:
             self._after(ASLEEP_LOOKS_SECONDS, partial(self._execute, box, order, start))
             return
+        box.starting = None
         if self._has_begun(box, start):
             return
         if disk.fails or box.lease_until <= self.uptime:
