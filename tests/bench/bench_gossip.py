@@ -294,7 +294,7 @@ class Measured:
 def measure(system: System, lan: Lan, options: argparse.Namespace) -> None:
     system.prepare(lan.hosts)
     measured = Measured(system, lan, options)
-    what = options.what or WHAT
+    what = [name for name in WHAT if name in (options.what or WHAT)]  # `together` starts them
     try:
         if "together" not in what:
             begun = time.monotonic()
