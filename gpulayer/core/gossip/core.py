@@ -364,10 +364,10 @@ class Gossip:
     def _hear(self, message: Message, source: Run, at: Address | None, now: Instant) -> None:
         match message:
             case Ping():
-                self._headline(source, message.version, source.node, now)
+                self._headline(source, message.version, source, now)
                 self._detection.hear_ping(message, source, at, now)
             case Ack():
-                self._headline(Run(message.node, message.epoch, 0), message.version, source.node, now)
+                self._headline(Run(message.node, message.epoch, 0), message.version, source, now)
                 self._departure.hear_ack(message, source, now)
                 self._detection.hear_ack(message, source, at, now)
             case PingRequest():
@@ -381,12 +381,11 @@ class Gossip:
             case Vouch():
                 self._detection.hear_vouch(message, source, now)
             case Delta():
-                owner = self._members.get(message.node)
-                # A daemon with a copy of the owner's data directory counts the same versions, for other values.
-                if owner is not None and (source.node != owner.id or source == owner.run):
+                if not self._is_copy(source, of=message.node):
                     self._copies.hear_delta(message, source.node, now)
             case Newer():
-                self._copies.hear_newer(message, source.node, now)
+                if not self._is_copy(source, of=message.node):
+                    self._copies.hear_newer(message, source.node, now)
             case Pull():
                 self._copies.hear_pull(message, source.node, at, now)
             case SyncBuckets():
@@ -398,11 +397,17 @@ class Gossip:
             case _:
                 assert_never(message)
 
-    def _headline(self, run: Run, version: int, source: NodeId, now: Instant) -> None:
+    def _is_copy(self, source: Run, *, of: NodeId) -> bool:
+        """A daemon with a copy of a member's data directory counts the same versions, for other values."""
+        return source.node == of and (member := self._members.get(of)) is not None and member.run != source
+
+    def _headline(self, run: Run, version: int, source: Run, now: Instant) -> None:
         """A probe says, by the way, how far its sender's record is."""
         member = self._members.get(run.node)
-        if member is not None and member.run.epoch == run.epoch and version > member.version[1]:
-            self._copies.hear_version(run.node, run.epoch, (member.version[0], version), source, now)
+        if member is None or member.run.epoch != run.epoch or version <= member.version[1]:
+            return
+        if not self._is_copy(source, of=run.node):
+            self._copies.hear_version(run.node, run.epoch, (member.version[0], version), source.node, now)
 
     # --- ourselves ----------------------------------------------------------------------------------------------------
 

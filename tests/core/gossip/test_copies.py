@@ -13,6 +13,7 @@ from gpulayer.core.gossip.messages import (
     LeaveWanted,
     LinkUp,
     Newer,
+    Ping,
     Received,
     RecordChanged,
     SendDatagram,
@@ -195,8 +196,11 @@ def test_a_copy_of_a_node_does_not_write_into_the_record_of_the_original() -> No
     host, owner = net.start(2)
     entries = (Entry(key=KEY, version=1, value=b"of the copy"),)
     delta = Delta(node=owner.id, epoch=1, gc_version=0, from_version=0, to_version=1, max_version=1, entries=entries)
+    newer = Newer(node=owner.id, epoch=1, gc_version=0, version=8)
+    ping = Ping(seq=1, target=host.id, epoch=1, incarnation=0, version=9)
     net.give(owner, SetOwn(values={KEY: b"true"}))
-    net.give(host, Received(source=Run(owner.id, 1, owner.gossip.own.run.run_id + 1), messages=(delta,)))
+    net.give(host, Received(source=Run(owner.id, 1, owner.gossip.own.run.run_id + 1), messages=(delta, newer, ping)))
+    assert not host.gossip.announced_version(owner.id)
     net.run(3.0)
     assert have([host], owner, b"true")
 
