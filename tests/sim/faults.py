@@ -10,6 +10,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from gpulayer.model.member import DUPLICATE
 from gpulayer.model.trust import KeyRing
 from tests.sim.cluster import Cluster
 from tests.sim.network import BOTH, Cut, Kind
@@ -109,11 +110,12 @@ class Partition(Fault):
         everyone = frozenset(range(len(cluster.hosts)))
         if self.kinds != BOTH:
             return ()
+        nodes = len({host.disk.node for host in cluster.hosts})  # a copy is soon off, and no way round a cut
         for host in everyone:
             unreached = (self.targets if host in self.sources else frozenset()) | (
                 self.sources if host in self.targets else frozenset()
             )
-            if 2 * len(unreached - {host}) >= len(everyone) - 1:
+            if 2 * len(unreached - {host}) >= nodes - 1:
                 return everyone
         return ()
 
@@ -205,10 +207,11 @@ class Clone(Fault):
         original = cluster.hosts[self.host]
         if original.process is None:
             return
-        run = original.process.run
-        held = [member.run for each in cluster.processes() if (member := each.gossip.member(run.node)) is not None]
-        if any(other.epoch == run.epoch and other != run for other in held):
-            # Who has met the copy first takes the original for the copy until its next epoch; its warning says so.
+        own = original.process.gossip.own
+        seen = (each.gossip.member(own.id) for each in cluster.processes())
+        held = [member for member in seen if member is not None and member.run.epoch == own.run.epoch]
+        if any(member.run != own.run or member.flags & ~own.flags & DUPLICATE for member in held):
+            # Somebody has met the copy first, or the original never has: its next epoch ends that (docs/gossip.md).
             cluster.kill(original)
             cluster.start(original)
 
