@@ -87,6 +87,8 @@ class Node:
     """Of nodes that are away."""
     stale: set[NodeId] = field(default_factory=set)
     """Whose record is not here yet."""
+    looks: int = 0
+    """At its table: a request that waits for something looks again and again."""
 
     @property
     def node_id(self) -> NodeId:
@@ -153,6 +155,7 @@ class Node:
         return await self.view.wait_for(lambda version: version > seen)
 
     def table(self) -> Table:
+        self.looks += 1
         nodes = {each.node_id: self._seen(each) for each in (self, *self.peers.values())}
         leader = next((each.id for each in nodes.values() if each.is_voter and each.state == "alive"), None)
         return Table(seen_by=self.node_id, nodes=nodes, leader=leader)

@@ -66,7 +66,7 @@ async def test_a_node_that_wins_the_election_which_it_waits_for_answers_itself(t
         voter, a.voter = a.voter, None
 
         async def win() -> None:
-            await trio.sleep(0.3)
+            await wait_for(lambda: b.looks > 3)
             b.voter = voter
 
         nursery.start_soon(win)
@@ -83,7 +83,7 @@ async def test_a_daemon_that_has_just_started_lists_endpoints_when_it_has_heard_
         a.stale.add(b.node_id)
 
         async def hear() -> None:
-            await trio.sleep(0.5)
+            await wait_for(lambda: a.looks > 3)
             endpoint = Endpoint(address="127.0.0.1", port=1)
             a.observed[attempt] = ReplicaStatus(attempt=attempt, state="ready", endpoint=endpoint)
             a.stale.clear()
