@@ -14,6 +14,7 @@ from gpulayer.core.cluster.commands import (
     Command,
     CommitPlan,
     ForgetJobs,
+    RemoveNode,
     ReplicaAccepted,
     ReplicaRefused,
     ReplicaReleased,
@@ -459,19 +460,14 @@ def test_a_node_that_changed_is_committed_at_once_and_then_once_in_ten_seconds()
     says(led, about=facts("n1", gpu("g0")))
     assert not led.proposed
     says(led, about=facts("n1", gpu("g0", unhealthy="lost")))
-    assert led.commit() == AdmitNode(
-        node=N1, name="n1", advertise="127.0.0.1", capabilities=capabilities(gpu("g0", unhealthy="lost"))
-    )
+    assert led.commit() == replace(admit("n1", gpu("g0", unhealthy="lost")), only_if_known=True)
     for text in ("a", "b", "c"):
         led.now = Instant(led.now + 1.0)
         says(led, about=facts("n1", gpu("g0", unhealthy=text)))
     assert not led.proposed
     assert led.leader.deadline == NOW + OBSERVED_SECONDS
-    assert (
-        wait(led, 20.0)
-        == [AdmitNode(node=N1, name="n1", advertise="127.0.0.1", capabilities=capabilities(gpu("g0", unhealthy="c")))]
-        * 2
-    ), "and once more, for it is not in the log yet"
+    last = replace(admit("n1", gpu("g0", unhealthy="c")), only_if_known=True)
+    assert wait(led, 20.0) == [last, last], "and once more, for it is not in the log yet"
     led.commit()
     assert led.proposed.pop() is not None
     assert wait(led, 60.0) == []
@@ -503,6 +499,16 @@ def test_a_node_that_is_not_heard_or_not_admitted_is_not_committed() -> None:
     assert wait(led, 60.0) == []
     led.do(admit("n-new"))
     assert not led.proposed, "another id"
+
+
+def test_a_change_of_a_node_that_is_committed_behind_its_removal_does_not_let_it_in_again() -> None:
+    """Its free disk space had changed as it left: it stayed a member, and its certificate opened every door."""
+    led = Led(admit("n0"), admit("n1", gpu("g0")))
+    says(led, about=facts("n1"))
+    led.do(RemoveNode(node=N1))
+    led.commit()
+    assert N1 not in led.cluster.state.nodes
+    assert wait(led, 60.0) == []
 
 
 def test_nothing_is_proposed_before_the_whole_log_is_applied() -> None:

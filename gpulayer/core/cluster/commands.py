@@ -24,12 +24,15 @@ class CreateCluster(Struct, frozen=True, kw_only=True):
 
 
 class AdmitNode(Struct, frozen=True, kw_only=True):
-    """A node is known from here on; again for a node that is known: its name, address or capabilities changed."""
+    """A node is known from here on; again for a node that is known: its name, address or capabilities changed.
+
+    `only_if_known`: it is such a change, and refused where the node was removed meanwhile."""
 
     node: NodeId
     name: str
     advertise: str
     capabilities: Capabilities
+    only_if_known: bool = False
 
 
 class FoundTrust(Struct, frozen=True, kw_only=True):

@@ -59,7 +59,13 @@ class NodeChanges:
                 self._differing[node] = Instant(now + self._interval)
                 facts = self._facts[node]
                 found.append(
-                    AdmitNode(node=node, name=facts.name, advertise=facts.advertise, capabilities=facts.capabilities)
+                    AdmitNode(
+                        node=node,
+                        name=facts.name,
+                        advertise=facts.advertise,
+                        capabilities=facts.capabilities,
+                        only_if_known=True,
+                    )
                 )
         return found
 

@@ -34,6 +34,8 @@ def create_cluster(state: ClusterState, command: CreateCluster) -> Applied:
 
 
 def admit_node(state: ClusterState, command: AdmitNode) -> Applied:
+    if command.only_if_known and command.node not in state.nodes:
+        return rejected(state, "not_found", f"there is no node {command.node}", "see gpulayer node list")
     wrong = _wrong_with(state, command)
     if wrong is not None:
         return Applied(state=state, result=wrong)
