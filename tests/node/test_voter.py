@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.apply import Accepted, apply
 from gpulayer.core.cluster.commands import AdmitNode, Command, CreateCluster, CreateToken, LogEntry, StopJob, SubmitJob
+from gpulayer.core.consensus.profile import Profile
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import InvalidRequest, Refused, StorageFailed
 from gpulayer.model.event import Event
@@ -120,6 +121,19 @@ async def test_time_goes_on_in_the_cluster_where_the_clock_of_its_leader_was_set
         assert 9000.05 <= voter.state.value.time_utc < 9030.0
         clock[0] = 9500.0
         assert voter.now_utc() == 9500.0
+
+
+async def test_the_only_voter_goes_on_leading_while_its_disk_is_slow(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Beside the download of a model it resigned in favour of nobody, and its election needed the same disk."""
+    async with running_voter(tmp_path / "log.db") as (voter, _):
+        await voter.propose(CreateCluster(cluster_id="c-1"))
+        term = voter.term
+        slow = f"log.before_commit=sleep:{Profile().stall_resign + 0.4}"
+        monkeypatch.setattr(failpoints, "_armed", failpoints.parse(slow))
+        await voter.propose(SubmitJob(job=job_id(b"12345678"), spec=spec("a")))
+        assert (voter.leads, voter.term) == (True, term)
 
 
 async def test_a_refused_command_leaves_no_entry(tmp_path: Path) -> None:

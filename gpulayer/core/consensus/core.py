@@ -214,7 +214,12 @@ class Consensus:
     def _next_deadline(self) -> Instant:
         if self._leading is None:
             return self._timer.at
-        return min(self._leading.deadline, self._durable.overdue_at(self._profile.stall_resign))
+        return min(self._leading.deadline, self._resigns_at)
+
+    @property
+    def _resigns_at(self) -> Instant:
+        """For its disk. The only voter has nobody to make way for, and its election would wait for the same disk."""
+        return NEVER if self.config.is_alone else self._durable.overdue_at(self._profile.stall_resign)
 
     def _paused(self) -> None:
         """This process stood still: what others have said meanwhile is not read yet, and silence means nothing."""
@@ -225,7 +230,7 @@ class Consensus:
 
     def _tick(self) -> None:
         if self._leading is not None:
-            if self._durable.overdue_at(self._profile.stall_resign) <= self._now:
+            if self._resigns_at <= self._now:
                 self._resign("its disk has not answered for too long")
             elif not self.has_quorum and not self.config.is_alone:
                 self._follow(self.term, None, "no majority answers")
