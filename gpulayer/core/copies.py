@@ -21,6 +21,8 @@ _Key: TypeAlias = tuple[JobId, int]
 AGAIN_SECONDS = Duration(1.0)
 # Until every node has heard of an endpoint: nobody shall miss the old one before it knows the new one.
 KNOWN_SECONDS = Duration(2.0)
+# For the node of an older copy. One that has just come back may be suspected once more, and refutes it within that.
+UNHEARD_SECONDS = Duration(10.0)
 
 
 class Copies:
@@ -81,6 +83,8 @@ class Copies:
                 healthy = job.rollout.min_healthy_seconds if job.rollout is not None else 0.0
                 ready_for = max(KNOWN_SECONDS, healthy)
                 due_at = max(Instant(max(ready_at, since) + ready_for), Instant(last + AGAIN_SECONDS))
+                if any(copy.attempt < attempt and copy.node not in self._ready for copy in staying):
+                    due_at = max(due_at, Instant(since + UNHEARD_SECONDS))
                 if due_at <= now:
                     found.append(KeepCopy(job=job_id, replica=index, attempt=attempt))
                     self._proposed[job_id, index] = now

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import DrainNode, KeepCopy, MarkLost, Reconcile
-from gpulayer.core.copies import AGAIN_SECONDS, KNOWN_SECONDS, Copies
+from gpulayer.core.copies import AGAIN_SECONDS, KNOWN_SECONDS, UNHEARD_SECONDS, Copies
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.replica import Reason
@@ -46,10 +46,22 @@ def test_the_first_copy_that_everybody_knows_to_be_ready_stays() -> None:
     cluster, copies = returned()
     assert copies.due(cluster.state, NOW) == []
     assert copies.deadline == NEVER
+    copies.hear(N1, frozenset(), NOW)
     copies.hear(N2, frozenset({NEW}), NOW)
     assert copies.due(cluster.state, NOW) == []
     assert copies.deadline == later(KNOWN_SECONDS)
     assert copies.due(cluster.state, later(KNOWN_SECONDS)) == keep(NEW)
+
+
+def test_the_older_copy_is_not_given_up_for_one_suspicion_of_its_node() -> None:
+    cluster, copies = returned()
+    copies.hear(N1, frozenset({OLD}), NOW)
+    copies.hear(N2, frozenset({NEW}), NOW)
+    copies.hear(N1, None, later(1))
+    assert copies.due(cluster.state, later(3)) == []
+    assert copies.deadline == later(UNHEARD_SECONDS), "nor is it waited for without end"
+    copies.hear(N1, frozenset({OLD}), later(3))
+    assert copies.due(cluster.state, later(3 + KNOWN_SECONDS)) == keep(OLD)
 
 
 def test_a_copy_of_an_older_revision_does_not_stay() -> None:
