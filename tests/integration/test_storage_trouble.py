@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from collections.abc import Iterator
@@ -312,3 +313,38 @@ def test_the_callers_umask_opens_and_closes_nothing(make_daemon: DaemonMaker, tm
         places = [above, *above.rglob("*")]
         open_ones = [str(place) for place in places if place.lstat().st_mode & 0o077 and "work" not in place.parts]
     assert not open_ones
+
+
+def test_a_daemon_that_cannot_write_its_own_messages_goes_on_and_says_how_many_are_lost(
+    small_disk: Path, make_daemon: DaemonMaker
+) -> None:
+    """`gpulayer up > daemon.log` on a full disk: whatever had something to say ended the daemon."""
+    daemon = make_daemon()
+    daemon.log_path = small_disk / "daemon.log"
+    daemon.start("--log-format", "json")
+    page = os.sysconf("SC_PAGESIZE")
+    with standing_still({daemon.pid}), open(daemon.log_path, "ab", buffering=0) as file:
+        file.write(b"\n" * (-(file.tell() + 10) % page))  # the next line is cut
+        fill(small_disk / "filler")
+    assert daemon.wait_ended(daemon.batch(["true"]))["state"] == "succeeded"
+    (small_disk / "filler").unlink()
+    assert daemon.stop() == 0
+    whole = [json.loads(line) for line in daemon.log_path.read_text().splitlines() if len(line) > 10]
+    (told,) = [each for each in whole if "lines_lost" in each]
+    assert told["lines_lost"] >= 1
+
+
+def test_what_replicas_may_ask_for_follows_what_others_write_to_the_disk(
+    small_disk: Path, make_daemon: DaemonMaker
+) -> None:
+    daemon = make_daemon()
+    daemon.config_path.write_text('[storage]\nfree_min = "1MiB"\n')  # and no room declared
+    daemon.place(small_disk / "data")
+    daemon.start()
+
+    def room_mib() -> int:
+        return int(daemon.call("GET", "/v1/nodes/n1")["disk_usable_mib"])
+
+    before, index = room_mib(), daemon.call("GET", "/v1/status")["index"]
+    (small_disk / "filler").write_bytes(bytes(before // 2 * 2**20))
+    wait_for(lambda: room_mib() < before and daemon.call("GET", "/v1/status")["index"] > index)
