@@ -3,7 +3,8 @@
 The copy starts with a higher epoch than the original has, so that everybody would take it for the original, restarted.
 Hence a node that comes back asks some of its peers before it looks after anything or says a word: one that still hears
 the run before, from an address of its own, says so, and the newcomer ends. A restart is not kept waiting by that: where
-the run before had the same address nobody else can be there now, and one that is gone answers nobody.
+the run before had the same address nobody else can be there now, and one that is gone answers nobody. One that only
+stands still answers nobody either, but its links stand: a peer that has one says that it cannot tell yet.
 
 Where none of them answers it looks after what it has, and goes on asking: until one has answered it calls nobody, so
 that no epoch of a copy is heard by those who know better.
@@ -29,45 +30,55 @@ from gpulayer.wire.peer import Goodbye, Hello
 log = structlog.get_logger()
 
 CODE = "duplicate_id"
+UNDECIDED = "undecided"
 # One would do; the others are asked for the case that it has just started itself, and knows nobody yet.
 ASKED_MAX = 3
 # Where nobody has answered nothing waits for an answer, and each is asked in turn.
 ASKED_LATER_MAX = 16
 # To connect, be greeted, and wait for what the peer waits for. Where nobody answers replicas are to be looked after.
 ASKED_SECONDS = 1.5
+# So often while a peer cannot tell, each time for ANSWER_SECONDS: about as long as it takes to call a host dead.
+ROUNDS_MAX = 8
 # Of the run before. On a local network an answer takes a millisecond, on a host that is starved some hundred.
 ANSWER_SECONDS = 0.6
 PINGS = 3
 LOOK_SECONDS = 0.02
 
 
-async def objection(hello: Hello, gossip: Gossip, socket: GossipSocket) -> Goodbye | None:
+async def objection(hello: Hello, gossip: Gossip, socket: GossipSocket, links: PeerLinks) -> Goodbye | None:
     """Words for a run that greets us, where another one of its node lives and is somewhere else. `gossip` has to run
     meanwhile, or it is nobody that is known to it."""
     held = gossip.member(hello.run.node)
     if held is None or held.run == hello.run or held.state in ("dead", "left") or held.flags & RESTARTING:
         return None
-    if not held.addresses or held.addresses[0] in hello.addresses or not await _answers(held, gossip, socket):
+    if not held.addresses or held.addresses[0] in hello.addresses:
         return None
-    return Goodbye(
-        code=CODE,
-        message=f"node {held.id} runs already, at {held.addresses[0]}",
-        hint=_HINT,
-    )
+    if await _answers(held, gossip, socket):
+        return Goodbye(code=CODE, message=f"node {held.id} runs already, at {held.addresses[0]}", hint=_HINT)
+    # That ends with its process, with its death by gossip, and when its host has not answered for some seconds.
+    link = links.links.get(held.id)
+    if link is not None and link.run == held.run:
+        message = f"node {held.id} does not answer at {held.addresses[0]}, and is not known to have ended there"
+        return Goodbye(code=UNDECIDED, message=message, hint="it is asked again")
+    return None
 
 
 async def make_sure(links: PeerLinks, peers: Sequence[Sequence[Address]]) -> bool:
     """Ask whoever of the cluster is at these addresses, those of each peer, whether this node runs elsewhere. Refused
-    (code `duplicate_id`): it does, by one of them. False: none has answered, and nobody knows."""
-    said: list[LinkEnded | None] = []
-    with trio.move_on_after(ASKED_SECONDS):
-        async with trio.open_nursery() as nursery:
-            for addresses in peers:
-                nursery.start_soon(_ask, links, addresses, said)
-    for ended in said:
-        if ended is not None:
-            raise Refused(f"this data directory is a copy: {ended.message}", hint=_HINT, code=CODE)
-    return bool(said)
+    (code `duplicate_id`): it does, by one of them. False: none has answered, or one cannot tell."""
+    for _ in range(ROUNDS_MAX):
+        said: list[LinkEnded | None] = []
+        with trio.move_on_after(ASKED_SECONDS):
+            async with trio.open_nursery() as nursery:
+                for addresses in peers:
+                    nursery.start_soon(_ask, links, addresses, said)
+        objections = {ended.code: ended.message for ended in said if ended is not None}
+        if CODE in objections:
+            raise Refused(f"this data directory is a copy: {objections[CODE]}", hint=_HINT, code=CODE)
+        if not objections:
+            return bool(said)
+        log.info("duplicate.undecided", reason=objections[UNDECIDED])
+    return False
 
 
 _HINT = (
@@ -81,7 +92,7 @@ async def _ask(links: PeerLinks, addresses: Sequence[Address], said: list[LinkEn
     try:
         stream = await links.open_stream(None, addresses)
     except LinkEnded as ended:
-        if ended.code == CODE:
+        if ended.code in (CODE, UNDECIDED):
             said.append(ended)
         else:
             log.debug("double.not_told", asked=[str(each) for each in addresses], reason=ended.message)

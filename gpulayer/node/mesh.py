@@ -739,7 +739,7 @@ class Mesh:
                 self.send(node, KeyRingWanted(have=self.ring.version))
 
     async def _doubts(self, hello: Hello) -> Goodbye | None:
-        return await doubles.objection(hello, self.gossip, self._socket)
+        return await doubles.objection(hello, self.gossip, self._socket, self.links)
 
     def _duplicate(self, run: Run, at: Address) -> None:
         self._warn_duplicate(run.node, str(at))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import DaemonMaker
-from tests.integration.daemon import Daemon, wait_for
+from tests.integration.daemon import Daemon, standing_still, wait_for
 from tests.integration.programs import serve
 from tests.own_ports import free_port
 
@@ -55,6 +55,23 @@ def test_the_copy_of_a_node_that_runs_ends_before_it_does_anything(
     assert original.runs_on_host() == runs
     see_each_other(*pair)
     assert pair[0].job(job)["ready"] == 2
+
+
+def test_a_copy_is_not_let_in_because_its_original_stands_still_just_then(
+    make_daemon: DaemonMaker, pair: tuple[Daemon, Daemon], tmp_path: Path
+) -> None:
+    """No answer within 0.6 s went for its end: the copy took its place, and ran its replicas once more."""
+    first, original = pair
+    copy = make_daemon(name="copy")
+    copy.place(original.clone_data_dir(tmp_path / "image"))
+    copy.name = original.name
+    with standing_still({original.pid}):
+        process = copy.spawn()
+        wait_for(lambda: "duplicate.undecided" in copy.log_tail() or "daemon.ready" in copy.log_tail())
+        assert "duplicate.undecided" in copy.log_tail()
+    assert process.wait(60) == 5
+    assert "this data directory is a copy" in copy.log_tail()
+    see_each_other(first, original)
 
 
 def test_a_node_that_was_killed_comes_back_at_another_address(pair: tuple[Daemon, Daemon]) -> None:
