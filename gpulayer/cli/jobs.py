@@ -621,11 +621,17 @@ def stay(
     if detach and json:
         say_json(answer)
         return
-    note(told)
-    if not detach:
-        from gpulayer.cli.follow import until_ready
+    try:
+        note(told)
+        if not detach:
+            from gpulayer.cli.follow import until_ready
 
-        until_ready(job, wait_seconds, is_restarted_for_ever=False, json=json, before=before, revision=revision)
+            until_ready(job, wait_seconds, is_restarted_for_ever=False, json=json, before=before, revision=revision)
+    except KeyboardInterrupt:
+        # Before it was stayed with, but after it was accepted.
+        from gpulayer.cli.follow import left_running
+
+        raise left_running(job, before, revision) from None
 
 
 def job_cancel(

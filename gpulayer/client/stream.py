@@ -19,8 +19,8 @@ from gpulayer.model.errors import GpulayerError, Unreachable, WaitTimeout
 IDLE_SECONDS_MAX = 45.0
 LINE_BYTES_MAX = 16 * 2**20
 
-# Whoever waits for no time at all asks how it is now, and the daemon needs a moment to say it.
-FIRST_SECONDS_LEAST = 1.0
+# Whoever waits for no time at all asks how it is now, and the daemon of a busy host needs seconds to say it.
+FIRST_SECONDS_LEAST = 5.0
 # A daemon that is restarted or upgraded is back in seconds; one that is not after a minute needs a person.
 RECONNECT_SECONDS_MAX = 60.0
 # A connection that lasted so long was no failed try of one.

@@ -121,7 +121,7 @@ def test_who_waits_for_no_time_gets_one_look() -> None:
     state = following(0.0)
     state.path()
     state.opened(now=0.0)
-    assert state.patience(now=0.2) == pytest.approx(0.8)
+    assert state.patience(now=0.2) == pytest.approx(4.8)
     state.got({"offset": "1"})
     with pytest.raises(gl.WaitTimeout):
         state.patience(now=0.3)
