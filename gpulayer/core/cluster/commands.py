@@ -306,9 +306,11 @@ class DrainNode(Struct, frozen=True, kw_only=True):
 
 
 class StopDrained(Struct, frozen=True, kw_only=True):
-    """The time that a drain had is over: what is there is stopped, and waits for another place."""
+    """The time that a drain had is over: what is there is stopped, and waits for another place. `by_utc`: that
+    time; refused where the drain has another one by now. Older logs do not say it."""
 
     node: NodeId
+    by_utc: float | None = None
 
 
 class UncordonNode(Struct, frozen=True, kw_only=True):

@@ -56,6 +56,8 @@ def stop_drained(state: ClusterState, command: StopDrained) -> Applied:
         return _no_such_node(state, command.node)
     if DRAINING not in node.marks:
         return rejected(state, "refused", f"node {node.name} is not drained")
+    if command.by_utc not in (None, node.drained_by_utc):
+        return rejected(state, "refused", f"the drain of node {node.name} has another deadline now")
     going_on = _going_on(state, (node.id,))
     why = Reason(code="node_drained", text=f"node {node.name} is drained, and the time for it is over")
     anew = tuple(
@@ -108,7 +110,7 @@ def overdue_drains(state: ClusterState, now_utc: float) -> list[StopDrained]:
         node.id for node in state.nodes.values() if node.drained_by_utc is not None and node.drained_by_utc <= now_utc
     }
     left = {copy.node for copy in _going_on(state, due)} if due else set()
-    return [StopDrained(node=node) for node in sorted(left)]
+    return [StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc) for node in sorted(left)]
 
 
 def _marked(state: ClusterState, node: Node, kind: str, text: str) -> Applied:

@@ -108,7 +108,7 @@ def test_what_has_no_other_place_stays_until_the_deadline_and_waits_then() -> No
     cluster.plan()
     assert where(only(cluster)) == [(N1, False)]
     assert overdue_drains(cluster.state, 99.0) == []
-    assert overdue_drains(cluster.state, 100.0) == [StopDrained(node=N1)]
+    assert overdue_drains(cluster.state, 100.0) == [StopDrained(node=N1, by_utc=100.0)]
     cluster.do(StopDrained(node=N1))
     assert overdue_drains(cluster.state, 200.0) == []
     assert where(only(cluster)) == [(N1, True)]
@@ -148,10 +148,18 @@ def test_what_a_drained_node_brings_back_after_its_time_is_stopped_there_too() -
     cluster.do(MarkLost(node=N1, generation=1, attempts=(attempt,), reason=Reason(code="node_lost")))
     assert overdue_drains(cluster.state, cluster.state.time_utc + 10.0) == [], "nothing is known to be there"
     cluster.do(Reconcile(node=N1, generation=1, found=(attempt,)), seconds_later=10.0)
-    assert overdue_drains(cluster.state, cluster.state.time_utc) == [StopDrained(node=N1)]
-    cluster.do(StopDrained(node=N1))
+    (due,) = overdue_drains(cluster.state, cluster.state.time_utc)
+    cluster.do(due)
     assert where(only(cluster)) == [(N1, True)]
     assert overdue_drains(cluster.state, cluster.state.time_utc) == []
+
+
+def test_a_batch_is_not_stopped_for_a_deadline_that_was_put_off_at_the_last_moment() -> None:
+    cluster = placed(batch("web"))
+    cluster.do(DrainNode(node=N1, by_utc=100.0))
+    (on_its_way,) = overdue_drains(cluster.state, 100.0)
+    cluster.do(DrainNode(node=N1, by_utc=9000.0), on_its_way)
+    assert where(only(cluster)) == [(N1, False)]
 
 
 def test_a_drain_that_is_asked_for_again_keeps_its_deadline_until_somebody_says_another() -> None:
