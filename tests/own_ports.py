@@ -51,11 +51,7 @@ def free_port() -> int:
     raise AssertionError("every port of this process is in use")
 
 
-def with_own_ports(config: str) -> str:
-    """A daemon's configuration, with ports for its services that no daemon of another process takes after them."""
-    if "service_ports" in config:
-        return config
+def service_ports() -> str:
+    """The range for the services of this process's daemons, as a configuration says it."""
     first = _claimed()[0] + SERVICES_ABOVE
-    line = f'service_ports = "{first}-{first + EACH - 1}"\n'
-    table = "[supervision]\n"
-    return config.replace(table, table + line) if table in config else f"{config}\n{table}{line}"
+    return f"{first}-{first + EACH - 1}"

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from tests.own_ports import with_own_ports
+from tests.configs import undisturbed
 
 # Of anything that is waited for: on a machine that does much else it may take long.
 SECONDS_MAX = 60.0
@@ -156,7 +156,7 @@ class Daemon:
 
 def start_daemon(data_dir: Path) -> Daemon:
     config = data_dir.parent / f"{data_dir.name}.toml"
-    config.write_text(with_own_ports(CONFIG))
+    config.write_text(undisturbed(CONFIG))
     log = (data_dir.parent / f"{data_dir.name}.log").open("ab")
     ready = data_dir / "api.json"
     ready.unlink(missing_ok=True)

@@ -18,6 +18,7 @@ import pytest
 
 from gpulayer.client.sync import connect
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, who_holds
+from tests.configs import undisturbed
 from tests.fakes.nvml import FakeNvml
 from tests.integration.daemon import (
     GPULAYER,
@@ -34,7 +35,6 @@ from tests.integration.daemon import (
     refuses,
     wait_for,
 )
-from tests.own_ports import with_own_ports
 
 SERVE = ("sh", "-c", "exec python3 -u -m http.server --bind $HOST $PORT")
 # Ends only by KILL.
@@ -50,7 +50,7 @@ class Host:
         self.home = home
         self.data_dir = home / "data"
         self.config_path = home / "gpulayer.toml"
-        self.config_path.write_text(with_own_ports(config))
+        self.config_path.write_text(undisturbed(config))
         self.env = {key: value for key, value in os.environ.items() if not key.startswith("GPULAYER_")} | {
             "HOME": str(home),
             "GPULAYER_DATA_DIR": str(self.data_dir),
@@ -425,11 +425,14 @@ def test_a_service_that_ends_for_good_says_why(host: Host) -> None:
     assert "the cause" in done.stderr.splitlines()
     assert "exit code 7" in done.stderr.splitlines()[-1]
     assert host.is_clean()
-    script = "sleep 2; exit 0"
+    script = f"until [ -e {host.home}/go ]; do sleep 0.05; done"
     words = ("--target", "local", "--service", "--no-port", "--restart", "on_failure")
-    done = host.submit(*words, "--", "sh", "-c", script)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("j-")
+    command = host.start(*words, "--", "sh", "-c", script)
+    assert command.stdout is not None
+    assert command.stdout.readline().startswith("j-")
+    (host.home / "go").touch()
+    _, stderr = command.communicate(timeout=60)
+    assert command.returncode == 0, stderr
     assert host.is_clean()
 
 
@@ -563,6 +566,7 @@ def test_a_node_that_is_killed_takes_its_replicas_along(host: Host) -> None:
 def test_both_killed_leave_a_directory_and_the_next_run_removes_it(host: Host) -> None:
     command = family(host)
     cgroups, node = host.cgroups(), host.node()
+    os.kill(node, signal.SIGSTOP)  # or it might tidy up between the two
     command.kill()
     os.kill(node, signal.SIGKILL)
     host.wait_for_nothing()
@@ -595,6 +599,7 @@ def test_a_run_of_which_the_shim_lives_is_left_alone_by_the_next(host: Host) -> 
     assert command.stdout.readline() == "up\n"
     run = host.wait_for_run()
     node = host.node()
+    os.kill(node, signal.SIGSTOP)  # or it might tidy up between the two
     command.kill()
     os.kill(node, signal.SIGKILL)
     assert host.submit("--target", "local", "--", "sleep", "0.5").returncode == 0
@@ -690,6 +695,7 @@ def test_a_gpu_is_free_as_soon_as_command_and_node_were_killed(host_with_gpu: Ho
     command = host_with_gpu.start("--target", "local", "--gpus", "1", "--", "sleep", "300")
     host_with_gpu.wait_for_run()
     node = host_with_gpu.node()
+    os.kill(node, signal.SIGSTOP)  # or it might tidy up between the two
     command.kill()
     os.kill(node, signal.SIGKILL)
     done = host_with_gpu.submit("--target", "local", "--gpus", "1", "--wait", "60s", "--", "true")

@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from tests.hosts.conftest import ClusterMaker
-from tests.hosts.hosts import CONFIG, Cluster, Node, all_alive, stays_so
+from tests.hosts.hosts import Cluster, Node, all_alive, stays_so
 from tests.integration.daemon import is_alive
 from tests.integration.programs import serve, sh
 
@@ -26,7 +26,7 @@ def whole(make_cluster: ClusterMaker) -> Cluster:
     """Three nodes, with a service on each of n2 and n3. n1 alone votes, so that one can be without a leader."""
     cluster = make_cluster(3)
     for node in cluster.nodes[1:]:
-        node.config_path.write_text(f'voter = "no"\n{CONFIG}')
+        node.config_path.write_text(f'voter = "no"\n{node.config_path.read_text()}')
     return cluster.start()
 
 

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.own_ports import with_own_ports
+from tests.configs import undisturbed
 
 T = TypeVar("T")
 Json = dict[str, Any]
@@ -98,7 +98,7 @@ class Daemon:
         )
         home.mkdir(parents=True, exist_ok=True)
         self.config_path = home / "gpulayer.toml"
-        self.config_path.write_text(with_own_ports(config))
+        self.config_path.write_text(undisturbed(config))
 
     def place(self, data_dir: Path) -> None:
         """Another data directory than `home/data`; before the start."""

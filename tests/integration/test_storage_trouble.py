@@ -25,8 +25,7 @@ QUARTER_MIB = 256 * 1024
 @pytest.fixture
 def broken(make_daemon: DaemonMaker) -> Iterator[Daemon]:
     """Its disk breaks after a service and a batch were submitted; it is whole again after the test."""
-    # Commits are counted below, and free disk space that others change between the two starts would be one more.
-    daemon = make_daemon(config='[resources]\ncpus = 1\ndisk = "10GiB"\n').start()
+    daemon = make_daemon(config="[resources]\ncpus = 1\n").start()
     daemon.wait_ready(daemon.submit(serve(), name="web"))
     daemon.kill9()
     # Its vote for itself, the first entry of its term, the job; and then the plan.
