@@ -47,7 +47,8 @@ class Load:
         self._lock = threading.Lock()
 
     def tell(self, text: str) -> None:
-        print(f"{time.monotonic() - self.begun:5.1f} s  {text}", flush=True)
+        # With its end in one piece: several threads tell.
+        print(f"{time.monotonic() - self.begun:5.1f} s  {text}\n", end="", flush=True)
 
     def follow_endpoints(self) -> None:
         """Every restart gives a replica a new port: gpulayer tells as it happens."""

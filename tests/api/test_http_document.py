@@ -67,6 +67,8 @@ def test_every_example_runs_and_answers_what_is_shown(daemon: Daemon, tmp_path: 
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr
     for (code, shown), said in zip(examples, done.stdout.split(BETWEEN), strict=True):
         expected, found = documents(shown), documents(said)
+        if "watch=1" in code and found and found[0]:
+            expected = expected[1:]  # it served before it was watched
         assert len(found) >= len(expected), (code, said)
         for one, other in zip(expected, found, strict=False):
             assert differences(one, other, "answer") == [], (code, said)

@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -137,11 +138,13 @@ def test_a_watch_shows_each_change_and_ends_with_the_job(daemon: Daemon) -> None
     assert [status["state"] for status in daemon.documents(f"/v1/jobs/{job}/watch")] == ["succeeded"]
 
 
-def test_endpoints_are_told_as_they_come_and_go(daemon: Daemon) -> None:
-    serve = ["sh", "-c", "exec python3 -m http.server $PORT --bind $HOST"]
+def test_endpoints_are_told_as_they_come_and_go(daemon: Daemon, tmp_path: Path) -> None:
+    go = tmp_path / "go"
+    serve = ["sh", "-c", f"until [ -e {go} ]; do sleep 0.05; done; exec python3 -m http.server $PORT --bind $HOST"]
     daemon.ask("POST", "/v1/jobs", {"kind": "service", "name": "web", "command": serve})
     response = open_stream(daemon, "/v1/jobs/web/endpoints?watch=1")
     assert next_document(response) == []
+    go.touch()
     (endpoint,) = next_document(response)
     assert set(endpoint) == {"endpoint", "replica", "node", "verified", "age_seconds"}
     host, _, port = endpoint["endpoint"].partition(":")
@@ -234,9 +237,9 @@ def test_a_quiet_stream_shows_that_it_is_alive(daemon: Daemon) -> None:
     daemon.wait_for(job, lambda status: status["replicas"][0]["state"] == "ready")
     last = daemon.documents("/v1/events")[-1]["offset"]
     paths = (f"/v1/jobs/{job}/logs?follow=1&tail=0", f"/v1/events?follow=1&after={last}")
+    started = time.monotonic()
     plain = [open_stream(daemon, path) for path in paths]
     as_sse = open_stream(daemon, paths[1], Accept="text/event-stream")
-    started = time.monotonic()
     assert [response.readline() for response in plain] == [b"\n", b"\n"]
     assert as_sse.readline() == b":\n"
     assert time.monotonic() - started > 14

@@ -113,9 +113,13 @@ def test_a_service_that_fails_is_exit_1_with_reason_code_and_last_lines(daemon: 
 
 
 def test_a_wait_that_is_over_says_what_it_still_waits_for(daemon: Daemon) -> None:
-    done = daemon.cli("submit", "--service", "--name", "mute", "--wait", "2s", "--", "sleep", "300")
+    for wait in ("2s", "10s", "50s"):  # a busy machine may take longer to start it
+        done = daemon.cli("submit", "--service", "--name", "mute", "--wait", wait, "--", "sleep", "300")
+        if f"{wait}: replica 0 is starting: nothing listens" in done.stderr:
+            break
+        daemon.cli("job", "cancel", "mute", "--wait", "60s")
     assert (done.returncode, done.stdout) == (124, "")
-    assert "job mute is not ready after 2s: replica 0 is starting: nothing listens on" in done.stderr
+    assert f"job mute is not ready after {wait}: replica 0 is starting: nothing listens on" in done.stderr
     assert "gpulayer job cancel mute" in done.stderr
     assert daemon.cli_json("job", "status", "mute")["state"] == "starting"
     daemon.cli("job", "cancel", "mute", "--wait", "60s")
@@ -123,7 +127,9 @@ def test_a_wait_that_is_over_says_what_it_still_waits_for(daemon: Daemon) -> Non
 
 def test_ctrl_c_leaves_a_service_running_and_says_how_to_stop_it(daemon: Daemon) -> None:
     command = start(daemon, "submit", "--service", "--name", "patient", "--", "sleep", "300")
-    wait_for(lambda: "patient" in daemon.cli("job", "list").stdout)
+    assert command.stderr is not None
+    command.stderr.readline()  # it has had its answer
+    daemon.wait_job("patient", lambda status: status["state"] == "starting")
     _, stderr = interrupted(command)
     assert command.returncode == 130
     assert "job patient" in stderr
@@ -348,7 +354,9 @@ def test_an_update_stays_until_all_are_replaced_and_says_why_it_went_back(daemon
     assert said[0] == "new has revision 2 from here on: command, env.A, env.B"
     assert said[-1] == "replica 0: ready"
     assert daemon.cli_json("job", "status", "new")["replicas"][0]["attempt"] == 2
-    done = daemon.cli(*update, "--unset", "env.A", "--", "sh", "-c", "echo no model; exit 3")
+    # Without a port it is ready after a second, which a busy machine may take to see its end.
+    fails = ("--min-healthy", "1m", "--unset", "env.A", "--", "sh", "-c", "echo no model; exit 3")
+    done = daemon.cli("job", "update", "new", *fails)
     assert done.returncode == 1
     assert "revision 3 of new has failed, and it goes back to what it was before: replica 0: exited with" in done.stderr
     # What was there before it serves on, and is the one whose log is shown else.
@@ -383,6 +391,8 @@ def test_an_update_stays_until_all_are_replaced_and_says_why_it_went_back(daemon
 def test_who_has_enough_of_an_update_is_not_told_to_end_the_service(daemon: Daemon) -> None:
     assert daemon.cli("submit", "--name", "kept", *SLEEP).returncode == 0
     command = start(daemon, "job", "update", "kept", "--renew", "--min-healthy", "10m")
+    assert command.stderr is not None
+    command.stderr.readline()  # it has had its answer
     wait_for(lambda: daemon.cli_json("job", "status", "kept")["state"] == "updating")
     _, stderr = interrupted(command)
     assert "go back with: gpulayer job rollback kept" in stderr
@@ -395,6 +405,7 @@ def test_who_has_enough_of_an_update_is_not_told_to_end_the_service(daemon: Daem
 def test_logs_can_be_chosen_by_run_by_tail_and_by_age(daemon: Daemon) -> None:
     script = "echo run of $GPULAYER_RUN_ID; echo more; exit 1"
     daemon.cli("submit", "--service", "--name", "runs", "--max-restarts", "1", "--", "sh", "-c", script)
+    wait_for(lambda: "ended, failed" in daemon.cli("job", "logs", "runs").stdout)
     every = daemon.cli("job", "logs", "runs").stdout.splitlines()
     assert len([line for line in every if line.startswith("run of ")]) == 2
     runs = [line for line in every if line.startswith("run of ")]

@@ -172,7 +172,7 @@ def test_a_service_that_goes_to_the_background_says_so_at_every_end(daemon: Daem
     replica = daemon.replica("leaves")
     assert replica["warning"]["code"] == "left_background_processes"
     cancel(daemon, "leaves")
-    said = submit(daemon, *SERVICE, "--no-port", "--", "setsid", "sleep", "300")
+    said = submit(daemon, *SERVICE, "--", "setsid", "sleep", "300")
     assert said.count("`setsid` returns at once, and a run ends with its first process; leave setsid out") == 2
 
 
@@ -240,7 +240,7 @@ def test_programs_that_return_at_once_are_pointed_out(daemon: Daemon, tmp_path: 
     nginx = tmp_path / "nginx"
     nginx.write_text("#!/bin/sh\nsleep 300 &\n")
     nginx.chmod(0o755)
-    said = submit(daemon, *SERVICE, "--no-port", "--", str(nginx))
+    said = submit(daemon, *SERVICE, "--", str(nginx))
     assert (
         said.count("`nginx` returns at once, and a run ends with its first process; write nginx -g 'daemon off;'") == 2
     )

@@ -138,6 +138,7 @@ def test_a_service_is_submitted_found_and_cancelled(daemon: Daemon, run: Run) ->
 def test_waiting_is_over_when_it_was_to_be(daemon: Daemon, run: Run) -> None:
     async def check() -> None:
         job = await client_of(daemon).submit(gl.service(SLEEP))
+        daemon.wait_replica(job.id, lambda replica: "nothing listens" in str(replica["reason"]))
         begun = anyio.current_time()
         with pytest.raises(gl.WaitTimeout, match="nothing listens") as waited:
             await job.endpoints(wait=1.5)

@@ -45,6 +45,7 @@ def test_a_service_is_submitted_found_and_cancelled(daemon: Daemon) -> None:
 
 def test_waiting_for_endpoints_is_over_when_it_was_to_be(daemon: Daemon) -> None:
     job = client_of(daemon).submit(gl.service(SLEEP, name="mute"))
+    daemon.wait_replica(job.id, lambda replica: "nothing listens" in str(replica["reason"]))
     begun = time.monotonic()
     with pytest.raises(gl.WaitTimeout, match="nothing listens"):
         job.endpoints(wait=1.5)

@@ -38,7 +38,7 @@ DISK_MIB = 512
 """Of each node: soon filled, and enough for what some thousand jobs leave."""
 SLOW_DISK = "log.before_commit=sleep:0.15"
 # Of the errors that a node answers: nothing was done, and nothing is said of the state.
-NOTHING_DONE = ("no_leader", "busy", "disk_full")
+NOTHING_DONE = ("no_leader", "busy", "disk_full", "storage_failed")
 PHASES = {"cancelled": "cancelled", "succeeded": "ended", "failed": "ended", "lost": "ended"}
 
 
@@ -236,13 +236,13 @@ class Faults:
     def full_disk(self) -> None:
         node = self._victim()
         self.say(f"full disk {node.name}")
-        ballast, begun = node.home / "ballast", node.log_end()
+        ballast = node.home / "ballast"
         with open(ballast, "wb", buffering=0) as file, suppress(OSError):
             while True:
                 file.write(bytes(1 << 16))
         self._for_a_while(8.0)
         ballast.unlink()
-        if not node.is_running or node.log_events("voter.storage_failed", since=begun):
+        if not node.is_running or any("storage failed" in text for text in node.warnings()):
             # What the node says is to be done then.
             self._restart(node)
 

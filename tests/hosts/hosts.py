@@ -146,7 +146,10 @@ class Node(Daemon):
         found = []
         for line in self.log_path.read_bytes()[since:].splitlines() if self.log_path.exists() else ():
             if line.startswith(b"{"):
-                event = json.loads(line)
+                try:
+                    event = json.loads(line)
+                except ValueError:
+                    continue  # cut by a full disk
                 if event.get("event") in kinds:
                     found.append(event)
         return found

@@ -12,7 +12,7 @@ import pytest
 from tests.hosts.chaos import DISK_MIB, play, wait_until_all_vote
 from tests.hosts.conftest import ClusterMaker
 from tests.hosts.hosts import Cluster, Node, stays_so
-from tests.integration.several import add, wait_for_copy
+from tests.integration.several import add, once_led, wait_for_copy
 
 # Seeds of faults and clients, for so long in CI; by hand for half an hour (tests/hosts/chaos.py).
 CHAOS_SECONDS = float(os.environ.get("GPULAYER_TEST_CHAOS_SECONDS", "45"))
@@ -52,7 +52,7 @@ def test_when_the_leader_s_host_loses_power_the_others_go_on(cluster: Cluster) -
     led.kill9()
     after = add(other, "after")
     assert leader_of(cluster, by=other, but=led) is not led
-    assert {other.job(before)["name"], other.job(after)["name"]} == {"before", "after"}
+    assert once_led(lambda: {other.job(before)["name"], other.job(after)["name"]}) == {"before", "after"}
 
 
 def test_who_leads_next_tells_that_the_daemon_of_the_one_before_is_gone(cluster: Cluster) -> None:
@@ -106,6 +106,8 @@ def test_two_voters_that_do_not_hear_each_other_change_no_leader(cluster: Cluste
 def test_what_clients_are_told_under_faults_is_true(cluster: Cluster, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     runs.mkdir()
-    told = play(cluster, seconds=CHAOS_SECONDS, seed=int(time.time()), runs=runs)
+    seed = int(os.environ.get("GPULAYER_TEST_SEED") or time.time())
+    print(f"GPULAYER_TEST_SEED={seed}")
+    told = play(cluster, seconds=CHAOS_SECONDS, seed=seed, runs=runs)
     assert not told.problems, told
     assert told.acknowledged > CHAOS_SECONDS / 5, told

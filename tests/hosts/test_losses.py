@@ -129,7 +129,7 @@ def test_what_must_not_run_twice_stops_itself_without_its_daemon_before_it_is_pl
     first.kill9()
 
     def is_placed_again() -> bool:
-        attempt = asked.job(job)["replicas"][0]["attempt"]
+        attempt = once_led(lambda: asked.replica(job))["attempt"]
         assert attempt == 1 or not is_alive(pid)
         return bool(attempt == 2)
 
@@ -153,7 +153,8 @@ def test_a_drained_service_is_ready_elsewhere_before_it_is_stopped(cluster: Clus
 
     cluster.wait_for(has_moved)
     assert is_alive(pid), "a batch runs to its end, or to the deadline"
-    done = asked.cli("node", "drain", drained.name, "--deadline", "0s", "--wait")
+    at_once = ("node", "drain", drained.name, "--deadline", "0s", "--wait")
+    done = cluster.wait_for(lambda: (asking := asked.cli(*at_once)).returncode == 0 and asking)
     assert not is_alive(pid), "it takes two seconds to stop, and that is waited for"
     assert done.stdout == f"{drained.name}: nothing is left there\n"
     assert asked.job(slow)["state"] == "waiting"
@@ -238,7 +239,7 @@ def test_a_host_that_was_cut_off_keeps_its_copy_and_the_one_that_took_its_place_
     asked = next(node for node in cluster.nodes if node is not first)
     pid = first.runs_of(job)[0]["pid"]
     cluster.lan.cut([first.host], [node.host for node in cluster.nodes if node is not first])
-    cluster.wait_for(lambda: asked.job(job)["replicas"][0]["attempt"] == 2)
+    cluster.wait_for(lambda: once_led(lambda: asked.replica(job))["attempt"] == 2)
     asked.wait_ready(job)
     taken = next(node for node in cluster.nodes if node is not first and node.runs_of(job))
     assert is_alive(pid), "nobody tells it to stop"
@@ -247,7 +248,7 @@ def test_a_host_that_was_cut_off_keeps_its_copy_and_the_one_that_took_its_place_
     cluster.wait_for_one_view()
     cluster.wait_for(lambda: taken.runs_of(job) == [], what="one copy is left")
     assert first.runs_of(job)[0]["pid"] == pid
-    assert len(asked.endpoints(job)) == 1
+    cluster.wait_for(lambda: [each["node"] for each in asked.endpoints(job)] == [first.name])
     assert asked.job(job)["state"] == "running"
 
 

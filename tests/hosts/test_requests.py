@@ -62,9 +62,13 @@ def test_every_node_tells_all_of_a_replica_that_runs_elsewhere(cluster: Cluster,
     assert (replica["node"], replica["state"]) == ("n2", "ready")
     assert replica["pid"] in cluster[2].runs_on_host()
     assert "begun" in node.output(service)
-    explained = node.call("GET", f"/v1/jobs/{service}/explain")["replicas"][0]
-    assert explained["node"] == "n2"
-    assert any("ready" in step["text"] for step in explained["history"])
+
+    def is_explained() -> bool:
+        explained = node.call("GET", f"/v1/jobs/{service}/explain")["replicas"][0]
+        assert explained["node"] == "n2"
+        return any("ready" in step["text"] for step in explained["history"])
+
+    cluster.wait_for(is_explained)
     events = f"/v1/jobs/{service}/events"
     cluster.wait_for(lambda: {"replica.ready", "job.submitted"} <= {each["kind"] for each in node.call("GET", events)})
     audited = node.cli("audit", "--json")

@@ -114,7 +114,8 @@ class Watcher(threading.Thread):
         while not self.stopped.wait(0.05):
             self.looks += 1
             before = self._held()
-            locked = self._locked()
+            # /proc/locks comes in pieces, and a lock that is released between two of them hides another.
+            locked = max(self._locked() for _ in range(3))
             after = self._held()
             # What was there before and after was there in between, when the locks were read.
             held = {run: milli for run, milli in before.items() if run in after}

@@ -22,8 +22,7 @@ def test_two_daemons_of_one_host_never_share_a_gpu(make_daemon: DaemonMaker, tmp
     one, two = make_daemon(env=nvml.env()).start(), make_daemon(env=nvml.env()).start()
     job = ready(one, gpus=1)
     waiting = two.submit(SLEEP, port=False, gpus=1)
-    status = two.wait_job(waiting, lambda status: "held by" in str(status["reason"]))
-    assert status["state"] == "waiting"
+    two.wait_job(waiting, lambda status: status["state"] == "waiting" and "held by" in str(status["reason"]))
     assert devices(two)[nvml.uuids[0]]["share_free"] == 0
     one.cancel(job)
     two.wait_ready(waiting)

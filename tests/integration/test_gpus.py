@@ -94,13 +94,13 @@ def test_shares_of_one_gpu_add_up_to_one(make_daemon: DaemonMaker, tmp_path: Pat
 
 def test_an_excluded_gpu_is_left_alone(make_daemon: DaemonMaker, nvml: FakeNvml) -> None:
     host = make_daemon(env=nvml.env(), config=f'[devices]\nexclude = ["{nvml.uuids[0]}", "00000000:02:00.0"]\n').start()
-    assert [*devices(host)] == nvml.uuids[2:]
+    assert [*wait_for(lambda: devices(host))] == nvml.uuids[2:]
 
 
 def test_mig_instances_are_devices_and_exclude_their_gpu(make_daemon: DaemonMaker, nvml: FakeNvml) -> None:
     instances = nvml.split(0, 2)
     host = make_daemon(env=nvml.env()).start()
-    assert nvml.uuids[0] not in devices(host)
+    assert nvml.uuids[0] not in wait_for(lambda: devices(host))
     job = ready(host, gpus=1, gpu_model=["*MIG*"])
     assert held(host, job) in {instance.uuid for instance in instances}
     assert devices(host)[instances[0].uuid]["parent"] == nvml.uuids[0]

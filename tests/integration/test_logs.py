@@ -47,6 +47,8 @@ def test_a_very_chatty_replica_is_never_blocked_and_keeps_its_newest_bytes(make_
 import os, time
 line = b"x" * 99 + b"\\n"
 chunk, written = line * 640, 0
+while not os.path.exists("go"):
+    time.sleep(0.05)
 begun = time.monotonic()
 while written < 60e6:
     written += os.write(1, chunk)
@@ -54,9 +56,10 @@ while written < 60e6:
 os.write(1, b"\\nthat was all\\n")
 """
     job = daemon.batch(python(source))
-    daemon.wait_replica(job, lambda replica: replica["pid"] is not None)
+    sandbox = daemon.wait_replica(job, lambda replica: replica["pid"] is not None)["sandbox"]
     deaf = UnixConnection(daemon.socket, timeout=60)
     deaf.request("GET", f"/v1/jobs/{job}/logs?follow=1")
+    Path(sandbox, "work", "go").touch()
     status = daemon.wait_ended(job)
     assert status["state"] == "succeeded"
     logs = Path(status["replicas"][0]["sandbox"]) / "logs"

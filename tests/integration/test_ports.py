@@ -94,8 +94,11 @@ def test_a_service_that_listens_elsewhere_is_told_where(daemon: Daemon) -> None:
 def test_an_endpoint_is_withdrawn_when_its_listener_goes_although_the_process_stays(daemon: Daemon) -> None:
     closes = """
 import os, signal, socket, time
-listener = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])))
+listener = socket.socket()
 signal.signal(signal.SIGUSR1, lambda *_: listener.close())
+listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+listener.bind((os.environ["HOST"], int(os.environ["PORT"])))
+listener.listen()
 while True:
     time.sleep(1)
 """

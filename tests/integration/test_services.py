@@ -134,7 +134,7 @@ def test_a_service_without_a_port_is_ready_once_it_has_lived_a_second(daemon: Da
     replica = daemon.wait_replica(job, lambda replica: replica["state"] == "ready")
     assert replica["endpoint"] is None
     assert replica["ready_since_utc"] - replica["started_at_utc"] >= 0.9
-    assert daemon.output(job) == ["none"]
+    assert wait_for(lambda: daemon.output(job)) == ["none"]
 
 
 def test_an_attached_batch_shows_its_output_and_passes_its_exit_code_on(daemon: Daemon) -> None:

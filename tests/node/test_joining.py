@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import stat
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -32,6 +32,7 @@ from gpulayer.runtime.trust_files import TrustFiles
 from gpulayer.wire.join_token import JoinTokenText
 from gpulayer.wire.peer import PROTOCOL, Hello, JoinAccepted, JoinRejected, JoinRequest, Use
 from tests.node.test_admission import HAS, KEYS, VOTER, Gatehouse, gatehouse
+from tests.node.test_orders import wait_for
 from tests.own_ports import free_port
 
 SECONDS_MAX = 60.0
@@ -265,12 +266,23 @@ async def test_it_tries_on_for_an_hour_without_asking_more_than_it_should(autoju
     assert 3600 / 30 <= len(asked) <= 3600 / 12
 
 
+async def tries_until_it_says(
+    text: str, capfd: pytest.CaptureFixture[str], trying: Callable[[], Awaitable[object]]
+) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trying)
+        await wait_for(lambda: text in "".join(capfd.readouterr()))
+        nursery.cancel_scope.cancel()
+
+
 async def test_who_is_told_to_join_itself_says_so(capfd: pytest.CaptureFixture[str]) -> None:
     """It connected to itself, and told of a handshake that had timed out."""
     token = JoinTokenText(secret=b"s" * 32, pin="sha256:" + "00" * 32)
-    with trio.move_on_after(0.2):
-        await join(applicant(7451), [Seed("127.0.0.1", 7451)], token, rng=Random(1))
-    assert "127.0.0.1:7451: that is this host itself" in "".join(capfd.readouterr())
+    await tries_until_it_says(
+        "127.0.0.1:7451: that is this host itself",
+        capfd,
+        lambda: join(applicant(7451), [Seed("127.0.0.1", 7451)], token, rng=Random(1)),
+    )
 
 
 async def test_the_way_to_a_loopback_seed_shows_no_address_for_others(
@@ -278,9 +290,7 @@ async def test_the_way_to_a_loopback_seed_shows_no_address_for_others(
 ) -> None:
     """It listens on all addresses, and the one that the way shows is loopback."""
     async with serving(tmp_path / "n1") as cluster:
-        with trio.move_on_after(0.5):
-            await joined(cluster.seed, token=cluster.token, advertise="")
-        assert "--advertise" in "".join(capfd.readouterr())
+        await tries_until_it_says("--advertise", capfd, lambda: joined(cluster.seed, token=cluster.token, advertise=""))
         assert NODE not in cluster.house.voter.state.value.nodes
 
 
@@ -290,9 +300,9 @@ async def test_who_listens_on_ipv4_alone_does_not_join_as_an_ipv6_address(
     """It was let in, and nobody reached it."""
     monkeypatch.setattr(joining, "source_towards", lambda there: "fd00::5")
     async with serving(tmp_path / "n1") as cluster:
-        with trio.move_on_after(0.5):
-            await joined(cluster.seed, token=cluster.token, advertise="", bind="0.0.0.0")
-        assert "--bind ::" in "".join(capfd.readouterr())
+        await tries_until_it_says(
+            "--bind ::", capfd, lambda: joined(cluster.seed, token=cluster.token, advertise="", bind="0.0.0.0")
+        )
         assert NODE not in cluster.house.voter.state.value.nodes
 
 

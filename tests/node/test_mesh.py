@@ -258,12 +258,12 @@ async def test_a_node_that_hears_nobody_says_how_others_are_found_at_new_address
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a move to another network each looked for the others where they had been, and said nothing."""
-    monkeypatch.setattr(mesh_module, "SOLITUDE_SECONDS", 0.3)
     cache = PeerCache(tmp_path / "peers.json")
     cache.update([CachedPeer(id=VOTER, name="n2", addresses=(Address("127.0.0.1", 1),))])
     cache.write()
     async with running(tmp_path) as (mesh, _):
         assert mesh.warnings == ()
+        monkeypatch.setattr(mesh_module, "SOLITUDE_SECONDS", 0.3)
         await wait_for(lambda: any("--join ADDRESS" in text for text in mesh.warnings))
 
 

@@ -381,8 +381,9 @@ def test_what_is_executed_does_not_hold_on(locks: DeviceLocks) -> None:
     try:
         hold.close()
         taken(locks.acquire(GPU, 1000)).close()
-        opened = [os.readlink(f"/proc/{child.pid}/fd/{fd}") for fd in os.listdir(f"/proc/{child.pid}/fd")]
-        assert not [name for name in opened if "gpulayer-" in name]
+        for fd in os.listdir(f"/proc/{child.pid}/fd"):
+            with suppress(FileNotFoundError):  # a library that it has just loaded
+                assert "gpulayer-" not in os.readlink(f"/proc/{child.pid}/fd/{fd}")
     finally:
         child.kill()
         child.wait(60)

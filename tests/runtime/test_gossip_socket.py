@@ -317,8 +317,10 @@ def _payloads(capture: bytes) -> list[bytes]:
 
 @asynccontextmanager
 async def captured(path: Path, port: int) -> AsyncIterator[None]:
+    # Without -s its ring has room for a dozen packets, and drops the others while it waits for the processor.
+    options = ["-i", "lo", "-s", "2048", "-U", "-Z", "root", "--immediate-mode"]
     with subprocess.Popen(  # noqa: ASYNC220
-        ["tcpdump", "-i", "lo", "-U", "-Z", "root", "--immediate-mode", "-w", str(path), "udp", "port", str(port)],
+        ["tcpdump", *options, "-w", str(path), "udp", "port", str(port)],
         stderr=subprocess.PIPE,
     ) as tcpdump:
         try:

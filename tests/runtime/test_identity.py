@@ -107,10 +107,11 @@ def test_an_epoch_that_is_lost_goes_on_above_all_that_it_can_have_been(path: Pat
             for name in ("epoch", "node.json"):
                 if (path / name).exists():
                     os.utime(path / name, (time.time() + 200_000, time.time() + 200_000))
+        begun = time.time()
         data = opened(path)
         assert data.node_id == node
         assert data.epoch > before
-        assert data.epoch > time.time() + (150_000 if clock == "set back" else 0)
+        assert data.epoch > begun + (150_000 if clock == "set back" else 0)
         (said,) = data.warnings
         assert f"{path / 'epoch'} was damaged" in said
     again = opened(path)

@@ -19,7 +19,7 @@ import trio
 
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import NodeId
-from gpulayer.runtime import failpoints, log_file
+from gpulayer.runtime import failpoints, log_file, log_store
 from gpulayer.runtime.log_file import filesystem_of
 from gpulayer.runtime.log_promise import Promise
 from gpulayer.runtime.log_store import Entry, HardState, LogStore, Recovered, open_store
@@ -336,6 +336,13 @@ async def test_what_a_killed_run_has_written_is_synced_before_anyone_is_told_of_
     assert await reopened(tmp_path / "synced.db") == recovered
 
 
+@pytest.fixture
+def never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a pause between two writes the write-ahead log would be emptied."""
+    monkeypatch.setattr(log_store, "IDLE_SECONDS", 3600.0)
+
+
+@pytest.mark.usefixtures("never_idle")
 async def test_any_loss_at_the_end_of_the_write_ahead_log_leaves_whole_writes(path: Path, tmp_path: Path) -> None:
     """As after a power cut that kept only a part of what was not synced: the file opens, and no write is half there.
     In particular a term is never there without its vote and its entry (a double vote otherwise)."""
@@ -361,6 +368,7 @@ async def test_any_loss_at_the_end_of_the_write_ahead_log_leaves_whole_writes(pa
     assert lengths == set(range(9))
 
 
+@pytest.mark.usefixtures("never_idle")
 async def test_what_was_acknowledged_and_has_rotted_since_is_missed(path: Path, tmp_path: Path) -> None:
     """To SQLite it is the end of a write-ahead log that was cut short: acknowledged jobs were gone without a word."""
     store = await opened(path)

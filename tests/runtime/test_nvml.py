@@ -34,6 +34,15 @@ def environment(fake: FakeNvml) -> dict[str, str]:
     return {**os.environ, **fake.env()}
 
 
+@pytest.fixture(autouse=True)
+def patience(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A child that waits for the processor neither hangs nor outlives its kill. One that is frozen does."""
+    if "freezer" not in request.fixturenames:
+        monkeypatch.setattr(nvml, "READ_SECONDS_MAX", WAIT_SECONDS_MAX)
+        monkeypatch.setattr(nvml, "KILL_SECONDS_MAX", 5.0)
+        monkeypatch.setattr(nvml, "WAITS_FOR_END", 1000)
+
+
 @pytest.fixture
 async def child(fake: FakeNvml) -> AsyncIterator[NvmlChild]:
     child = NvmlChild(environment=environment(fake), root=str(fake.root))
@@ -557,8 +566,8 @@ def test_a_driver_that_hangs_is_left_in_time(fake: FakeNvml) -> None:
 async def test_a_child_that_hangs_is_killed_and_another_asked(
     fake: FakeNvml, child: NvmlChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nvml, "READ_SECONDS_MAX", 0.5)
     await reading(child)
+    monkeypatch.setattr(nvml, "READ_SECONDS_MAX", 0.5)
     pid = child.pid
     assert pid is not None
     fake.hang("nvmlDeviceGetCount_v2")
@@ -683,7 +692,7 @@ def test_a_process_that_cannot_be_started_is_a_failure_with_its_reason(
 async def test_a_cancelled_read_leaves_no_answer_for_the_next(fake: FakeNvml, child: NvmlChild) -> None:
     await reading(child)
     pid = child.pid
-    fake.on("nvmlDeviceGetCount_v2", "delay", 300)
+    fake.hang("nvmlDeviceGetCount_v2")
     for _ in range(3):
         with trio.move_on_after(0.05) as cancelled:
             await child.read()
@@ -798,7 +807,7 @@ def test_a_daemon_that_is_killed_leaves_no_child(fake: FakeNvml, does_hang: bool
 
 def test_a_command_that_reads_once_needs_no_event_loop(fake: FakeNvml) -> None:
     program = (
-        "import sys; from gpulayer.runtime.accelerators import nvml; result = nvml.read_once();"
+        "import sys; from gpulayer.runtime.accelerators import nvml; result = nvml.read_once(60);"
         "print(len(result.devices), 'trio' in sys.modules, 'pynvml' in sys.modules)"
     )
     done = subprocess.run(
@@ -983,6 +992,6 @@ def test_the_modules_of_the_user_are_not_the_childs(tmp_path: Path, monkeypatch:
     for name, value in nvml.env().items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    reading = read_once()
+    reading = read_once(WAIT_SECONDS_MAX)
     assert isinstance(reading, Reading), reading
     assert len(reading.devices) == 2

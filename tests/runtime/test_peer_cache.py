@@ -72,12 +72,13 @@ async def test_changes_are_written_at_once_and_then_once_in_a_while(path: Path) 
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cache.run, 0.5)
+        begun = trio.current_time()
         cache.update([peer(1)])
-        first = await wait_for(peer(1))
+        await wait_for(peer(1))
         cache.update([peer(2)])
         second = await wait_for(peer(2), peer(1))
         nursery.cancel_scope.cancel()
-    assert second - first > 0.4
+    assert second - begun >= 0.5
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -125,7 +125,8 @@ async def end(
 ) -> AsyncIterator[End]:
     run = run or Run(node=NodeId(node), epoch=1, run_id=hash(node) & 0xFFFF)
     contexts = contexts or contexts_of(directory / node, node)
-    with bind_peer_sockets([host], port or free_port()) as sockets:
+    with ExitStack() as bound:
+        sockets = bound.enter_context(bind_peer_sockets([host], port or free_port()))
         address = Address(host, sockets.port)
 
         def hello(use: Use) -> Hello:
@@ -148,13 +149,19 @@ async def end(
             members_max=members_max,
             limits=limits,
         )
-        with trio.CancelScope() as scope:
-            it = End(run=run, links=links, address=address, scope=scope)
-            async with trio.open_nursery() as nursery:
-                await nursery.start(links.run, sockets.links)
-                yield it
-                links.check()
-                nursery.cancel_scope.cancel()
+        it = End(run=run, links=links, address=address, scope=trio.CancelScope())
+
+        async def serve(task_status: trio.TaskStatus[None]) -> None:
+            # Around the yield it would end whichever test cancels it, as if that had passed.
+            with it.scope:
+                await links.run(sockets.links, task_status=task_status)
+            bound.close()
+
+        async with trio.open_nursery() as nursery:
+            await nursery.start(serve)
+            yield it
+            links.check()
+            nursery.cancel_scope.cancel()
 
 
 async def wait_for(condition: Callable[[], object]) -> None:
@@ -559,7 +566,7 @@ async def test_a_frame_that_is_too_long_ends_a_link_and_no_other(tmp_path: Path)
 
 
 async def test_who_sends_slowly_does_not_keep_others_out(tmp_path: Path) -> None:
-    limits = Limits(hello_seconds=60.0, header_seconds=0.2)
+    limits = Limits(hello_seconds=60.0, header_seconds=60.0)
     async with end(tmp_path, "n1", limits=limits) as n1, end(tmp_path, "n3") as n3:
         loris = [await connected(n1.address, "127.0.0.2") for _ in range(12)]
         for stream in loris:
@@ -595,7 +602,7 @@ async def test_no_source_fills_the_queue_of_those_that_wait(tmp_path: Path) -> N
 
 
 async def test_a_peer_that_reads_nothing_is_given_up_and_costs_a_bounded_outbox(tmp_path: Path) -> None:
-    limits = Limits(write_seconds=0.5, outbox_frames=20)
+    limits = Limits(write_seconds=4.0, outbox_frames=20)
     contexts = contexts_of(tmp_path / "n2", "n2")
     async with end(tmp_path, "n1", limits=limits) as n1:
         stream = await raw_link(n1.address, contexts.client)

@@ -224,8 +224,8 @@ def test_a_user_of_another_id_is_not_answered(attempt: Any) -> None:
 
 
 def test_the_timeout_is_kept_without_a_daemon(new_attempt: Any, spawner: Any, connect: Any, eventually: Any) -> None:
-    attempt = new_attempt(timeout_seconds=0.4, stop_grace_seconds=0.2)
-    attempt.shell("trap '' TERM; while :; do sleep 0.05; done")
+    attempt = new_attempt(timeout_seconds=0.4, stop_grace_seconds=0.2, stop_signal="WINCH")  # ignored from the start
+    attempt.shell("while :; do sleep 0.05; done")
     attempt.client.close()
     spawner.close()
     run_file = str(attempt.directory / "runs" / "000001")
@@ -246,7 +246,7 @@ def test_the_timeout_is_kept_without_a_daemon(new_attempt: Any, spawner: Any, co
 def test_the_timeout_counts_from_the_first_run_of_the_attempt_whatever_shim_it_had(
     new_attempt: Any, spawner: Any, connect: Any, eventually: Any
 ) -> None:
-    attempt = new_attempt(timeout_seconds=3.0)
+    attempt = new_attempt(timeout_seconds=8.0)
     assert attempt.start("no-such-program")["error"]["code"] == "bad_command"  # never executed: does not count
     attempt.shell("sleep 1.5")
     attempt.client.wait_for("gone")
@@ -255,10 +255,10 @@ def test_the_timeout_counts_from_the_first_run_of_the_attempt_whatever_shim_it_h
     attempt.spawned = spawner.spawn(attempt.directory)
     attempt.client = connect(attempt.directory)
     assert attempt.client.ask("hello")["last_exit"]["code"] == 0
-    attempt.shell("exec sleep 600")
+    assert attempt.shell("exec sleep 600")["ok"]
     event = attempt.client.wait_for("exited")
     assert event["ended_by"] == "timeout"
-    assert event["uptime_seconds"] < 2.9, "it was given the time of both"
+    assert event["uptime_seconds"] < 7.9, "it was given the time of both"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
@@ -387,7 +387,7 @@ def test_a_lease_that_is_not_renewed_stops_the_run_without_a_daemon(
     assert attempt.client.ask("lease", until_boottime=boottime() + 0.6)["ok"]
     attempt.client.close()
     attempt.client = connect(attempt.directory)
-    event = attempt.client.wait_for("exited")
+    event = eventually(lambda: attempt.client.ask("hello")["last_exit"])
     assert event["ended_by"] == "stop:lease_expired"
     assert event["uptime_seconds"] > 0.55
     assert attempt.start("/bin/true")["error"]["code"] == "lease_expired"

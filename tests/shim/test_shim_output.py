@@ -134,7 +134,7 @@ def wait(name):
 def say(line): os.write(1, line.encode() + b"\\n")
 say("before"); os.mkdir({str(witness / "began")!r})
 wait("full")
-for n in range(1000): say("lost" * 25)
+say("\\n".join(["lost" * 25] * 1000))
 os.mkdir({str(witness / "written")!r})
 wait("room")
 say("after"); time.sleep(600)

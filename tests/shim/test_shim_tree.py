@@ -192,7 +192,7 @@ def test_a_stop_without_a_run_does_nothing(attempt: Any) -> None:
     assert attempt.client.events == []
 
 
-def test_zombies_do_not_gather(attempt: Any) -> None:
+def test_zombies_do_not_gather(attempt: Any, eventually: Any) -> None:
     code = """
 for _ in range(50):
     if os.fork() == 0:
@@ -202,8 +202,7 @@ for _ in range(50):
 ready(); survivor()
 """
     begin(attempt, code)
-    attempt.client.ask("hello")
-    assert [process["state"] for process in attempt.client.ask("pids")["pids"]] == ["S"]
+    eventually(lambda: [process["state"] for process in attempt.client.ask("pids")["pids"]] == ["S"])
 
 
 def test_quit_is_refused_while_anything_is_there(attempt: Any, eventually: Any) -> None:
@@ -312,7 +311,7 @@ def test_a_run_lives_in_a_cgroup_that_was_killed_before(new_attempt: Any, cgroup
     attempt.client.ask("stop", signal="TERM", grace_seconds=0.05, reason="test")
     attempt.client.wait_for("gone")
     attempt.client.events.clear()
-    started = attempt.shell("echo alive > alive; sleep 600")
+    started = attempt.shell("echo alive > new; mv new alive; sleep 600")
     assert attempt.file("alive") == "alive\n"
     assert started["pid"] in tree.cgroup_pids(cgroup)
     attempt.client.ask("stop", signal="KILL", grace_seconds=0, reason="test")
