@@ -32,7 +32,7 @@ class NodeSeen(Struct, frozen=True, kw_only=True):
     load: Load | None = None
     replicas: Mapping[AttemptId, ReplicaRecord] = {}
     conditions: tuple[str, ...] = ()
-    """sluggish, impaired, tcp_impaired, isolated, restarting, duplicate."""
+    """sluggish, impaired, tcp_impaired, isolated, restarting, duplicate, disk_low."""
     marks: tuple[str, ...] = ()
     """cordoned, draining, blocked, lost: by the word of the node that leads, as the next."""
     blocks: tuple[Block, ...] = ()
@@ -45,6 +45,11 @@ class NodeSeen(Struct, frozen=True, kw_only=True):
     """Its record is that of the run before, or none: this run's is not here yet."""
     announced_version: int = 0
     """Of its record, the newest one that was announced and is not here yet; 0: nothing is missing."""
+
+    @property
+    def troubles(self) -> tuple[str, ...]:
+        """The conditions that keep new work from it: all but `isolated`, which a node says about the others."""
+        return tuple(condition for condition in self.conditions if condition != "isolated")
 
     @property
     def is_verified(self) -> bool:

@@ -108,12 +108,12 @@ def make_table(
 def why_closed(node: NodeSeen) -> str:
     """Why the leader that sees it so places nothing there now; empty: it may. Without the time that has passed, since
     what waits is planned anew when one of these changes."""
-    if node.is_self:
-        return ""
     if node.state != "alive":
         return f"it is {node.state}"
-    if node.conditions:
-        return f"it is {', '.join(node.conditions)}"
+    if node.troubles:
+        return f"it is {', '.join(node.troubles)}"
+    if node.is_self:
+        return ""
     return "it has not said yet what it has and runs" if node.facts is None or node.is_stale else ""
 
 

@@ -70,38 +70,25 @@ def stock_of(table: Table, state: ClusterState | None) -> list[NodeStock]:
     """Every node that is seen or known, by name. `state`: with the nodes as they are seen now; None where the log is
     not here, and the records say what is held."""
     if state is None:
-        found = [
-            make_stock(seen, _node_of_record(seen), _holders_of_record(seen), leads=seen.id == table.leader)
-            for seen in table.nodes.values()
-        ]
+        found = [make_stock(seen, _node_of_record(seen), _holders_of_record(seen)) for seen in table.nodes.values()]
     else:
         holders = _holders_of_log(state)
         seen_of = {**{node.id: _not_seen(node) for node in state.nodes.values()}, **table.nodes}
         found = [
-            make_stock(
-                seen, state.nodes.get(id) or _node_of_record(seen), holders.get(id, ()), leads=id == table.leader
-            )
+            make_stock(seen, state.nodes.get(id) or _node_of_record(seen), holders.get(id, ()))
             for id, seen in seen_of.items()
         ]
     return sorted(found, key=lambda stock: (stock.node.name, stock.node.id))
 
 
-def make_stock(seen: NodeSeen, node: Node, holders: Iterable[Holder], *, leads: bool = False) -> NodeStock:
+def make_stock(seen: NodeSeen, node: Node, holders: Iterable[Holder]) -> NodeStock:
     holders = tuple(holders)
     free = left_of(node, (holder.assignment for holder in holders))
     idle = idle_milli_of(node, free)
-    is_open = seen.state == "alive" and not node.shown_marks and not _is_unwell(seen, leads)
+    is_open = seen.state == "alive" and not node.shown_marks and not seen.troubles
     if not is_open:
         idle = dict.fromkeys(idle, 0)
     return NodeStock(seen=seen, node=node, free=free, holders=holders, idle_milli=idle, is_open=is_open)
-
-
-def _is_unwell(seen: NodeSeen, leads: bool) -> bool:
-    """Whether something keeps new work from it that no person has decided, as core/cluster/table.py has it: who leads
-    places on itself as long as it can write."""
-    if leads:
-        return "disk_low" in seen.conditions
-    return any(condition != "isolated" for condition in seen.conditions)  # which a node says of itself, of the others
 
 
 def _holders_of_log(state: ClusterState) -> dict[NodeId, list[Holder]]:

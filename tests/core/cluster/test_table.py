@@ -204,6 +204,14 @@ def test_conditions_are_the_words_of_its_flags() -> None:
     assert seen(member(flags=RESTARTING)).conditions == ("restarting",)
 
 
+@pytest.mark.parametrize(("flag", "why"), [(DUPLICATE, "it is duplicate"), (IMPAIRED, "it is impaired"), (0, "")])
+def test_a_condition_keeps_new_work_also_from_the_node_that_leads(flag: int, why: str) -> None:
+    """It placed services on itself at an address that it had lost, and beside a copy of its data directory."""
+    assert why_closed(seen(member(flags=flag))) == why
+    assert why_closed(table(member(A, flags=flag)).nodes[A]) == why
+    assert why_closed(table(member(A, flags=flag), is_isolated=True).nodes[A]) == why
+
+
 def test_who_is_isolated_vouches_for_nobody() -> None:
     """It may be deaf or the only one left: it cannot tell, accuses nobody, and calls nobody alive."""
     one = member(heard_at=NOW - 90)

@@ -91,7 +91,7 @@ def test_nothing_of_a_node_that_is_not_alive_is_idle(away: NodeState) -> None:
         (("sluggish",), False, False),
         (("isolated",), False, True),
         (("disk_low",), True, False),
-        (("sluggish",), True, True),
+        (("sluggish",), True, False),
     ],
 )
 def test_nothing_of_a_node_that_gets_no_new_work_is_idle(
