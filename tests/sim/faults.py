@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from gpulayer.model.member import DUPLICATE
 from gpulayer.model.trust import KeyRing
 from tests.sim.cluster import Cluster
-from tests.sim.network import BOTH, Cut, Kind
+from tests.sim.network import BOTH, ETHERNET_PAYLOAD, Cut, Kind
 
 # A host whose pauses are all within this is never buried.
 PAUSE_FORGIVEN = 2.5
@@ -65,6 +65,19 @@ class Disorder(Fault):
 
     def end(self, cluster: Cluster) -> None:
         cluster.network.weather.duplicate = cluster.network.weather.reorder = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SmallMtu(Fault):
+    """Large datagrams vanish, as in a tunnel that is set up wrong; connections adapt."""
+
+    payload_bytes: int
+
+    def begin(self, cluster: Cluster) -> None:
+        cluster.network.mtu = self.payload_bytes
+
+    def end(self, cluster: Cluster) -> None:
+        cluster.network.mtu = ETHERNET_PAYLOAD
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 Kind: TypeAlias = Literal["udp", "tcp"]
 BOTH: frozenset[Kind] = frozenset(("udp", "tcp"))
 
+ETHERNET_PAYLOAD = 1472
 # What goes around a payload: IP and UDP headers; IP, TCP and TLS record headers with the frame's own length.
 DATAGRAM_HEADERS = 28
 FRAME_HEADERS = 40 + 22 + 4
@@ -81,7 +82,8 @@ class Network:
         self.captured: deque[Captured] | None = None
         self.packet_bytes_max = 0
         """The largest datagram so far."""
-        self.mtu = 1472
+        self.mtu = ETHERNET_PAYLOAD
+        """Bytes; a datagram of more is dropped without a word."""
         self.on_datagram: Callable[[Host, Address, bytes], None] | None = None
         self._hosts: dict[Address, list[Host]] = {}
         self._chance = chance

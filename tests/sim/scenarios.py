@@ -29,6 +29,7 @@ from tests.sim.faults import (
     PowerOff,
     Replay,
     RotateKeys,
+    SmallMtu,
     Starve,
     Suspend,
     Wipe,
@@ -43,8 +44,9 @@ SIZES = (5, 50)
 """Hosts; half of all seeds have 5 to 7, one in ten more than 26. Most faults show at few hosts, and a seed with many
 costs as much as ten with few."""
 
+# Of all seeds.
 CLONES_PART = 0.1
-"""Of all seeds."""
+SMALL_MTU_PART = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +83,9 @@ def draw(seed: int) -> Plan:
     clones = random.Random(f"{seed}/clones")
     if clones.random() < CLONES_PART and not {"leaves", "wipes"} & set(kinds):
         faults += _draw_clones(clones, size)
+    mtu = random.Random(f"{seed}/mtu")
+    if mtu.random() < SMALL_MTU_PART:
+        faults += [SmallMtu(at=at, seconds=s, payload_bytes=mtu.randint(300, 1150)) for at, s in _times(mtu, 2, 100.0)]
     return Plan(seed, size, tuple(sorted(faults, key=lambda fault: fault.at)))
 
 

@@ -8,14 +8,14 @@ import sys
 
 import pytest
 
-from gpulayer.core.gossip.messages import Dead, Ping, SetRegistry, SetSelf, Suspect
+from gpulayer.core.gossip.messages import Alive, Dead, Ping, Received, SetRegistry, SetSelf, Suspect
 from gpulayer.core.gossip.profile import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.member import DUPLICATE, RESTARTING
 from gpulayer.wire.gate import Opened
 from tests.sim.checkers import Checks
 from tests.sim.cluster import Cluster
-from tests.sim.faults import Kill, Partition, Replay, Starve, Suspend
+from tests.sim.faults import Kill, Partition, Replay, SmallMtu, Starve, Suspend
 from tests.sim.network import BOTH, Captured
 from tests.sim.processes import Host, Process
 from tests.sim.scenarios import Plan, play
@@ -123,12 +123,17 @@ def test_a_restarted_node_has_one_live_entry_of_its_new_run_everywhere_within_tw
 def test_nobody_probes_the_former_run_of_a_node_that_restarted() -> None:
     cluster = settled(6, 8)
     host = cluster.hosts[3]
+    former = process_of(host).gossip.own
     cluster.kill(host)
     cluster.start(host)
     cluster.settle(10.0)
     wrong: list[Ping] = []
     for process in cluster.processes():
         _watch_sent(process, lambda message: wrong.append(message) if _is_old(message, host) else None)
+    old_rumour = Alive(run=former.run, incarnation=former.incarnation + 1, addresses=former.addresses)
+    for process in cluster.processes()[1:]:
+        if process.host is not host:
+            process.tell(Received(source=process_of(cluster.hosts[0]).run, messages=(old_rumour,)))
     cluster.run(20.0)
     assert wrong == []
 
@@ -467,6 +472,18 @@ def test_steps_that_hold_the_loop_for_25_ms_bury_nobody() -> None:
     for host in cluster.hosts:
         stall(host)
     cluster.run(60.0)
+    assert opinions.deaths() == [], opinions.told(opinions.deaths())
+
+
+def test_a_path_that_swallows_large_datagrams_buries_nobody_and_keeps_no_record_from_anybody() -> None:
+    cluster = settled(60, 16)
+    opinions = Opinions(cluster)
+    SmallMtu(at=0.0, payload_bytes=400).begin(cluster)
+    for host in cluster.hosts:
+        process_of(host).set_own({"r/0": host.name.encode().ljust(500, b".")})
+    cluster.settle(30.0)
+    cluster.run(30.0)
+    assert cluster.network.packet_bytes_max > 400
     assert opinions.deaths() == [], opinions.told(opinions.deaths())
 
 

@@ -41,6 +41,8 @@ from gpulayer.model.units import NEVER, Instant
 # hundreds of pulls that a change causes in a large cluster some are lost, and the last one is when it is everywhere.
 PULL_RETRY = 0.25
 PULL_TRIES_MAX = 6
+# The tries after these go over a link, and so do their answers: a path may swallow large datagrams and no others.
+PULL_TRIES_BY_DATAGRAM = 3
 # Pulls that leave in one step; the rest wait a moment, for the answers.
 PULLS_PER_STEP = 64
 PULL_PAUSE = 0.02
@@ -266,7 +268,11 @@ class Copies:
         pull.due = Instant(now + PULL_RETRY * 2**pull.tries)
         pull.tries += 1
         self._outbox.counters["pulls"] += 1
-        self._outbox.send(to, [self._records.pull(node, member.run.epoch)], now)
+        asked = [self._records.pull(node, member.run.epoch)]
+        if pull.tries <= PULL_TRIES_BY_DATAGRAM:
+            self._outbox.send(to, asked, now)
+        else:
+            self._outbox.frame(to, asked)
 
     # --- comparing ----------------------------------------------------------------------------------------------------
 

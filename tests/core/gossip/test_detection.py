@@ -267,9 +267,7 @@ def test_a_member_that_hears_nothing_buries_no_others() -> None:
     net.is_cut = lambda a, b, kind: b is deaf
     net.run(300)
     assert all(net.hosts[a.id].sees(b.id) == "alive" for a in hosts[:-1] for b in hosts[:-1] if a is not b)
-    assert not [change for change in deaths(net, without=deaf) if change.after.id in {h.id for h in hosts[:-1]}][
-        len(hosts) - 1 :
-    ]
+    assert not [change for change in deaths(net, without=deaf) if change.after.id != deaf.id]
     assert deaf.gossip.is_isolated
     assert deaf.gossip.health == 8
     net.is_cut = lambda a, b, kind: False
