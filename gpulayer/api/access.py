@@ -95,12 +95,17 @@ class Tokens:
         except NotAuthenticated:
             self._approved.pop(digest, None)
             raise
-        except Unreachable:
+        except Unreachable as error:
             if self._node.leads:  # by the election that was waited for
                 return caller_of(digest, self._node.state)
             known = self._known(digest, APPROVED_SECONDS_ALONE)
             if known is None:
-                raise
+                raise Unreachable(
+                    f"this token cannot be checked here, where it was not used lately: {error.message}",
+                    hint="try again, or another node with --url; or go to a host (ssh) and ask there, which takes no "
+                    "token",
+                    code=error.code,
+                ) from error
             return known
         caller = Caller(role=cast(Role, document["role"]), token=TokenId(document["id"]), digest=digest)
         self._approved[digest] = _Approved(caller, trio.current_time())

@@ -105,12 +105,12 @@ def _no_leader(table: Table) -> NoLeader:
         return NoLeader(
             f"nobody leads the cluster: {len(away)} of its {counted(len(voters), 'voter')} "
             f"{'is' if len(away) == 1 else 'are'} away ({told})",
-            hint="services run on; gpulayer job endpoints, job logs and job list --stale answer here. See to gpulayer "
-            f"up on {names}; if they are gone for good, gpulayer cluster recover goes on without them",
+            hint="what runs goes on; gpulayer job endpoints, job logs and job list --stale answer here. See to "
+            f"gpulayer up on {names}; if they are gone for good, gpulayer cluster recover goes on without them",
         )
     return NoLeader(
         "nobody leads the cluster just now" + (f" ({told})" if told else ""),
-        hint="services run on, and gpulayer job endpoints answers here; try again in a few seconds",
+        hint="what runs goes on, and gpulayer job endpoints answers here; try again in a few seconds",
     )
 
 

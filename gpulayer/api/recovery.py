@@ -109,7 +109,10 @@ async def _others(node: NodeFacade) -> list[_Other]:
             last = int(log["last_term"]), int(log["last_index"])
             found.append(_Other(name=name, last=last, leads=told["leader"] is not None and told["leader"] == name))
         except trio.TooSlowError:
-            found.append(_Other(name=name, why=f"has not answered for {ASKED_SECONDS_MAX:g}s"))
+            why = f"was asked in vain for {ASKED_SECONDS_MAX:g}s"
+            if seen is not None and seen.reason:
+                why = f"is {seen.state}: {seen.reason}"
+            found.append(_Other(name=name, why=why))
         except (GpulayerError, ValueError, KeyError, TypeError) as error:
             found.append(_Other(name=name, why=error.message if isinstance(error, GpulayerError) else repr(error)))
 

@@ -219,7 +219,9 @@ def _is_for_here(target: Literal["remote", "local"] | None, connection: Connecti
         return True
     if connection.names_a_daemon() or connection.wait_for_start() or target == "remote" or detach:
         return False
-    note("no daemon here: runs in the foreground; `gpulayer up` starts one")
+    from gpulayer.client.exchange import login_hint
+
+    note(f"no daemon here: runs in the foreground; `gpulayer up` starts one{login_hint()}")
     return True
 
 

@@ -111,7 +111,8 @@ def start_hint(address: Address) -> str:
             directory = os.path.dirname(path)
             is_default = directory in ("/var/lib/gpulayer", os.path.expanduser("~/.local/state/gpulayer"))
             command = "gpulayer up" if is_default else f"gpulayer up --data-dir {directory}"
-            elsewhere = "; a cluster elsewhere: gpulayer login https://HOST:7450" if is_default else ""
+            login = "; a cluster elsewhere: gpulayer login https://HOST:7450" if is_default else ""
+            elsewhere = login_hint() or login
             return f"start it with: {command}; one that was just started answers in a second{elsewhere}"
         case Secure(endpoints=((_, port), *_)) if port == PEER_PORT:
             return f"{port} is where nodes listen for each other; commands and `gpulayer login` take port {API_PORT}"
@@ -121,6 +122,17 @@ def start_hint(address: Address) -> str:
             return f"check the port in the URL: a daemon listens on {API_PORT}, or on what its --api-port says"
         case _:
             return "start it with: gpulayer up"
+
+
+def login_hint() -> str:
+    """The end of a sentence, for who has a login that a socket or a data directory came before; else empty."""
+    from gpulayer.client.logins import read_logins
+
+    try:
+        clusters = [login.cluster for login in read_logins(os.environ)]
+    except GpulayerError:
+        return ""  # who names that cluster hears what is wrong with its login
+    return "; what you are logged in to: " + " or ".join(f"--url {id}" for id in clusters[:5]) if clusters else ""
 
 
 @contextmanager

@@ -225,6 +225,14 @@ def test_a_damaged_login_is_said(home: Path, content: str) -> None:
         read_logins(os.environ)
 
 
+def test_who_is_logged_in_and_finds_no_daemon_here_is_told_how_to_ask_the_cluster(home: Path) -> None:
+    """A socket that a killed daemon had left, or a variable, came first, and nothing said so."""
+    save(Login(cluster="c-1", endpoints=(("10.0.0.5", 7450),), ca_pem="", token="t"), os.environ)
+    with pytest.raises(gl.Unreachable) as caught:
+        gl.connect(data_dir=home).jobs()
+    assert "you are logged in to: --url c-1" in caught.value.hint
+
+
 @pytest.mark.skipif(os.path.exists("/var/lib/gpulayer/gpulayer.sock"), reason="a daemon runs here")
 def test_the_socket_of_a_daemon_comes_before_a_login(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     login = Login(cluster="c-1", endpoints=(("10.0.0.5", 7450),), ca_pem=AUTHORITY.certificate_pem, token="t")

@@ -49,6 +49,16 @@ def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
     wait_for_copy(first, {job, later})
 
 
+def test_who_is_asked_to_confirm_a_recovery_is_told_how_long_the_others_have_been_away(
+    cluster: Callable[[int], Hosts],
+) -> None:
+    """It was said of each that it had not answered for 3s, which was how long it had been asked."""
+    first, second = cluster(2).all
+    with standing_still({first.pid}):
+        wait_for(lambda: second.call("GET", "/v1/nodes/n1")["state"] == "silent")
+        assert second.call("POST", "/v1/cluster/recover", {})["missing"]["n1"].startswith("is silent: ")
+
+
 def test_a_node_that_is_said_not_to_lag_has_everything_on_its_disk(cluster: Callable[[int], Hosts]) -> None:
     """What it had only received counted, too: a cluster that was recovered from it lacked the last jobs."""
     hosts = cluster(2)

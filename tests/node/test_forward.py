@@ -229,6 +229,8 @@ async def test_without_a_voter_a_token_that_was_good_just_before_reads_what_this
         assert (await b.get("/v1/audit", secret)).status_code == 200
         unknown = await b.get("/v1/audit", stranger)
         assert (unknown.status_code, unknown.json()["code"]) == (503, "no_leader")
+        assert unknown.json()["message"].startswith("this token cannot be checked here")
+        assert "ssh" in unknown.json()["hint"], "not the commands that have just been refused"
         monkeypatch.setattr(access, "APPROVED_SECONDS_ALONE", 0.0)
         assert (await b.get("/v1/audit", secret)).status_code == 503
 
