@@ -19,6 +19,7 @@ from msgspec import Struct
 from gpulayer.core.cluster.applied import Accepted, Rejected
 from gpulayer.core.cluster.commands import Command, JoinNode
 from gpulayer.core.cluster.registry import join_node
+from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
@@ -81,7 +82,7 @@ class Admission(Struct, frozen=True, kw_only=True):
         foreseen = join_node(self.state(), command).result
         if isinstance(foreseen, Rejected):
             return _of(foreseen)
-        certificate_pem = self._certificate(request, foreseen.name)
+        self._certificate(request, foreseen.name)  # a use is not spent on a key that is none
         if request.node in self.state().nodes and await self._stays(request.node):
             return _cloned(request, self.state().nodes[request.node].name)
         namesake = await self._live_at(request)
@@ -102,7 +103,7 @@ class Admission(Struct, frozen=True, kw_only=True):
             cluster_id=state.cluster_id,
             node=request.node,
             name=accepted.name,
-            certificate_pem=certificate_pem,
+            certificate_pem=self._certificate(request, accepted.name),
             ca_certificate_pem=state.authority.certificate_pem,
             key_ring=state.key_ring,
             voter=self.voter,
@@ -111,7 +112,7 @@ class Admission(Struct, frozen=True, kw_only=True):
         )
 
     def _certificate(self, request: JoinRequest, name: str) -> str:
-        """Made before anything is committed: a use is not spent on a key that is none. InvalidRequest.
+        """As of the present state. InvalidRequest.
 
         It names the node as it will be called. What other nodes are called by is left out of it: clients would take the
         one for the other. Its own address may be another's too, who listens on another port of one host."""
@@ -122,7 +123,12 @@ class Admission(Struct, frozen=True, kw_only=True):
         names = trust.checked_names((*request.api_names, request.advertise))
         wanted = dict.fromkeys((request.advertise, name, *(each for each in names if each not in taken)))
         return trust.issue(
-            state.authority, request.node, state.cluster_id, request.public_key_pem, trust.checked_names(tuple(wanted))
+            state.authority,
+            request.node,
+            state.cluster_id,
+            request.public_key_pem,
+            tuple(wanted),
+            member_as_of=OrderStamp.of(state),
         )
 
     async def _live_at(self, request: JoinRequest) -> JoinRejected | None:

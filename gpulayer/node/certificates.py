@@ -13,6 +13,7 @@ from ssl import SSLContext
 import structlog
 import trio
 
+from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
@@ -96,7 +97,9 @@ class Certificates:
                 return
         keys = trust.new_key_pair()
         self.files.write(
-            certificate_pem=trust.issue(authority, self._node, state.cluster_id, keys.public_pem, self.names),
+            certificate_pem=trust.issue(
+                authority, self._node, state.cluster_id, keys.public_pem, self.names, member_as_of=OrderStamp.of(state)
+            ),
             private_key_pem=keys.private_pem,
             ca_certificate_pem=authority.certificate_pem,
             key_ring=state.key_ring,

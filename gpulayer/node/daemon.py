@@ -8,7 +8,6 @@ go on. starting.py makes one; what handlers see of it is facade.py.
 from __future__ import annotations
 
 import json
-import math
 import os
 import secrets
 from collections.abc import Callable, Mapping
@@ -162,7 +161,6 @@ class Daemon:
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
         self._registry_heard: RegistryLearned | None = None
-        self._registry_told: Mapping[NodeId, str] | None = None
         self._trust = TrustFiles(data.path)
         self._certificates = Certificates(node=self._node, config=config, files=self._trust, place=self._place)
 
@@ -317,7 +315,7 @@ class Daemon:
         nursery.start_soon(voter.run)
         if self._is_alone:
             await self._found(closes_the_circle=peers is not None)
-        member, state = membership(self._data.path), voter.state.value
+        member = membership(self._data.path)
         first = NodeId(member.voter) if member is not None and member.voter else None
         store, recovered = open_order_store(self._data.path)
         for text in recovered.warnings:
@@ -341,20 +339,12 @@ class Daemon:
         )
         if peers is not None:
             assert member is not None, "founded or joined before"
-            registry: Mapping[NodeId, str] | None = {id: node.name for id, node in state.nodes.items()} or None
-            if registry is None and heard is not None and heard.registry:
-                registry = {node: str(node) for node in heard.registry}
-            await self._meet(nursery, peers, member, registry, first)
+            if heard is not None and heard.registry:
+                self._registry_heard = RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)
+            await self._meet(nursery, peers, member, first)
         await nursery.start(self._following.run)
 
-    async def _meet(
-        self,
-        nursery: trio.Nursery,
-        peers: PeerSockets,
-        member: Membership,
-        registry: Mapping[NodeId, str] | None,
-        first: NodeId | None,
-    ) -> None:
+    async def _meet(self, nursery: trio.Nursery, peers: PeerSockets, member: Membership, first: NodeId | None) -> None:
         self._relay = EventRelay(self._events, self._node, self._tell_keeper)
         nursery.start_soon(self._relay.run)
         mesh = Mesh(
@@ -365,7 +355,6 @@ class Daemon:
             sockets=peers,
             trust=self._trust,
             ring=self._trust.read(self._node).key_ring,
-            registry=registry,
             cache=PeerCache(self._data.path / "peers.json"),
             seeds=self._config.seeds,
             # Who leads turns away whom its registry lacks; that of one who has only led last may be old.
@@ -378,10 +367,11 @@ class Daemon:
             on_change=self._bump,
             on_join=self._following.admit,
             on_bulk=self._serve_peer,
-            known_until_utc=self._known_until_utc,
+            needs_voters=self._needs_voters,
         )
         mesh.set_ring(self._place.state.key_ring)
         self._place.mesh, self._place.bulk = mesh, BulkRequests(mesh.open_stream)
+        self._tell_registry()
         self._log_links = LogLinks(
             self._place.voter,
             path=self._data.path / "voters.json",
@@ -625,19 +615,16 @@ class Daemon:
         if mesh is None:
             return
         registry = {id: node.name for id, node in state.nodes.items()}
-        agreed = OrderStamp(state.generation, state.term, state.index)
-        if heard is not None and heard.stamp > agreed and not self._place.voter.leads:
-            registry = {id: registry.get(id) or mesh.name_of(id) for id in heard.nodes}
-        if registry and registry != self._registry_told:
-            self._registry_told = registry
-            mesh.set_registry(registry)
+        as_of = OrderStamp.of(state)
+        if heard is not None and (not registry or heard.stamp > as_of) and not self._place.voter.leads:
+            registry, as_of = {id: registry.get(id) or mesh.name_of(id) for id in heard.nodes}, heard.stamp
+        if registry:
+            mesh.set_registry(registry, as_of)
 
-    def _known_until_utc(self) -> float:
-        """Cluster time after which voters may have joined that nobody can tell this node of."""
+    def _needs_voters(self) -> bool:
+        """Whether some may have joined that nobody can tell this node of."""
         agreement = self._place.voter.agreement
-        if agreement is None or not agreement.tip.nodes or self._following.is_current:
-            return math.inf
-        return agreement.tip.time_utc
+        return agreement is not None and bool(agreement.tip.nodes) and not self._following.is_current
 
     def _admission(self) -> Admission:
         voter = self._place.voter

@@ -38,7 +38,15 @@ from gpulayer.core.losses import (
     Sight,
     TryHost,
 )
-from gpulayer.core.orders.messages import LeaseGiven, LeaseWanted, OrdersAsked, OrdersHeard, Reported, Returned
+from gpulayer.core.orders.messages import (
+    LeaseGiven,
+    LeaseWanted,
+    OrdersAsked,
+    OrdersHeard,
+    OrderStamp,
+    Reported,
+    Returned,
+)
 from gpulayer.core.placement.plan import Planner
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError
@@ -337,7 +345,9 @@ class Leading:
         others.discard(state.nodes[node].advertise)  # as when it joined: two may listen on one host
         try:
             names = tuple(name for name in trust.checked_names(wanted.names) if name not in others)
-            pem = trust.issue(state.authority, node, state.cluster_id, wanted.public_key_pem, names)
+            pem = trust.issue(
+                state.authority, node, state.cluster_id, wanted.public_key_pem, names, member_as_of=OrderStamp.of(state)
+            )
         except GpulayerError as error:
             log.warning("certificate.refused", node=node, reason=error.message)
             return

@@ -42,7 +42,7 @@ from gpulayer.core.gossip.messages import (
     Warned,
 )
 from gpulayer.core.gossip.profile import Profile
-from gpulayer.core.orders.messages import OrdersConfirmed
+from gpulayer.core.orders.messages import BEFORE_ALL, OrdersConfirmed, OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.errors import StorageFailed, Unreachable
 from gpulayer.model.ids import NODE_ID_PATTERN, NodeId
@@ -131,7 +131,6 @@ class Mesh:
         sockets: PeerSockets,
         trust: TrustFiles,
         ring: KeyRing,
-        registry: Mapping[NodeId, str] | None,
         cache: PeerCache,
         seeds: Sequence[Seed],
         leader: NodeId | None,
@@ -143,20 +142,19 @@ class Mesh:
         on_change: Callable[[], None],
         on_join: Callable[[JoinRequest, Address], Awaitable[JoinAccepted | JoinRejected]],
         on_bulk: Callable[[Run, FrameStream], Awaitable[None]],
-        known_until_utc: Callable[[], float] = lambda: math.inf,
+        needs_voters: Callable[[], bool] = lambda: False,
         profile: Profile | None = None,
         uptime: Callable[[], float] = uptime,
     ) -> None:
-        """`registry`: the names of those that are admitted, as far as known. `leader`: who led last. `entropy`: 64
-        bytes of chance. `uptime`: of the host, in seconds, its sleep included. `known_until_utc`: who was certified
-        later may be a voter though the registry lacks it.
+        """`leader`: who led last. `entropy`: 64 bytes of chance. `uptime`: of the host, in seconds, its sleep included.
+        `needs_voters`: whether the log lies here and no leader is heard, who could tell of newcomers.
 
         Callbacks without `await` never wait: `on_frame` gets what is not gossip's, `on_link` is told whether a link to
         a node stands, `on_member` of what changed in a member, `on_record` whose record has changed, `on_change`
         that the table has."""
         profile = profile or Profile()
         self.name, self.cluster_id, self.leader = name, cluster_id, leader
-        self._own_run, self._uptime, self._known_until_utc = own, uptime, known_until_utc
+        self._own_run, self._uptime, self._needs_voters = own, uptime, needs_voters
         self._trust, self._cache, self._seeds = trust, cache, tuple(seeds)
         self._on_frame, self._on_link, self._on_member = on_frame, on_link, on_member
         self._on_record, self._on_change, self._on_bulk = on_record, on_change, on_bulk
@@ -187,7 +185,7 @@ class Mesh:
         self.links = PeerLinks(
             hello=self._hello,
             contexts=lambda: self._contexts,
-            is_allowed=self._is_allowed,
+            is_allowed=self._lets_in,
             on_up=self._link_up,
             on_down=self._link_down,
             on_frame=self._frame,
@@ -199,6 +197,9 @@ class Mesh:
         )
         self._records: dict[NodeId, ReadRecord] = {}
         self._registry: Mapping[NodeId, str] | None = None
+        self._registry_as_of = BEFORE_ALL
+        self._newcomers: dict[NodeId, OrderStamp] = {}
+        """Who was let in though the registry lacks it, and as of when its certificate says that it was a member."""
         self._entered: dict[NodeId, float] = {}
         """Those that were admitted while this node ran, and when it was told."""
         self._removed: set[NodeId] = set()
@@ -222,8 +223,6 @@ class Mesh:
         self._unreached: dict[NodeId, float] = {}
         """Who is heard and cannot be connected to, and since when."""
         self._warnings = Warnings()
-        if registry is not None:
-            self.set_registry(registry)
 
     # --- life -----------------------------------------------------------------------------------------------------
 
@@ -349,10 +348,16 @@ class Mesh:
     def set_flag(self, flag: int, on: bool) -> None:
         self._say(SetSelf(flags_on=flag if on else 0, flags_off=0 if on else flag))
 
-    def set_registry(self, names: Mapping[NodeId, str]) -> None:
-        """Who may exist, as was agreed."""
+    def set_registry(self, names: Mapping[NodeId, str], as_of: OrderStamp) -> None:
+        """Who may exist, as was agreed up to that entry. To be told before it listens, where any is known."""
+        self._registry_as_of = as_of
+        settled = {node for node, stamp in self._newcomers.items() if stamp <= as_of}
+        if names == self._registry and not settled:
+            return
+        for node in settled:
+            del self._newcomers[node]
         before = self._registry if self._registry is not None else names
-        gone, come = before.keys() - names.keys(), names.keys() - before.keys()
+        gone, come = (before.keys() | settled) - names.keys(), names.keys() - before.keys()
         if gone or come:
             now = trio.current_time()
             self._entered = {node: at for node, at in self._entered.items() if node in names} | dict.fromkeys(come, now)
@@ -387,7 +392,7 @@ class Mesh:
         self._changed()
 
     def expel_strangers(self) -> None:
-        """For a leader whose registry is current: while it did not lead, a certificate was enough for a link."""
+        """For a leader whose registry is current: while it did not lead, a newer certificate was enough."""
         for node in list(self.links.links):
             if not self._is_allowed(node):
                 self.links.expel(node)
@@ -650,21 +655,29 @@ class Mesh:
     # --- links ----------------------------------------------------------------------------------------------------
 
     def _is_allowed(self, node: NodeId) -> bool:
-        """Whose links and datagrams are taken."""
+        """Whose datagrams are taken."""
         if self.leader == self._own_run.node and self._registry is not None:
             return node in self._registry or node in self._parting
-        # Its certificate shows that it was admitted once, and the registry may be told us a moment later.
+        # The registry may be told us a moment later than its key is given to it.
         return node not in self._removed
+
+    def _lets_in(self, node: NodeId, member_as_of: OrderStamp) -> bool:
+        """Whose links and streams are taken. A certificate stays good after its node's removal; so one whom the
+        registry lacks has been removed, unless it became a member later than that (decision 0031)."""
+        if node in self._parting or node in (self._registry or ()):
+            return True
+        if not self._is_allowed(node) or (self._registry is not None and member_as_of <= self._registry_as_of):
+            return False
+        self._newcomers[node] = member_as_of
+        return True
 
     def _is_admitted(self, node: NodeId) -> bool:
         """Who may have more than gossip: the keys, and answers."""
         return self._registry is None or node in self._registry
 
     def _may_be_new_voter(self, stream: FrameStream) -> bool:
-        """It may need this node's vote before anybody can tell of it (Ongaro's dissertation, §4.1). Whom the log here
-        has removed was certified before that."""
-        is_of_log = stream.hello is not None and stream.hello.use == "raft"
-        return is_of_log and stream.certified_at_utc > self._known_until_utc()
+        """A newcomer may need this node's vote before anybody can tell of it (Ongaro's dissertation, §4.1)."""
+        return stream.hello is not None and stream.hello.use == "raft" and self._needs_voters()
 
     async def _stream_opened(self, run: Run, stream: FrameStream) -> None:
         if self._is_admitted(run.node) or run.node in self._parting or self._may_be_new_voter(stream):

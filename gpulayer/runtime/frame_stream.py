@@ -16,10 +16,11 @@ from typing import Any, Literal, TypeAlias
 import trio
 from msgspec import Struct
 
+from gpulayer.core.orders.messages import BEFORE_ALL
 from gpulayer.model.address import Address
 from gpulayer.model.errors import PermissionDenied, Unreachable
 from gpulayer.runtime.tls import Tls
-from gpulayer.runtime.trust import Identity, identity_of, issued_at_utc
+from gpulayer.runtime.trust import Identity, identity_of, member_as_of
 from gpulayer.wire.codec import DecodeError
 from gpulayer.wire.frames import FrameReader, encode_frame
 from gpulayer.wire.peer import Goodbye, Hello, PeerFrame
@@ -87,8 +88,8 @@ class FrameStream:
     def __init__(self, tls: Tls, remote: Address, *, write_seconds: float) -> None:
         self.remote = remote
         self.identity: Identity | None = None
-        self.certified_at_utc = 0.0
-        """When that certificate was issued."""
+        self.member_as_of = BEFORE_ALL
+        """By that certificate."""
         self.hello: Hello | None = None
         """The other end's."""
         self.reader = FrameReader()
@@ -259,7 +260,7 @@ async def secure(
     shown: dict[str, Any] = tls.certificate
     if shown:
         try:
-            stream.identity, stream.certified_at_utc = identity_of(shown), issued_at_utc(shown)
+            stream.identity, stream.member_as_of = identity_of(shown), member_as_of(shown)
         except PermissionDenied as error:
             stream.close()
             raise LinkEnded(

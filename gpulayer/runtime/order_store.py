@@ -31,7 +31,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.orders.changes import bytes_of
-from gpulayer.core.orders.messages import HeardOrders, OrderStamp
+from gpulayer.core.orders.messages import BEFORE_ALL, HeardOrders, OrderStamp
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
@@ -101,7 +101,7 @@ class OrderStore:
         self.path = path
         self._file = file
         """What is on the disk, where that is known to be what this object thinks. Not so after a failed write."""
-        self._stamp = heard.stamp if heard is not None else OrderStamp(0, 0, 0)
+        self._stamp = heard.stamp if heard is not None else BEFORE_ALL
         self._orders: dict[AttemptId, Order] = {o.assignment.id: o for o in heard.orders} if heard is not None else {}
         self._registry = heard.registry if heard is not None else ()
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from ipaddress import ip_address
+from typing import TypeAlias
 
 import structlog
 import trio
 from msgspec import Struct
 
+from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.ids import NodeId
@@ -31,6 +33,9 @@ TEXT_MAX = 64
 NOT_WANTED = ("self", "other_node")
 # The other end is well, and will take a link at another time.
 FOR_NOW = ("restarting", "busy", "too_many")
+
+IsAllowed: TypeAlias = Callable[[NodeId, OrderStamp], bool]
+"""Of a node, and as of when its certificate says that it was a member."""
 
 
 class Refusal(Struct, frozen=True, kw_only=True):
@@ -52,8 +57,8 @@ class Terms(Struct, frozen=True, kw_only=True):
 
     hello: Callable[[Use], Hello]
     contexts: Callable[[], Contexts]
-    is_allowed: Callable[[NodeId], bool]
-    unwelcome: Callable[[Hello], Goodbye | None]
+    is_allowed: IsAllowed
+    unwelcome: Callable[[Hello, FrameStream], Goodbye | None]
     """Why not now, of one who is right in everything else."""
     doubts: Callable[[Hello], Awaitable[Goodbye | None]]
     """Why not, after a look around."""
@@ -61,12 +66,11 @@ class Terms(Struct, frozen=True, kw_only=True):
     limits: Limits
 
 
-def objection(
-    hello: Hello, identity: Identity | None, own: Hello, is_allowed: Callable[[NodeId], bool]
-) -> Goodbye | None:
+def objection(hello: Hello, stream: FrameStream, own: Hello, is_allowed: IsAllowed) -> Goodbye | None:
     """What is wrong with the other end's hello, in words for it; None: nothing. A joiner, who shows no certificate, is
     judged by its request, later."""
     node, (lowest, highest), (least, most) = hello.run.node, hello.protocol, own.protocol
+    identity = stream.identity
     if not _is_sane(hello):
         return Goodbye(code="bad_frame", message="this hello makes no sense")
     if identity is None and hello.use != "join":
@@ -100,7 +104,7 @@ def objection(
             message=f"two daemons run as node {node} (epochs {hello.run.epoch} and {own.run.epoch})",
             hint="one data directory is a copy of the other: stop one daemon, and start it with --abandon-state",
         )
-    if not is_allowed(node):
+    if not is_allowed(node, stream.member_as_of):
         return Goodbye(
             code="not_a_member",
             message=f"node {node} is not in the registry of cluster {own.cluster_id}",
@@ -170,7 +174,7 @@ class Dialler:
     async def _greet(self, stream: FrameStream, own: Hello, wanted: NodeId | None) -> None:
         try:
             hello = await exchange_hello(stream, own)
-            wrong = objection(hello, stream.identity, own, self._terms.is_allowed)
+            wrong = objection(hello, stream, own, self._terms.is_allowed)
             if wrong is None and hello.use != own.use:
                 wrong = Goodbye(code="bad_frame", message=f"an answer for {hello.use} to a hello for {own.use}")
             if wrong is None and wanted is not None and hello.run.node != wanted:
@@ -269,7 +273,7 @@ class Reception:
             hello = await stream.receive_frame()
             assert isinstance(hello, Hello), "the reader takes nothing else"
             own = self._terms.hello(hello.use)
-            wrong = objection(hello, stream.identity, own, self._terms.is_allowed) or self._terms.unwelcome(hello)
+            wrong = objection(hello, stream, own, self._terms.is_allowed) or self._terms.unwelcome(hello, stream)
             if wrong is None and hello.use != "join":
                 wrong = await self._terms.doubts(hello)
             if wrong is not None:

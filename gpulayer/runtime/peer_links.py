@@ -30,7 +30,7 @@ from gpulayer.model.member import Run
 from gpulayer.runtime.frame_stream import FrameStream, Limits, LinkEnded, Why
 from gpulayer.runtime.looks import next_look
 from gpulayer.runtime.outbox import Outbox
-from gpulayer.runtime.peer_greeting import Dialler, Reception, Refusal, Terms
+from gpulayer.runtime.peer_greeting import Dialler, IsAllowed, Reception, Refusal, Terms
 from gpulayer.runtime.peer_guests import Guests, OnBulk, OnJoin
 from gpulayer.runtime.trust import Contexts
 from gpulayer.wire.codec import EncodeError
@@ -109,7 +109,7 @@ class PeerLinks:
         *,
         hello: Callable[[Use], Hello],
         contexts: Callable[[], Contexts],
-        is_allowed: Callable[[NodeId], bool],
+        is_allowed: IsAllowed,
         on_up: Callable[[Hello, Address, bool], None],
         on_down: Callable[[NodeId | None, Address | None, Why], None],
         on_frame: Callable[[Run, PeerFrame], None],
@@ -385,7 +385,7 @@ class PeerLinks:
                 case "peer":
                     self.counts["accepted"] += 1
                     await self._serve(stream, stream.hello.run.node)
-                case "bulk" | "raft" if (words := self._unwelcome(stream.hello)) is not None:
+                case "bulk" | "raft" if (words := self._unwelcome(stream.hello, stream)) is not None:
                     await stream.aclose(words)
                 case "bulk" | "raft":
                     await self._guests.serve_bulk(stream, stream.hello.run)
@@ -423,11 +423,12 @@ class PeerLinks:
             self.counts["bytes_in"] += stream.bytes_in
             self.counts["bytes_out"] += stream.bytes_out
 
-    def _unwelcome(self, hello: Hello) -> Goodbye | None:
+    def _unwelcome(self, hello: Hello, stream: FrameStream) -> Goodbye | None:
         """Why the link of this hello cannot be its node's, as things are."""
         if self._is_closing:
             return Goodbye(code="restarting", message=f"node {self._own.node} is restarting")
-        if hello.use != "join" and not self._is_allowed(hello.run.node):  # it was, when its hello was judged
+        # It was allowed when its hello was judged.
+        if hello.use != "join" and not self._is_allowed(hello.run.node, stream.member_as_of):
             return Goodbye(code="not_a_member", message=f"node {hello.run.node} was removed")
         peer = self._peers.get(hello.run.node)
         if hello.use != "peer" or peer is None or peer.link is None:
@@ -448,7 +449,7 @@ class PeerLinks:
         node = link.hello.run.node
         peer = self._peers[node]
         old = peer.link
-        words = self._unwelcome(link.hello)  # once more: another link may have come up since its hello
+        words = self._unwelcome(link.hello, link.stream)  # once more: another link may have come up since its hello
         if words is not None:
             link.is_mute = True
             self._retire(link, words)

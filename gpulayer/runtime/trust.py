@@ -2,7 +2,8 @@
 
 A node certificate is what makes a host a member: signed by the cluster's CA, it names the node as a URI,
 `gpulayer://<cluster>/<node>`. Peers judge that name, whatever address they met at; clients of the API judge the IP
-addresses and DNS names that it has beside it. ECDSA on P-256 throughout, TLS 1.3 only.
+addresses and DNS names that it has beside it. A second URI says as of which entry of the log the node was a member
+(decision 0031). ECDSA on P-256 throughout, TLS 1.3 only.
 
 Knows no sockets but for `fetch_authority`, and decides nothing about who may join.
 """
@@ -33,6 +34,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
+from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
 from gpulayer.model.errors import InvalidRequest, PermissionDenied, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.trust import Authority, GossipKey, KeyRing
@@ -52,6 +54,7 @@ PEM_CHARS_MAX = 16 * 1024
 PIN_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 
 _IDENTITY = re.compile(r"gpulayer://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._-]{1,64})")
+_MEMBER_AS_OF = re.compile(r"urn:gpulayer:member-as-of:([0-9]{1,20})\.([0-9]{1,20})\.([0-9]{1,20})")
 _DNS_NAME = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_]([A-Za-z0-9_-]{0,62})(\.[A-Za-z0-9_]([A-Za-z0-9_-]{0,62}))*")
 
 
@@ -128,9 +131,11 @@ def issue(
     names: Sequence[str],
     days: int = CERTIFICATE_DAYS,
     *,
+    member_as_of: OrderStamp = BEFORE_ALL,
     at: datetime | None = None,
 ) -> str:
-    """A node's certificate, as PEM. `names`: the IP addresses and DNS names that its API is called by.
+    """A node's certificate, as PEM. `names`: the IP addresses and DNS names that its API is called by. `member_as_of`:
+    of a committed state whose registry has the node.
 
     InvalidRequest: a key that is not ECDSA on P-256, or something that is no name.
     """
@@ -138,6 +143,8 @@ def issue(
     public_key = _public_key(public_key_pem)
     ca, ca_key = read_certificate(authority.certificate_pem), _private_key(authority.private_key_pem)
     since = (at or datetime.now(UTC)) - BACKDATED
+    as_of = f"urn:gpulayer:member-as-of:{member_as_of.generation}.{member_as_of.term}.{member_as_of.index}"
+    uris = map(x509.UniformResourceIdentifier, (str(identity), as_of))
     builder = (
         x509.CertificateBuilder()
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node)]))
@@ -151,12 +158,7 @@ def issue(
         .add_extension(
             x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False
         )
-        .add_extension(
-            x509.SubjectAlternativeName(
-                [x509.UniformResourceIdentifier(str(identity)), *map(_general_name, checked_names(names))]
-            ),
-            critical=False,
-        )
+        .add_extension(x509.SubjectAlternativeName([*uris, *map(_general_name, checked_names(names))]), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(cast(ec.EllipticCurvePublicKey, ca.public_key())),
@@ -228,9 +230,12 @@ def identity_of(certificate: Mapping[str, Any] | str | bytes | x509.Certificate)
     return Identity(found[0][1], NodeId(found[0][2]))
 
 
-def issued_at_utc(certificate: Mapping[str, Any]) -> float:
-    """Of a verified peer's `getpeercert()`: whole seconds, by the clock of who led then."""
-    return ssl.cert_time_to_seconds(certificate["notBefore"]) + BACKDATED.total_seconds()
+def member_as_of(certificate: Mapping[str, Any] | str) -> OrderStamp:
+    """What issue() was told, of a verified peer's `getpeercert()` or a PEM text; BEFORE_ALL where it does not say."""
+    for uri in _uris(certificate):
+        if match := _MEMBER_AS_OF.fullmatch(uri):
+            return OrderStamp(*map(int, match.groups()))
+    return BEFORE_ALL
 
 
 def check_issued(certificate_pem: str, authority_pem: str) -> None:

@@ -51,7 +51,7 @@ class End:
         self.links = PeerLinks(
             hello=self._hello,
             contexts=lambda: contexts,
-            is_allowed=lambda node: True,
+            is_allowed=lambda *_: True,
             on_up=lambda hello, address, is_ours: None,
             on_down=lambda node, address, why: None,
             on_frame=self._count,

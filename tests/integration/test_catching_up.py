@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -10,7 +9,7 @@ from contextlib import closing
 from gpulayer.runtime import trust
 from tests.integration.daemon import SECONDS_MAX, Daemon, UnixConnection, standing_still, wait_for
 from tests.integration.programs import sh
-from tests.integration.several import SLEEP, Hosts, add, stale_jobs_of, wait_for_copy, wait_until_caught_up
+from tests.integration.several import SLEEP, Hosts, add, once_led, stale_jobs_of, wait_for_copy, wait_until_caught_up
 
 
 def test_a_standby_takes_the_log_from_a_leader_that_joined_while_it_was_away(cluster: Callable[[int], Hosts]) -> None:
@@ -60,7 +59,6 @@ def test_a_voter_that_returns_makes_a_majority_with_one_that_joined_meanwhile(cl
     hosts = cluster(3)
     dies, away, leaves = hosts.all
     away.stop()
-    time.sleep(1.0)  # a certificate tells its time in whole seconds
     new = hosts.join(dies)
     wait_for(lambda: not leaves.is_running or leaves.cli("leave").returncode == 0, what=leaves.log_tail)
     wait_for_copy(new, {add(dies, "before")})
@@ -90,20 +88,24 @@ def remove(node: Daemon, *, by: Daemon) -> None:
     wait_for(lambda: node.name not in [each["name"] for each in by.call("GET", "/v1/nodes")])
 
 
-def test_a_removed_node_can_leave_though_one_that_has_forgotten_it_speaks_to_it(
+def test_a_removed_node_is_refused_also_by_one_that_was_restarted_since_and_can_leave(
     cluster: Callable[[int], Hosts],
 ) -> None:
-    """Any word made it a member again in its own eyes, and `leave` waited for a leader."""
+    """Only the leader turned it away: to any other its certificate was enough to be a member, and to hand out keys."""
     hosts = cluster(3)
     *others, removed = hosts.all
     remove(removed, by=others[0])
     hosts.wait_for_members(voters=1, standbys=1)
     leader = hosts.leader()
-    forgets = next(each for each in others if each is not leader)
-    forgets.restart9()
+    restarted = next(each for each in others if each is not leader)
+    once_led(lambda: leader.call("POST", f"/v1/nodes/{leader.name}/cordon"))
+    leader.wait_ended(add(leader, "there"))  # so the other one has orders of after the removal on its disk
+    restarted.kill9()
+    leader.kill9()
+    restarted.start()
     removed.start()
-    wait_for(lambda: removed.call("GET", f"/v1/nodes/{forgets.name}")["state"] == "alive")
     wait_for(lambda: "no member" in str(removed.call("GET", "/v1/status")["warnings"]), what=removed.log_tail)
+    assert removed.name not in [each["name"] for each in restarted.call("GET", "/v1/nodes")]
     done = removed.cli("leave", "--stop-all")
     assert done.returncode == 0, done.stderr
 

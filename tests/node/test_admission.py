@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, CreateJoinToken, FoundTrust
+from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId, TokenId
 from gpulayer.model.node import Capabilities
@@ -139,6 +140,7 @@ async def test_a_host_with_a_token_gets_a_certificate_the_keys_and_the_peers(
         trust.check_pair(answer.certificate_pem, KEYS.private_pem)
         identity = trust.identity_of(answer.certificate_pem)
         assert (identity.node, identity.cluster_id) == ("n-0000000000000002", "c-1")
+        assert trust.member_as_of(answer.certificate_pem) == OrderStamp.of(state), "not of before its admission"
         assert answer.key_ring == state.key_ring
         assert answer.peers == house.peers
         assert answer.warnings == ()

@@ -94,7 +94,7 @@ async def serving(path: Path, *, port: int = 0, protocol: tuple[int, int] = PROT
         links = PeerLinks(
             hello=hello,
             contexts=lambda: contexts,
-            is_allowed=lambda node: True,
+            is_allowed=lambda *_: True,
             on_up=_nothing,
             on_down=_nothing,
             on_frame=_nothing,

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -35,6 +33,7 @@ from gpulayer.wire.peer import (
     KeyRingGiven,
     KeyRingWanted,
     PeerFrame,
+    Use,
 )
 from tests.runtime.test_peer_links import CLUSTER, End, contexts_of, echo, end, wait_for
 
@@ -42,6 +41,7 @@ OWN, VOTER, OTHER = (NodeId(f"n-{number:016x}") for number in (1, 2, 3))
 FIRST, SECOND = trust.new_gossip_key(b"1" * 32), trust.new_gossip_key(b"2" * 32)
 RING = KeyRing(version=1, keys=(FIRST,))
 NEWER = KeyRing(version=2, keys=(FIRST, SECOND), rotation="installing")
+EARLIER, KNOWN, LATER = OrderStamp(1, 2, 9), OrderStamp(1, 3, 10), OrderStamp(1, 3, 11)
 NO_SECRET = GossipKey(id=1, secret=b"")
 
 
@@ -57,9 +57,9 @@ async def running(
     registry: tuple[NodeId, ...] = (OWN, VOTER, OTHER),
     uptime: Callable[[], float] = uptime,
     given_early: KeyRing = RING,
-    known_until_utc: float = math.inf,
+    needs_voters: bool = False,
 ) -> AsyncIterator[tuple[Mesh, Address]]:
-    """The mesh of OWN, and where it is."""
+    """The mesh of OWN, and where it is. Its registry is as of KNOWN."""
     contexts_of(directory / OWN, OWN)
 
     def heard(run: Run, frame: PeerFrame) -> None:
@@ -77,7 +77,6 @@ async def running(
             sockets=sockets,
             trust=TrustFiles(directory / OWN),
             ring=RING,
-            registry={node: str(node) for node in registry},
             cache=PeerCache(directory / "peers.json"),
             seeds=(),
             leader=voter,
@@ -89,9 +88,10 @@ async def running(
             on_change=lambda: None,
             on_join=_no_join,
             on_bulk=bulk,
-            known_until_utc=lambda: known_until_utc,
+            needs_voters=lambda: needs_voters,
             uptime=uptime,
         )
+        mesh.set_registry(named(*registry), KNOWN)
         async with trio.open_nursery() as nursery:
             await nursery.start(mesh.listen)
             await mesh.make_sure_of_itself()
@@ -99,6 +99,15 @@ async def running(
             await nursery.start(mesh.run)
             yield mesh, Address("127.0.0.1", sockets.port)
             nursery.cancel_scope.cancel()
+
+
+def named(*nodes: NodeId) -> dict[NodeId, str]:
+    return {node: str(node) for node in nodes}
+
+
+def stranger(directory: Path, member_as_of: OrderStamp) -> AbstractAsyncContextManager[End]:
+    """OTHER, by whose certificate it was a member then."""
+    return end(directory, OTHER, contexts=contexts_of(directory / OTHER, OTHER, member_as_of=member_as_of))
 
 
 def tell(peer: End, at: Address, *frames: PeerFrame) -> None:
@@ -144,16 +153,34 @@ async def test_who_has_the_log_takes_its_key_ring_from_nobody_else(tmp_path: Pat
         assert mesh.ring == RING
 
 
-async def test_a_certificate_alone_opens_no_link_to_who_has_the_log(tmp_path: Path) -> None:
-    """Of a node that was removed it is good still, also after a restart of those who knew of it."""
-    async with running(tmp_path, voter=OWN, registry=(OWN, VOTER)) as (_, at), end(tmp_path, OTHER) as other:
-        tell(other, at, KeyRingWanted(have=0))
+@pytest.mark.parametrize(("leader", "member_as_of"), [(VOTER, EARLIER), (VOTER, KNOWN), (OWN, EARLIER), (OWN, LATER)])
+async def test_the_certificate_of_a_removed_node_opens_no_link(
+    tmp_path: Path, leader: NodeId, member_as_of: OrderStamp
+) -> None:
+    """Who had been restarted since, or had joined later, took it for a newcomer, and took gossip keys from it."""
+    async with (
+        running(tmp_path, voter=leader, registry=(OWN, VOTER)) as (mesh, at),
+        stranger(tmp_path, member_as_of) as other,
+    ):
+        tell(other, at, KeyRingGiven(ring=NEWER))
         await wait_for(lambda: other.refusals)
         assert {refusal.code for refusal in other.refusals} == {"not_a_member"}
+        assert (mesh.ring, mesh.gossip.member(OTHER)) == (RING, None)
 
 
-async def test_a_new_leader_ends_the_link_that_a_removed_node_had_opened_before(tmp_path: Path) -> None:
-    async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), end(tmp_path, OTHER) as other:
+async def test_a_newcomer_that_a_later_registry_lacks_too_has_come_and_gone(tmp_path: Path) -> None:
+    async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), stranger(tmp_path, LATER) as other:
+        tell(other, at, KeyRingWanted(have=0))
+        await wait_for(lambda: mesh.gossip.member(OTHER))
+        mesh.set_registry(named(OWN, VOTER), OrderStamp(1, 3, 12))
+        await wait_for(lambda: mesh.gossip.member(OTHER) is None and OTHER not in mesh.links.links)
+        with pytest.raises(LinkEnded) as caught:
+            await other.links.open_stream(OWN, (at,))
+        assert caught.value.code == "not_a_member"
+
+
+async def test_a_new_leader_ends_the_link_that_a_stranger_had_opened_before(tmp_path: Path) -> None:
+    async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), stranger(tmp_path, LATER) as other:
         tell(other, at, KeyRingWanted(have=0))
         await wait_for(lambda: OTHER in mesh.links.links)
         mesh.follow(OWN)
@@ -163,7 +190,7 @@ async def test_a_new_leader_ends_the_link_that_a_removed_node_had_opened_before(
 
 async def test_who_is_in_no_registry_gets_neither_keys_nor_answers(tmp_path: Path) -> None:
     """A node may hear of an admission a little later than the host that was admitted: gossip between them is taken."""
-    async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), end(tmp_path, OTHER) as other:
+    async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), stranger(tmp_path, LATER) as other:
         tell(other, at, KeyRingWanted(have=0))
         await wait_for(lambda: OTHER in mesh.links.links)
         stream = await other.links.open_stream(OWN, (at,))
@@ -172,23 +199,23 @@ async def test_who_is_in_no_registry_gets_neither_keys_nor_answers(tmp_path: Pat
         assert caught.value.code == "not_a_member"
         assert rings_of(other) == []
 
-        mesh.set_registry({node: str(node) for node in (OWN, VOTER, OTHER)})
+        mesh.set_registry(named(OWN, VOTER, OTHER), LATER)
         tell(other, at, KeyRingWanted(have=0))
         await wait_for(lambda: rings_of(other))
 
 
-@pytest.mark.parametrize(("use", "certified_later_seconds"), [("raft", -3600), ("bulk", 3600)])
-async def test_a_stranger_is_heard_only_about_the_log_and_only_if_it_is_newer_than_that(
-    tmp_path: Path, use: str, certified_later_seconds: int
+@pytest.mark.parametrize(
+    ("use", "member_as_of", "needs_voters"), [("raft", EARLIER, True), ("raft", LATER, False), ("bulk", LATER, True)]
+)
+async def test_a_stranger_is_heard_only_about_the_log_only_without_a_leader_and_only_if_it_is_a_newcomer(
+    tmp_path: Path, use: Use, member_as_of: OrderStamp, needs_voters: bool
 ) -> None:
-    known_until_utc = time.time() - certified_later_seconds
     async with (
-        running(tmp_path, registry=(OWN, VOTER), known_until_utc=known_until_utc) as (_, at),
-        end(tmp_path, OTHER) as other,
+        running(tmp_path, registry=(OWN, VOTER), needs_voters=needs_voters) as (_, at),
+        stranger(tmp_path, member_as_of) as other,
     ):
-        stream = await other.links.open_stream(OWN, (at,), use=use)
         with trio.fail_after(60), pytest.raises(LinkEnded) as caught:
-            await stream.receive_frame()
+            await (await other.links.open_stream(OWN, (at,), use=use)).receive_frame()
         assert caught.value.code == "not_a_member"
 
 
@@ -215,7 +242,7 @@ async def test_whom_the_leader_has_proved_wrong_does_not_disown_this_node_again(
 
 async def test_what_gossip_warns_of_names_nodes_as_people_do(tmp_path: Path) -> None:
     async with running(tmp_path) as (mesh, at), end(tmp_path, OTHER) as other:
-        mesh.set_registry({OWN: "n1", VOTER: "n2", OTHER: "n3"})
+        mesh.set_registry({OWN: "n1", VOTER: "n2", OTHER: "n3"}, LATER)
         claims = [Alive(run=Run(VOTER, 1, run_id), incarnation=0, addresses=(at,)) for run_id in (1, 2)]
         tell(other, at, GossipFrame(payload=encode(claims)))
         await wait_for(lambda: mesh.warnings)
@@ -224,7 +251,7 @@ async def test_what_gossip_warns_of_names_nodes_as_people_do(tmp_path: Path) -> 
 
 async def test_a_node_of_another_version_is_told_to_people_with_what_to_do(tmp_path: Path) -> None:
     async with running(tmp_path) as (mesh, at), end(tmp_path, OTHER, protocol=(7, 9)) as other:
-        mesh.set_registry({OWN: "n1", OTHER: "n3"})
+        mesh.set_registry({OWN: "n1", OTHER: "n3"}, LATER)
         other.links.contact(at)
         await wait_for(lambda: mesh.warnings)
         (text,) = mesh.warnings

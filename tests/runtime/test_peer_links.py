@@ -15,7 +15,7 @@ import trio
 import trio.lowlevel
 from msgspec.structs import replace
 
-from gpulayer.core.orders.messages import OrdersConfirmed, OrderStamp
+from gpulayer.core.orders.messages import BEFORE_ALL, OrdersConfirmed, OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.errors import PermissionDenied, Refused
 from gpulayer.model.ids import NodeId
@@ -83,6 +83,7 @@ def contexts_of(
     authority: Authority = AUTHORITY,
     cluster_id: str = CLUSTER,
     days: int = 30,
+    member_as_of: OrderStamp = BEFORE_ALL,
     at: datetime | None = None,
 ) -> Contexts:
     keys = trust.new_key_pair()
@@ -90,7 +91,14 @@ def contexts_of(
     files = TrustFiles(directory)
     files.write(
         certificate_pem=trust.issue(
-            authority, NodeId(node), cluster_id, keys.public_pem, ["127.0.0.1", "::1"], days, at=at
+            authority,
+            NodeId(node),
+            cluster_id,
+            keys.public_pem,
+            ["127.0.0.1", "::1"],
+            days,
+            member_as_of=member_as_of,
+            at=at,
         ),
         private_key_pem=keys.private_pem,
         ca_certificate_pem=authority.certificate_pem,
@@ -139,7 +147,7 @@ async def end(
         links = PeerLinks(
             hello=hello,
             contexts=lambda: it.contexts or contexts,
-            is_allowed=is_allowed,
+            is_allowed=lambda node, _: is_allowed(node),
             on_up=lambda hello, address, is_ours: it.ups.append((hello, is_ours)),
             on_down=lambda node, address, why: it.downs.append((node, why)),
             on_frame=lambda run, frame: it.frames.append((run.node, frame)),

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
 from gpulayer.core.orders.messages import (
+    BEFORE_ALL,
     FollowerEffect,
     FollowerEvent,
     FollowOrders,
@@ -52,7 +53,7 @@ ASK_AGAIN_SECONDS = Duration(1.0)
 PAUSE_SECONDS_MAX = Duration(1.0)
 HISTORY_MAX = 200
 
-NOTHING_HEARD = HeardOrders(stamp=OrderStamp(0, 0, 0))
+NOTHING_HEARD = HeardOrders(stamp=BEFORE_ALL)
 _LONG_AGO = Instant(-NEVER)
 
 
@@ -154,7 +155,7 @@ class Follower:
 
     def _begin(self) -> list[FollowerEffect]:
         self._told = FollowOrders(orders=self._durable.orders, is_current=False)
-        return [*self._learned(None, self._durable), self._told]
+        return [*_learned(self._durable), self._told]
 
     def _proceed(self, now: Instant) -> list[FollowerEffect]:
         effects: list[FollowerEffect] = []
@@ -234,9 +235,11 @@ class Follower:
         self._refused = ""
         self._is_answered, self._ask_at = True, NEVER
         self._current_until = Instant(now + CURRENT_SECONDS)
-        effects = self._hear(HeardOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
+        before = self._heard
+        self._hear(HeardOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
         self._answer = self._heard if self._heard is not self._durable else None
-        return effects
+        # The same registry is news, too: a node may have come and gone meanwhile.
+        return _learned(self._heard) if self._heard is not before else []
 
     def _changed(self, delta: OrdersDelta, now: Instant) -> list[FollowerEffect]:
         if delta.stamp <= self.stamp:
@@ -252,24 +255,18 @@ class Follower:
         registry = self._heard.registry
         if delta.admitted or delta.removed:
             registry = tuple(sorted({*registry, *delta.admitted} - set(delta.removed)))
-        return self._hear(HeardOrders(stamp=delta.stamp, orders=tuple(orders.values()), registry=registry), now)
+        self._hear(HeardOrders(stamp=delta.stamp, orders=tuple(orders.values()), registry=registry), now)
+        return _learned(self._heard) if delta.admitted or delta.removed else []
 
-    def _hear(self, heard: HeardOrders, now: Instant) -> list[FollowerEffect]:
+    def _hear(self, heard: HeardOrders, now: Instant) -> None:
         before = self._heard
         if _same(heard.orders, before.orders):
             # The same object for equal ones: a new stamp is no news for the agent, and without one, none for the disk.
             heard = replace(heard, orders=before.orders)
             if heard == before:
-                return []
+                return
         self._heard = heard
         self._note(now, f"heard {_text(heard.stamp)}: {len(heard.orders)} orders")
-        return self._learned(before, heard)
-
-    def _learned(self, before: HeardOrders | None, heard: HeardOrders) -> list[FollowerEffect]:
-        """Who may exist is no order, and harms nobody if it is forgotten again: it does not wait for the disk."""
-        if not heard.registry or (before is not None and before.registry == heard.registry):
-            return []
-        return [RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)]
 
     def _persisted(self, stamp: OrderStamp) -> list[FollowerEffect]:
         if self._writing is None or self._writing.stamp != stamp:
@@ -284,6 +281,11 @@ class Follower:
 
     def _note(self, now: Instant, text: str) -> None:
         self._history.append((now, text))
+
+
+def _learned(heard: HeardOrders) -> list[FollowerEffect]:
+    """Who may exist is no order, and is told again if it is forgotten: it does not wait for the disk."""
+    return [RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)] if heard.registry else []
 
 
 def _same(new: tuple[Order, ...], old: tuple[Order, ...]) -> bool:

@@ -12,6 +12,7 @@ from msgspec import Struct
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded, ReplicaRefused, ReplicaReleased
 from gpulayer.core.replica.messages import Order
+from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, NodeId
 
 
@@ -21,6 +22,14 @@ class OrderStamp(Struct, frozen=True, order=True):
     generation: int
     term: int
     index: int
+
+    @classmethod
+    def of(cls, state: ClusterState) -> OrderStamp:
+        """Of the last entry that is applied in it."""
+        return cls(state.generation, state.term, state.index)
+
+
+BEFORE_ALL = OrderStamp(0, 0, 0)
 
 
 # --- node -> leader -------------------------------------------------------------------------------------------------

@@ -182,6 +182,14 @@ def test_a_delta_changes_what_it_names_and_is_durable_first() -> None:
     assert node.told == FollowOrders(orders=(changed, C), is_current=True)
 
 
+def test_an_answer_tells_how_late_the_registry_is_also_where_it_has_not_changed() -> None:
+    """A node may have joined and been removed while this one was away."""
+    node = Node(HeardOrders(stamp=at(7), registry=(LEADER, HERE)))
+    node.hear(LeaderReached(node=LEADER))
+    node.answer(stamp=at(20), registry=(LEADER, HERE))
+    assert node.asked(RegistryLearned) == [RegistryLearned(nodes=frozenset({LEADER, HERE}), stamp=at(20))]
+
+
 def test_the_registry_follows_without_being_sent_whole() -> None:
     node = Node()
     node.hear(LeaderReached(node=LEADER))
