@@ -3,8 +3,8 @@
 The copy starts with a higher epoch than the original has, so that everybody would take it for the original, restarted.
 Hence a node that comes back asks some of its peers before it looks after anything or says a word: one that still hears
 the run before, from an address of its own, says so, and the newcomer ends. A restart is not kept waiting by that: where
-the run before had the same address nobody else can be there now, and one that is gone answers nobody. One that only
-stands still answers nobody either, but its links stand: a peer that has one says that it cannot tell yet.
+it calls from the address of the run before nobody else can be there now, and one that is gone answers nobody. One
+that only stands still answers nobody either, but its links stand: a peer that has one says that it cannot tell yet.
 
 Where none of them answers it looks after what it has, and goes on asking: until one has answered it calls nobody, so
 that no epoch of a copy is heard by those who know better.
@@ -45,13 +45,16 @@ PINGS = 3
 LOOK_SECONDS = 0.02
 
 
-async def objection(hello: Hello, gossip: Gossip, socket: GossipSocket, links: PeerLinks) -> Goodbye | None:
-    """Words for a run that greets us, where another one of its node lives and is somewhere else. `gossip` has to run
-    meanwhile, or it is nobody that is known to it."""
+async def objection(
+    hello: Hello, source: Address, gossip: Gossip, socket: GossipSocket, links: PeerLinks
+) -> Goodbye | None:
+    """Words for a run that greets us from `source`, where another one of its node lives and is somewhere else.
+    `gossip` has to run meanwhile, or it is nobody that is known to it."""
     held = gossip.member(hello.run.node)
     if held is None or held.run == hello.run or held.state in ("dead", "left") or held.flags & RESTARTING:
         return None
-    if not held.addresses or held.addresses[0] in hello.addresses:
+    # What it advertises may have been copied with the rest.
+    if not held.addresses or (held.addresses[0] in hello.addresses and held.addresses[0].host == source.host):
         return None
     if await _answers(held, gossip, socket):
         return Goodbye(code=CODE, message=f"node {held.id} runs already, at {held.addresses[0]}", hint=_HINT)

@@ -751,8 +751,8 @@ class Mesh:
             if node is not None and node != self._own_run.node:
                 self.send(node, KeyRingWanted(have=self.ring.version))
 
-    async def _doubts(self, hello: Hello) -> Goodbye | None:
-        return await doubles.objection(hello, self.gossip, self._socket, self.links)
+    async def _doubts(self, hello: Hello, source: Address) -> Goodbye | None:
+        return await doubles.objection(hello, source, self.gossip, self._socket, self.links)
 
     def _duplicate(self, run: Run, at: Address) -> None:
         self._warn_duplicate(run.node, str(at))

@@ -60,7 +60,7 @@ class Terms(Struct, frozen=True, kw_only=True):
     is_allowed: IsAllowed
     unwelcome: Callable[[Hello, FrameStream], Goodbye | None]
     """Why not now, of one who is right in everything else."""
-    doubts: Callable[[Hello], Awaitable[Goodbye | None]]
+    doubts: Callable[[Hello, Address], Awaitable[Goodbye | None]]
     """Why not, after a look around."""
     refused: Callable[[Refusal], None]
     limits: Limits
@@ -275,7 +275,7 @@ class Reception:
             own = self._terms.hello(hello.use)
             wrong = objection(hello, stream, own, self._terms.is_allowed) or self._terms.unwelcome(hello, stream)
             if wrong is None and hello.use != "join":
-                wrong = await self._terms.doubts(hello)
+                wrong = await self._terms.doubts(hello, remote)
             if wrong is not None:
                 await self._turn_away(stream, hello, wrong)
                 return None

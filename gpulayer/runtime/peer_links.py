@@ -101,7 +101,7 @@ class PeerLinks:
     on_join(request, observed)         -> the answer; where the request came from
     on_bulk(run, stream)               serves a stream of use "bulk" or "raft" that a peer opened, until it returns
     on_refused(refusal)                what was not taken as a link; said again after a while
-    doubts(hello)                      -> words for a member that greets us and is not to be believed, or None
+    doubts(hello, source)              -> words for a member that greets us and is not to be believed, or None
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class PeerLinks:
         on_join: OnJoin,
         on_bulk: OnBulk,
         on_refused: Callable[[Refusal], None] = lambda _: None,
-        doubts: Callable[[Hello], Awaitable[Goodbye | None]] | None = None,
+        doubts: Callable[[Hello, Address], Awaitable[Goodbye | None]] | None = None,
         members_max: int = 4096,
         limits: Limits | None = None,
     ) -> None:
@@ -620,5 +620,5 @@ class PeerLinks:
         self._on_refused(refusal)
 
 
-async def _no_doubts(_: Hello) -> None:
+async def _no_doubts(hello: Hello, source: Address) -> None:
     return None

@@ -351,6 +351,22 @@ def test_a_cloned_host_is_told_apart_and_the_original_is_not_harmed(cluster: Clu
     assert copy.id != host.id
 
 
+def test_a_clone_is_refused_also_where_it_advertises_the_address_of_the_original(
+    cluster: Cluster, first: Node, host: Node
+) -> None:
+    """As an image has it in its configuration. It went for a restart, and ran the original's batches once more."""
+    words = ("--bind", "0.0.0.0", "--advertise", host.address)
+    joins(host, first, *words)
+    two_see_each_other(first, host)
+    copy = next(node for node in cluster.nodes if node.process is None)
+    host.clone_data_dir(copy.data_dir)
+    copy.up(*words)
+    wait_for(lambda: not copy.is_running or copy.is_ready())
+    assert not copy.is_running
+    assert "this data directory is a copy" in copy.log_tail()
+    assert stays_there(host, by=first)
+
+
 def test_a_clone_that_starts_cut_off_ends_when_it_meets_a_member_and_the_original_stays(
     cluster: Cluster, first: Node, host: Node
 ) -> None:
