@@ -161,6 +161,7 @@ class Daemon:
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
         self._registry_heard: RegistryLearned | None = None
+        self._was_led = False
         self._trust = TrustFiles(data.path)
         self._certificates = Certificates(node=self._node, config=config, files=self._trust, place=self._place)
 
@@ -367,7 +368,7 @@ class Daemon:
             on_change=self._bump,
             on_join=self._following.admit,
             on_bulk=self._serve_peer,
-            needs_voters=self._needs_voters,
+            is_led=lambda: self._following.is_current,
         )
         mesh.set_ring(self._place.state.key_ring)
         self._place.mesh, self._place.bulk = mesh, BulkRequests(mesh.open_stream)
@@ -569,6 +570,7 @@ class Daemon:
                 if place.mesh is not None:
                     self._tell_registry()
                     place.mesh.expel_strangers()
+                    place.mesh.set_ring(place.state.key_ring, is_leaders=True)
                     self._own_events.tell_kept(place.mesh.name_of)
                     if len(self.facade.state.nodes) > 1:
                         self._own_events.tell_of_lead(leading.term)
@@ -621,11 +623,6 @@ class Daemon:
         if registry:
             mesh.set_registry(registry, as_of)
 
-    def _needs_voters(self) -> bool:
-        """Whether some may have joined that nobody can tell this node of."""
-        agreement = self._place.voter.agreement
-        return agreement is not None and bool(agreement.tip.nodes) and not self._following.is_current
-
     def _admission(self) -> Admission:
         voter = self._place.voter
         return Admission(
@@ -673,6 +670,9 @@ class Daemon:
 
     def _follow_orders(self, told: FollowOrders) -> None:
         self._agent_loop.put_nowait(OrdersChanged(orders=told.orders, is_current=told.is_current))
+        if told.is_current and not self._was_led and self._place.mesh is not None:
+            self._place.mesh.ask_leader_for_ring()
+        self._was_led = told.is_current
 
     def _assigned_devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
         """What of this node's devices is held by orders. Asked every second, so it is made once for all of them."""

@@ -142,26 +142,26 @@ class Mesh:
         on_change: Callable[[], None],
         on_join: Callable[[JoinRequest, Address], Awaitable[JoinAccepted | JoinRejected]],
         on_bulk: Callable[[Run, FrameStream], Awaitable[None]],
-        needs_voters: Callable[[], bool] = lambda: False,
+        is_led: Callable[[], bool],
         profile: Profile | None = None,
         uptime: Callable[[], float] = uptime,
     ) -> None:
         """`leader`: who led last. `entropy`: 64 bytes of chance. `uptime`: of the host, in seconds, its sleep included.
-        `needs_voters`: whether the log lies here and no leader is heard, who could tell of newcomers.
+        `is_led`: whether a leader has confirmed this node's orders a moment ago.
 
         Callbacks without `await` never wait: `on_frame` gets what is not gossip's, `on_link` is told whether a link to
         a node stands, `on_member` of what changed in a member, `on_record` whose record has changed, `on_change`
         that the table has."""
         profile = profile or Profile()
         self.name, self.cluster_id, self.leader = name, cluster_id, leader
-        self._own_run, self._uptime, self._needs_voters = own, uptime, needs_voters
+        self._own_run, self._uptime, self._is_led = own, uptime, is_led
         self._trust, self._cache, self._seeds = trust, cache, tuple(seeds)
         self._on_frame, self._on_link, self._on_member = on_frame, on_link, on_member
         self._on_record, self._on_change, self._on_bulk = on_record, on_change, on_bulk
         self._listening = sockets.links
         self._contexts = trust.contexts()
         self._ring: Watch[KeyRing] = Watch(ring)
-        self._ring_kept = ring.version
+        self._ring_kept = ring
         self._gate = PacketGate(own, cluster_id, ring, entropy[:32], packet_bytes_max=profile.packet_bytes_max)
         self._gate.set_allowed(self._is_allowed)
         self._socket = GossipSocket(
@@ -409,22 +409,28 @@ class Mesh:
         """The gossip keys."""
         return self._ring.value
 
-    def set_ring(self, ring: KeyRing) -> None:
-        """One that is newer is used at once, and kept."""
-        if ring.version <= self.ring.version:
+    def set_ring(self, ring: KeyRing, *, is_leaders: bool = False) -> None:
+        """One that is newer is used at once, and kept. So is the leader's, whatever its version: a recovery, or a
+        backup that is restored, sets that back."""
+        if ring == self.ring or not ring.keys or (ring.version <= self.ring.version and not is_leaders):
             return
         self._ring.set(ring)
         self._gate.set_ring(ring)
         self._say(SetSelf(key_ids=_ids(ring)))
         log.info("keys.changed", version=ring.version, keys=[f"{key:08x}" for key in _ids(ring)])
 
+    def ask_leader_for_ring(self) -> None:
+        """Once it is led (again)."""
+        if self.leader is not None and self.leader != self._own_run.node:
+            self.send(self.leader, KeyRingWanted(have=0))
+
     async def _keep_ring(self) -> None:
         # Beside the loop, which answers its peers while a disk takes its time.
         while True:
-            ring = await self._ring.wait_for(lambda ring: ring.version > self._ring_kept)
+            ring = await self._ring.wait_for(lambda ring: ring != self._ring_kept)
             try:
                 await trio.to_thread.run_sync(self._trust.write_key_ring, ring)
-                self._ring_kept = ring.version
+                self._ring_kept = ring
             except StorageFailed as error:
                 log.warning("keys.not_kept", reason=error.message)
                 await trio.sleep(KEEP_AGAIN_SECONDS)
@@ -677,7 +683,7 @@ class Mesh:
 
     def _may_be_new_voter(self, stream: FrameStream) -> bool:
         """A newcomer may need this node's vote before anybody can tell of it (Ongaro's dissertation, §4.1)."""
-        return stream.hello is not None and stream.hello.use == "raft" and self._needs_voters()
+        return stream.hello is not None and stream.hello.use == "raft" and not self._is_led()
 
     async def _stream_opened(self, run: Run, stream: FrameStream) -> None:
         if self._is_admitted(run.node) or run.node in self._parting or self._may_be_new_voter(stream):
@@ -741,7 +747,10 @@ class Mesh:
     def _take_ring(self, node: NodeId, ring: KeyRing) -> None:
         if not is_usable(ring):
             log.warning("keys.not_taken", node=node, version=ring.version, reason="nothing can be sealed with them")
-        elif self.leader != self._own_run.node:  # what the log says is not told to who leads by anybody else
+        elif self._is_led() or self.leader == self._own_run.node:
+            if node == self.leader:
+                self.set_ring(ring, is_leaders=True)
+        elif self._is_admitted(node):
             self.set_ring(ring)
 
     def _unknown_key(self, key_id: int) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import time
 from functools import partial
 from pathlib import Path
 
@@ -301,31 +300,3 @@ def test_a_token_that_is_revoked_is_good_at_no_node(
     assert cluster[3].cli("token", "revoke", made["id"]).returncode == 0
     for node in cluster.running():
         cluster.wait_for(lambda: laptop.curl(f"{node.url}/v1/nodes", header)[0] == 401)  # noqa: B023
-
-
-# --- keys -----------------------------------------------------------------------------------------------------------
-
-
-def test_keys_that_were_rotated_while_a_node_was_away_are_given_to_it_when_it_is_back(
-    cluster: Cluster, service: str
-) -> None:
-    away = cluster[2]
-    pid = cluster[1].replica(service)["pid"]
-    away.kill9()
-    cluster.wait_until_seen(away, "unsupervised", by=[cluster[1], cluster[3]])
-    before = cluster[3].by_leader()["keys"]["ring"]
-    done = cluster[3].cli("cluster", "rotate-keys")
-    assert done.returncode == 0, done.stderr
-
-    def sealing() -> str:
-        ring = cluster[1].call("GET", "/v1/cluster")["keys"]["ring"]
-        return next(key["id"] for key in ring if key["seals"])
-
-    old = next(key["id"] for key in before if key["seals"])
-    cluster.wait_for(lambda: sealing() != old, what="the new key is used")
-    time.sleep(1)
-    away.up()
-    away.wait_until_ready()
-    cluster.wait_for_one_view()
-    cluster.wait_for(lambda: away.replica(service)["pid"] == pid)
-    assert away.cli("job", "list").returncode == 0

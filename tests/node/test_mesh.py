@@ -57,7 +57,7 @@ async def running(
     registry: tuple[NodeId, ...] = (OWN, VOTER, OTHER),
     uptime: Callable[[], float] = uptime,
     given_early: KeyRing = RING,
-    needs_voters: bool = False,
+    is_led: bool = False,
 ) -> AsyncIterator[tuple[Mesh, Address]]:
     """The mesh of OWN, and where it is. Its registry is as of KNOWN."""
     contexts_of(directory / OWN, OWN)
@@ -88,7 +88,7 @@ async def running(
             on_change=lambda: None,
             on_join=_no_join,
             on_bulk=bulk,
-            needs_voters=lambda: needs_voters,
+            is_led=lambda: is_led,
             uptime=uptime,
         )
         mesh.set_registry(named(*registry), KNOWN)
@@ -146,6 +146,19 @@ async def test_a_key_ring_that_seals_nothing_is_not_taken_and_hurts_nobody(
         assert mesh.ring == RING
 
 
+async def test_who_is_led_takes_the_key_ring_of_its_leader_whatever_its_version_and_no_other(tmp_path: Path) -> None:
+    async with (
+        running(tmp_path, given_early=NEWER, is_led=True) as (mesh, at),
+        end(tmp_path, VOTER) as leader,
+        end(tmp_path, OTHER) as other,
+    ):
+        tell(leader, at, KeyRingGiven(ring=RING))
+        await wait_for(lambda: mesh.ring == RING)
+        tell(other, at, KeyRingGiven(ring=NEWER), KeyRingWanted(have=0))
+        await wait_for(lambda: rings_of(other))
+        assert rings_of(other) == [RING]
+
+
 async def test_who_has_the_log_takes_its_key_ring_from_nobody_else(tmp_path: Path) -> None:
     async with running(tmp_path, voter=OWN) as (mesh, at), end(tmp_path, OTHER) as other:
         tell(other, at, KeyRingGiven(ring=NEWER), KeyRingWanted(have=0))
@@ -188,16 +201,16 @@ async def test_a_new_leader_ends_the_link_that_a_stranger_had_opened_before(tmp_
         await wait_for(lambda: OTHER not in mesh.links.links)
 
 
-async def test_who_is_in_no_registry_gets_neither_keys_nor_answers(tmp_path: Path) -> None:
+async def test_who_is_in_no_registry_gives_no_keys_and_gets_neither_keys_nor_answers(tmp_path: Path) -> None:
     """A node may hear of an admission a little later than the host that was admitted: gossip between them is taken."""
     async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), stranger(tmp_path, LATER) as other:
-        tell(other, at, KeyRingWanted(have=0))
+        tell(other, at, KeyRingGiven(ring=NEWER), KeyRingWanted(have=0))
         await wait_for(lambda: OTHER in mesh.links.links)
         stream = await other.links.open_stream(OWN, (at,))
         with trio.fail_after(60), pytest.raises(LinkEnded) as caught:
             await stream.receive_frame()
         assert caught.value.code == "not_a_member"
-        assert rings_of(other) == []
+        assert (rings_of(other), mesh.ring) == ([], RING)
 
         mesh.set_registry(named(OWN, VOTER, OTHER), LATER)
         tell(other, at, KeyRingWanted(have=0))
@@ -205,13 +218,13 @@ async def test_who_is_in_no_registry_gets_neither_keys_nor_answers(tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("use", "member_as_of", "needs_voters"), [("raft", EARLIER, True), ("raft", LATER, False), ("bulk", LATER, True)]
+    ("use", "member_as_of", "is_led"), [("raft", EARLIER, False), ("raft", LATER, True), ("bulk", LATER, False)]
 )
 async def test_a_stranger_is_heard_only_about_the_log_only_without_a_leader_and_only_if_it_is_a_newcomer(
-    tmp_path: Path, use: Use, member_as_of: OrderStamp, needs_voters: bool
+    tmp_path: Path, use: Use, member_as_of: OrderStamp, is_led: bool
 ) -> None:
     async with (
-        running(tmp_path, registry=(OWN, VOTER), needs_voters=needs_voters) as (_, at),
+        running(tmp_path, registry=(OWN, VOTER), is_led=is_led) as (_, at),
         stranger(tmp_path, member_as_of) as other,
     ):
         with trio.fail_after(60), pytest.raises(LinkEnded) as caught:
