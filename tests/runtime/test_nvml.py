@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -710,8 +711,15 @@ async def test_readings_that_are_always_cancelled_pile_nothing_up(fake: FakeNvml
         with trio.CancelScope() as scope:
             scope.cancel()
             await child.read()
-    fake.relent()
-    await reading_at_last(child)
+
+    async def relent() -> None:
+        # Only when the next question has met a full pipe: it was dropped, and its answer waited for all the same.
+        await trio.testing.wait_all_tasks_blocked()
+        fake.relent()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(relent)
+        await reading(child)
 
 
 async def test_a_child_has_nothing_of_the_daemons_secrets(fake: FakeNvml) -> None:

@@ -325,11 +325,11 @@ class _Child:
         self._fruitless_since = time.monotonic()
 
     def ask(self) -> None:
-        self._number += 1
         try:
-            os.write(self._questions, b"%d\n" % self._number)
+            os.write(self._questions, b"%d\n" % (self._number + 1))
         except (BrokenPipeError, BlockingIOError):
-            pass  # it has ended, or not listened to thousands of questions: what comes of this one says so
+            return  # it has ended, and that is found out; or it has not read the last one yet, whose answer will do
+        self._number += 1
 
     def take(self) -> Reading | ReadingFailed | _Ended | None:
         """What it has answered to the newest question; None: nothing yet."""
