@@ -482,4 +482,5 @@ class Gossip:
         self._spread.forget(node)
         self._copies.forget(node)
         self._words.forget(node)
+        self._streams.forget(node)
         self._outbox.forgotten(node, why, now)

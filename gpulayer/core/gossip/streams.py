@@ -41,7 +41,7 @@ class Streams:
         return self._try_at
 
     def opened(self, now: Instant) -> None:
-        """A link stands."""
+        """A link stands, or nothing says any more that none could."""
         self._unreached.clear()
         self._try_at = NEVER
         if self._members.own.flags & TCP_IMPAIRED:
@@ -53,6 +53,9 @@ class Streams:
         if self._try_at == NEVER:
             self._try_at = Instant(now + TRY_DELAY)
 
+    def forget(self, node: NodeId) -> None:
+        self._unreached.pop(node, None)
+
     def tick(self, now: Instant) -> None:
         if now < self._try_at:
             return
@@ -60,7 +63,10 @@ class Streams:
         for node, at in list(self._unreached.items()):
             if at + UNREACHED_LIFE <= now or not self._members.is_live(node):
                 del self._unreached[node]
-        if self._members.own.state == "left" or not self._unreached or self._contacts.has_links:
+        if self._members.own.state == "left" or self._contacts.has_links:
+            return
+        if not self._unreached:
+            self.opened(now)
             return
         is_blocked = bool(self._members.own.flags & TCP_IMPAIRED)
         # A datagram of it since: it lives, and the network between us works for datagrams at least.

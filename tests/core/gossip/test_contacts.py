@@ -203,6 +203,20 @@ def test_a_link_that_ends_without_a_goodbye_makes_its_other_end_be_asked_at_once
 # --- blocked connections ----------------------------------------------------------------------------------------------
 
 
+def test_a_node_with_blocked_connections_that_is_left_alone_says_it_no_more() -> None:
+    """Only a link took it back, and there was nobody to open one to: the last node got no work until its restart."""
+    net = Net(13)
+    hosts = net.start(4)
+    blocked = hosts[3]
+    net.run(130.0)  # links of the start are over
+    net.is_cut = lambda a, b, kind: kind == "stream" and blocked in (a, b)
+    net.give(blocked, SetLeader(node=hosts[0].id))
+    net.run_until(lambda: blocked.gossip.own.flags & TCP_IMPAIRED, 60)
+    net.give(blocked, SetRegistry(nodes=frozenset(host.id for host in hosts)))
+    net.give(blocked, SetRegistry(nodes=frozenset({blocked.id})))
+    assert net.run_until(lambda: not blocked.gossip.own.flags, 30) < 15.0
+
+
 def test_a_node_whose_connections_are_blocked_says_so_and_takes_it_back_when_they_work() -> None:
     net = Net(13)
     hosts = net.start(6)
