@@ -161,7 +161,6 @@ class Daemon:
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
         self._registry_heard: RegistryLearned | None = None
-        self._was_led = False
         self._trust = TrustFiles(data.path)
         self._certificates = Certificates(node=self._node, config=config, files=self._trust, place=self._place)
 
@@ -670,9 +669,6 @@ class Daemon:
 
     def _follow_orders(self, told: FollowOrders) -> None:
         self._agent_loop.put_nowait(OrdersChanged(orders=told.orders, is_current=told.is_current))
-        if told.is_current and not self._was_led and self._place.mesh is not None:
-            self._place.mesh.ask_leader_for_ring()
-        self._was_led = told.is_current
 
     def _assigned_devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
         """What of this node's devices is held by orders. Asked every second, so it is made once for all of them."""

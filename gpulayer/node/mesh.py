@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence, Set
 from random import Random
 
 import structlog
@@ -198,6 +198,8 @@ class Mesh:
         self._records: dict[NodeId, ReadRecord] = {}
         self._registry: Mapping[NodeId, str] | None = None
         self._registry_as_of = BEFORE_ALL
+        self._told_of = {peer.id for peer in cache.peers}
+        """In place of the registry until there is one: whom the answer to the join named, or the last run knew."""
         self._newcomers: dict[NodeId, OrderStamp] = {}
         """Who was let in though the registry lacks it, and as of when its certificate says that it was a member."""
         self._entered: dict[NodeId, float] = {}
@@ -357,18 +359,21 @@ class Mesh:
         for node in settled:
             del self._newcomers[node]
         before = self._registry if self._registry is not None else names
-        gone, come = (before.keys() | settled) - names.keys(), names.keys() - before.keys()
+        gone, come = before.keys() - names.keys(), names.keys() - before.keys()
+        strangers = settled - names.keys() - gone
         if gone or come:
             now = trio.current_time()
             self._entered = {node: at for node, at in self._entered.items() if node in names} | dict.fromkeys(come, now)
         self._registry = dict(names)
-        self._cache.update((), gone=gone)
+        self._cache.update((), gone=gone | strangers)
         self._removed -= names.keys()
         self._parting = {node: until for node, until in self._parting.items() if node not in names}
         for node in gone:
             # It was let go and says so itself in a moment: with LEFT, which is to be heard.
             self._parting.setdefault(node, trio.current_time() + PARTING_SECONDS)
-        self._say(SetRegistry(nodes=frozenset(names), parting=frozenset(self._parting)))
+        self._say(SetRegistry(nodes=frozenset(names), parting=frozenset({*self._parting, *strangers})))
+        if strangers:
+            self._part_with(strangers)  # they have no last words
         self._changed()
 
     async def _part(self) -> None:
@@ -377,12 +382,17 @@ class Mesh:
             await next_look(1.0)
             now = trio.current_time()
             over = {node for node, until in self._parting.items() if until <= now}
-            if over and self._registry is not None:
-                self._removed |= over
-                self._parting = {node: until for node, until in self._parting.items() if node not in over}
-                self._say(SetRegistry(nodes=frozenset(self._registry), parting=frozenset(self._parting)))
-                for node in over:
-                    self.links.expel(node)
+            if over:
+                self._part_with(over)
+
+    def _part_with(self, nodes: Set[NodeId]) -> None:
+        """Whom gossip was told of as parting."""
+        assert self._registry is not None
+        self._removed |= nodes
+        self._parting = {node: until for node, until in self._parting.items() if node not in nodes}
+        self._say(SetRegistry(nodes=frozenset(self._registry), parting=frozenset(self._parting)))
+        for node in nodes:
+            self.links.expel(node)
 
     def follow(self, leader: NodeId | None) -> None:
         """Whose link is kept, and to whom our record goes at once."""
@@ -418,11 +428,6 @@ class Mesh:
         self._gate.set_ring(ring)
         self._say(SetSelf(key_ids=_ids(ring)))
         log.info("keys.changed", version=ring.version, keys=[f"{key:08x}" for key in _ids(ring)])
-
-    def ask_leader_for_ring(self) -> None:
-        """Once it is led (again)."""
-        if self.leader is not None and self.leader != self._own_run.node:
-            self.send(self.leader, KeyRingWanted(have=0))
 
     async def _keep_ring(self) -> None:
         # Beside the loop, which answers its peers while a disk takes its time.
@@ -679,7 +684,7 @@ class Mesh:
 
     def _is_admitted(self, node: NodeId) -> bool:
         """Who may have more than gossip: the keys, and answers."""
-        return self._registry is None or node in self._registry
+        return node in (self._registry if self._registry is not None else self._told_of)
 
     def _may_be_new_voter(self, stream: FrameStream) -> bool:
         """A newcomer may need this node's vote before anybody can tell of it (Ongaro's dissertation, §4.1)."""
@@ -720,9 +725,12 @@ class Mesh:
 
     def _frame(self, run: Run, frame: PeerFrame) -> None:
         # Neither a link is proof, nor the word of another one, who may have forgotten that this node was removed.
-        if self.leader == self._own_run.node or (self.leader == run.node and isinstance(frame, OrdersConfirmed)):
+        is_confirmed = self.leader == run.node and isinstance(frame, OrdersConfirmed)
+        if self.leader == self._own_run.node or is_confirmed:
             self._proved_wrong |= self._disowned_by
             self._disowned_by.clear()
+        if is_confirmed and ((leader := self.gossip.member(run.node)) is None or leader.key_ids != _ids(self.ring)):
+            self.links.send(run.node, (), KeyRingWanted(have=0))
         match frame:
             case GossipFrame(payload=payload):
                 try:

@@ -361,8 +361,7 @@ def test_a_clone_is_refused_also_where_it_advertises_the_address_of_the_original
     copy = next(node for node in cluster.nodes if node.process is None)
     host.clone_data_dir(copy.data_dir)
     copy.up(*words)
-    wait_for(lambda: not copy.is_running or copy.is_ready())
-    assert not copy.is_running
+    assert copy.wait_until_ended() == 5
     assert "this data directory is a copy" in copy.log_tail()
     assert stays_there(host, by=first)
 

@@ -59,7 +59,7 @@ async def running(
     given_early: KeyRing = RING,
     is_led: bool = False,
 ) -> AsyncIterator[tuple[Mesh, Address]]:
-    """The mesh of OWN, and where it is. Its registry is as of KNOWN."""
+    """The mesh of OWN, and where it is. Its registry, if it has one, is as of KNOWN."""
     contexts_of(directory / OWN, OWN)
 
     def heard(run: Run, frame: PeerFrame) -> None:
@@ -91,7 +91,8 @@ async def running(
             is_led=lambda: is_led,
             uptime=uptime,
         )
-        mesh.set_registry(named(*registry), KNOWN)
+        if registry:
+            mesh.set_registry(named(*registry), KNOWN)
         async with trio.open_nursery() as nursery:
             await nursery.start(mesh.listen)
             await mesh.make_sure_of_itself()
@@ -186,10 +187,37 @@ async def test_a_newcomer_that_a_later_registry_lacks_too_has_come_and_gone(tmp_
         tell(other, at, KeyRingWanted(have=0))
         await wait_for(lambda: mesh.gossip.member(OTHER))
         mesh.set_registry(named(OWN, VOTER), OrderStamp(1, 3, 12))
-        await wait_for(lambda: mesh.gossip.member(OTHER) is None and OTHER not in mesh.links.links)
-        with pytest.raises(LinkEnded) as caught:
+        with pytest.raises(LinkEnded) as caught:  # not for a last word either, as one has that leaves
             await other.links.open_stream(OWN, (at,))
         assert caught.value.code == "not_a_member"
+        await wait_for(lambda: mesh.gossip.member(OTHER) is None and OTHER not in mesh.links.links)
+
+
+async def test_who_has_no_registry_yet_gives_keys_only_to_whom_it_was_told_of(tmp_path: Path) -> None:
+    """Between its join and its first orders every certificate went for a member's."""
+    cache = PeerCache(tmp_path / "peers.json")
+    cache.update([CachedPeer(id=VOTER, name="", addresses=(Address("127.0.0.1", 1),))])
+    cache.write()
+    async with (
+        running(tmp_path, registry=()) as (_, at),
+        stranger(tmp_path, EARLIER) as other,
+        end(tmp_path, VOTER) as voter,
+    ):
+        tell(other, at, KeyRingWanted(have=0))
+        await wait_for(lambda: other.ups)
+        with trio.fail_after(60), pytest.raises(LinkEnded):
+            await (await other.links.open_stream(OWN, (at,))).receive_frame()
+        tell(voter, at, KeyRingWanted(have=0))
+        await wait_for(lambda: rings_of(voter))
+        assert rings_of(other) == []
+
+
+async def test_who_has_other_keys_than_its_leader_asks_again_until_it_is_answered(tmp_path: Path) -> None:
+    async with running(tmp_path, given_early=NEWER, is_led=True) as (_, at), end(tmp_path, VOTER) as leader:
+        word = Alive(run=leader.run, incarnation=1, addresses=(leader.address,), key_ids=(FIRST.id,))
+        confirmed = OrdersConfirmed(stamp=KNOWN)
+        tell(leader, at, GossipFrame(payload=encode([word])), confirmed, confirmed)
+        await wait_for(lambda: leader.frames.count((OWN, KeyRingWanted(have=0))) == 2)
 
 
 async def test_a_new_leader_ends_the_link_that_a_stranger_had_opened_before(tmp_path: Path) -> None:
