@@ -14,18 +14,24 @@ from gpulayer.model.address import Address
 from gpulayer.model.member import DUPLICATE, RESTARTING
 from gpulayer.wire.gate import Opened
 from tests.sim.checkers import Checks
-from tests.sim.cluster import Cluster
+from tests.sim.cluster import LARGE, Cluster
 from tests.sim.faults import Kill, Partition, Replay, SmallMtu, Starve, Suspend
 from tests.sim.network import BOTH, Captured
 from tests.sim.processes import Host, Process
 from tests.sim.scenarios import Plan, play
 from tests.sim.watch import Opinions, first, last_of_each
 
+# Some of these happened to hundreds of nodes, or over hours. To play them so takes minutes each.
+IS_FULL_SIZE = bool(os.environ.get("GPULAYER_TEST_FULL_SIZE"))
+
 
 def settled(seed: int, size: int, profile: Profile | None = None, **options: object) -> Cluster:
-    options.setdefault("checks", Checks())
+    options.setdefault("checks", Checks() if size <= LARGE else None)
     cluster = Cluster(seed, size, profile=profile, **options)  # type: ignore[arg-type]
-    cluster.start_all()
+    if size > LARGE:
+        cluster.start_acquainted()
+    else:
+        cluster.start_all()
     cluster.settle(15.0)
     cluster.run(10.0)  # until nothing is told any more
     return cluster
@@ -90,9 +96,10 @@ def test_a_host_whose_seeds_do_not_answer_yet_joins_soon_after_they_do() -> None
 
 
 def test_most_of_a_large_cluster_restarts_and_every_pair_sees_each_other_alive() -> None:
-    cluster = settled(4, 40)
+    size = 200 if IS_FULL_SIZE else 40
+    cluster = settled(4, size)
     chance = cluster.stream("restarts")
-    restarted = chance.sample(cluster.hosts, 32)
+    restarted = chance.sample(cluster.hosts, size * 4 // 5)
     for host in restarted:
         cluster.timeline.after(chance.random() * 8.0, cluster.kill, host)
     for host in restarted:
@@ -248,7 +255,7 @@ def test_who_leaves_is_heard_over_links_where_datagrams_are_blocked() -> None:
 
 
 def test_all_but_a_few_leave_and_start_again_at_once() -> None:
-    cluster = settled(13, 40)
+    cluster = settled(13, 155 if IS_FULL_SIZE else 40)
     for host in cluster.hosts[5:]:
         cluster.leave(host)
     cluster.run(cluster.profile.leave_timeout + 0.5)
@@ -462,7 +469,7 @@ def test_half_of_all_packets_lost_for_a_minute_buries_nobody() -> None:
 
 
 def test_steps_that_hold_the_loop_for_25_ms_bury_nobody() -> None:
-    cluster = settled(25, 30)
+    cluster = settled(25, 1000 if IS_FULL_SIZE else 30)
     opinions, chance = Opinions(cluster), cluster.stream("stalls")
 
     def stall(host: Host) -> None:
@@ -493,7 +500,7 @@ def test_source_ports_that_a_router_rewrites_make_nobody_suspect() -> None:
     cluster.network.detach(host)
     host.seen_at = Address("192.0.2.1", 40_000)
     cluster.network.attach(host)
-    cluster.run(150.0)
+    cluster.run(600.0 if IS_FULL_SIZE else 150.0)
     assert [each for each in opinions.all if each.state != "alive"] == [], opinions.told(opinions.all)
 
 
@@ -511,7 +518,7 @@ def test_a_tenth_of_the_nodes_leaving_the_network_at_once_does_not_make_the_rest
 # --- partitions -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seconds", [1.0, 5.0, 20.0, 100.0])
+@pytest.mark.parametrize("seconds", [1.0, 5.0, 20.0, 600.0 if IS_FULL_SIZE else 100.0])
 @pytest.mark.parametrize("side", [(0,), (0, 1, 2), (4, 5, 6, 7)])
 def test_a_healed_partition_becomes_one_view_by_itself(seconds: float, side: tuple[int, ...]) -> None:
     cluster = settled(28, 8)
@@ -622,7 +629,7 @@ def test_a_dead_node_is_known_until_it_is_let_go_and_then_nowhere_any_more() -> 
 
 def test_nodes_that_come_and_go_leave_nothing_behind() -> None:
     cluster = settled(36, 5, Profile(tombstone=20.0))
-    for _ in range(100):
+    for _ in range(1000 if IS_FULL_SIZE else 100):
         host = cluster.add_host()
         cluster.start(host)
         cluster.run(1.5)
@@ -636,12 +643,13 @@ def test_nodes_that_come_and_go_leave_nothing_behind() -> None:
 
 
 def test_a_node_that_joins_many_large_records_has_them_all_soon() -> None:
-    cluster = settled(37, 40)
-    for host in cluster.hosts:
-        process_of(host).set_own({"r/0": host.name.encode() * 2000})
-    cluster.settle(20.0)
-    joiner = cluster.add_host()
-    cluster.start(joiner)
+    cluster = Cluster(37, 1000 if IS_FULL_SIZE else 40, checks=None if IS_FULL_SIZE else Checks())
+    cluster.first_record = lambda host: {"r/0": host.name.encode().ljust(8000, b".")}  # type: ignore[method-assign]
+    cluster.start_acquainted()
+    cluster.run(1.0)
+    others = [host.disk.node for host in cluster.hosts]
+    joiner = cluster.start(cluster.add_host())
+    cluster.wait_for(lambda: all(joiner.gossip.record(node) for node in others), 2.0, look=0.1)
     cluster.settle(10.0)
 
 
