@@ -253,6 +253,23 @@ def test_who_joins_at_the_port_of_the_api_is_told_the_right_one(first: Node, hos
     assert str(PEER_PORT) in str(said["tried"])
 
 
+@pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="this kernel has no IPv6")
+def test_hosts_that_have_only_ipv6_are_a_cluster_as_any_other(cluster: Cluster) -> None:
+    one, other, *_ = (node for node in cluster.nodes if node.process is None)
+    for number, node in enumerate((one, other), 1):
+        node.host.run("ip", "-4", "address", "flush", "dev", "eth0")
+        node.host.run("ip", "address", "add", f"fd77::{number}/64", "dev", "eth0", "nodad")
+    one.up("--bind", "fd77::1")
+    one.wait_until_ready()
+    other.up("--bind", "::", *other.join_words(f"[fd77::1]:{PEER_PORT}", one.new_token()))
+    other.wait_until_ready()
+    (endpoint,) = other.wait_ready(cluster.serve_on(other, by=one))
+    assert endpoint.startswith("[fd77::2]:")
+    assert one.fetch(endpoint) == "hello"
+    other.kill9()
+    wait_for(lambda: one.states()[other.name] == "unsupervised")
+
+
 # --- tokens ---------------------------------------------------------------------------------------------------------
 
 

@@ -34,7 +34,8 @@ def main() -> None:
     if options.say:
         print(options.say, flush=True)
     time.sleep(options.delay)
-    listener = socket.create_server((options.host, options.port))
+    family = socket.AF_INET6 if ":" in options.host else socket.AF_INET
+    listener = socket.create_server((options.host, options.port), family=family)
     while True:
         connection, _ = listener.accept()
         with connection:
