@@ -397,7 +397,7 @@ def _ended(error: BaseException, remote: Address, *, is_handshake: bool = False)
             code="foreign_cluster",
             is_ours=True,
         )
-    if isinstance(cause, ssl.SSLEOFError) or cause is None:
+    if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError) or cause is None:
         why: Why = "failed" if is_handshake else "closed"
         return LinkEnded(why, f"{remote} closed the connection")
     if isinstance(cause, ssl.SSLError):

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 import trio.lowlevel
+import trio.testing
 from msgspec.structs import replace
 
 from gpulayer.core.orders.messages import BEFORE_ALL, OrdersConfirmed, OrderStamp
@@ -699,6 +700,18 @@ async def test_streams_of_a_peer_are_bounded(tmp_path: Path) -> None:
         await first.aclose()
         await wait_for(lambda: n2.links._guests.streams == {"n1": 1})
         await second.aclose()
+
+
+async def test_who_only_tries_whether_the_port_answers_is_not_warned_of(tmp_path: Path) -> None:
+    """The leader does so at every join. Not every Python has the same error for that end of a connection."""
+    async with end(tmp_path, "n1") as n1:
+        async with await trio.open_tcp_stream(n1.address.host, n1.address.port) as stream:
+            await stream.send_eof()
+            with trio.fail_after(WAIT_SECONDS), suppress(trio.BrokenResourceError):
+                async for _ in stream:
+                    pass
+        await trio.testing.wait_all_tasks_blocked()
+        assert n1.refusals == []
 
 
 async def test_streams_of_a_node_that_was_removed_are_cut(tmp_path: Path) -> None:
