@@ -6,8 +6,8 @@ from gpulayer.model.address import Address
 from gpulayer.model.ids import node_id
 from gpulayer.model.member import Run
 from gpulayer.model.trust import GossipKey, KeyRing
-from gpulayer.wire.datagram import OVERHEAD, RunKeys
-from gpulayer.wire.gate import PacketGate
+from gpulayer.wire.peer.datagram import OVERHEAD, RunKeys
+from gpulayer.wire.peer.packet_filter import PacketGate
 
 # The seeds were sealed with another secret, under the same key id: they get as far as anybody's bytes may.
 KEY = GossipKey(id=7, secret=b"not that of the seeds".ljust(32))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from gpulayer.wire.codec import DecodeError
-from gpulayer.wire.frames import FIRST_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES, FrameReader, encode_frame
-from gpulayer.wire.peer import Hello, JoinRequest, PeerFrame
+from gpulayer.wire.peer.frames import FIRST_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES, FrameReader, encode_frame
+from gpulayer.wire.peer.messages import Hello, JoinRequest, PeerFrame
 
 STAGES = ((Hello, FIRST_BYTES_MAX), (JoinRequest, FIRST_BYTES_MAX), (PeerFrame, FRAME_BYTES_MAX))
 PIECE_BYTES = 997

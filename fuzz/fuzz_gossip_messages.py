@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gpulayer.wire.codec import DecodeError
-from gpulayer.wire.gossip import HEAD_BYTES, decode_and_count, encode, size_of
+from gpulayer.wire.peer.gossip import HEAD_BYTES, decode_and_count, encode, size_of
 
 
 def one(data: bytes) -> None:

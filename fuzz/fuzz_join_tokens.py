@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.wire.join_token import parse_join_token
+from gpulayer.wire.peer.join_token import parse_join_token
 
 # Less may be a word of the refusal itself.
 SECRET_CHARACTERS = 16

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from gpulayer.api import log_merge
+from gpulayer.api.logs import interleave
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.runtime.event_store import format_offset, parse_offset
+from gpulayer.runtime.storage.event_store import format_offset, parse_offset
 
 
 def one(data: bytes) -> None:
@@ -23,9 +23,9 @@ def _of_events(text: str) -> None:
 
 def _of_logs(text: str) -> None:
     try:
-        places = log_merge.parse_offset(text)
+        places = interleave.parse_offset(text)
     except InvalidRequest:
         return
     assert text.isascii()
-    again = "_".join(log_merge.format_place(copy, cursor) for copy, cursor in places.items())
-    assert log_merge.parse_offset(again) == places
+    again = "_".join(interleave.format_place(copy, cursor) for copy, cursor in places.items())
+    assert interleave.parse_offset(again) == places

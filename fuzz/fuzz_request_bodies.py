@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.job import JobSpec
-from gpulayer.wire.codec import decode, encode
-from gpulayer.wire.http import (
+from gpulayer.wire.api.bodies import (
     error_from_json,
     parse_empty,
     parse_json,
@@ -16,6 +15,7 @@ from gpulayer.wire.http import (
     spec_from_json,
     spec_to_json,
 )
+from gpulayer.wire.codec import decode, encode
 
 PARSERS = (parse_submit, parse_empty, parse_restart, parse_token, parse_leave)
 

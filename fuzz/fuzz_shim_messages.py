@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, cast
 
-from gpulayer.runtime.shim_link import ShimLink
+from gpulayer.runtime.process.shim_link import ShimLink
 from gpulayer.shim import requests
 from gpulayer.shim.channel import Channel, Connection
 

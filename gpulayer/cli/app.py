@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from gpulayer import __version__
-from gpulayer.cli import failure
-from gpulayer.cli.words import with_command_marked, with_globals_last
+from gpulayer.cli import errors
+from gpulayer.cli.argv import with_command_marked, with_globals_last
 
 if TYPE_CHECKING:
     from cyclopts import App
@@ -27,76 +27,127 @@ JOB is a name, an id, or an unambiguous beginning of one; JOB.2 names a replica 
 
 # name -> (module:function, one line). In the order in which people meet them.
 _COMMANDS = {
-    "up": ("gpulayer.cli.up:up", "Run the daemon, in the foreground."),
-    "systemd": ("gpulayer.cli.systemd:systemd", "Install the systemd unit of the daemon, or print it."),
-    "demo": ("gpulayer.cli.demo:demo", "A service, two replicas, one killed and restarted; cleans up after itself."),
-    "status": ("gpulayer.cli.cluster:status", "The cluster on one screen."),
-    "submit": ("gpulayer.cli.submit:submit", "Hand in a command: a batch, or with --service one that is kept running."),
-    "events": ("gpulayer.cli.cluster:events", "The event feed: every change once, with an offset to go on from."),
-    "audit": ("gpulayer.cli.audit:audit", "Compare what runs with what should; exit code 1 on any difference."),
-    "login": ("gpulayer.cli.login:login", "Talk to a cluster from elsewhere: keep its CA and a token."),
-    "logout": ("gpulayer.cli.login:logout", "Forget a cluster's CA and token."),
-    "leave": ("gpulayer.cli.leave:leave", "Let the daemon leave and end; refused while replicas run."),
-    "completion": ("gpulayer.cli.completion:completion", "Print, or install, the completion for bash, zsh or fish."),
+    "up": ("gpulayer.cli.commands.up:up", "Run the daemon, in the foreground."),
+    "systemd": ("gpulayer.cli.commands.systemd:systemd", "Install the systemd unit of the daemon, or print it."),
+    "demo": (
+        "gpulayer.cli.commands.demo:demo",
+        "A service, two replicas, one killed and restarted; cleans up after itself.",
+    ),
+    "status": ("gpulayer.cli.commands.status:status", "The cluster on one screen."),
+    "submit": (
+        "gpulayer.cli.commands.submit:submit",
+        "Hand in a command: a batch, or with --service one that is kept running.",
+    ),
+    "events": (
+        "gpulayer.cli.commands.status:events",
+        "The event feed: every change once, with an offset to go on from.",
+    ),
+    "audit": (
+        "gpulayer.cli.commands.audit:audit",
+        "Compare what runs with what should; exit code 1 on any difference.",
+    ),
+    "login": ("gpulayer.cli.commands.login:login", "Talk to a cluster from elsewhere: keep its CA and a token."),
+    "logout": ("gpulayer.cli.commands.login:logout", "Forget a cluster's CA and token."),
+    "leave": ("gpulayer.cli.commands.leave:leave", "Let the daemon leave and end; refused while replicas run."),
+    "completion": (
+        "gpulayer.cli.commands.completion:completion",
+        "Print, or install, the completion for bash, zsh or fish.",
+    ),
 }
 _GROUPS = {
     "job": (
         "One job, or the list of them.",
         {
-            "list": ("gpulayer.cli.jobs:job_list", "Jobs, newest first."),
-            "status": ("gpulayer.cli.jobs:job_status", "State, endpoints and reasons, one line per replica."),
-            "logs": ("gpulayer.cli.jobs:job_logs", "What its replicas wrote, and a line for each restart."),
-            "endpoints": ("gpulayer.cli.jobs:job_endpoints", "host:port of each replica that is ready."),
-            "events": ("gpulayer.cli.jobs:job_events", "What happened to it."),
-            "explain": ("gpulayer.cli.jobs:job_explain", "Why it is where and how it is, node by node."),
+            "list": ("gpulayer.cli.commands.jobs:job_list", "Jobs, newest first."),
+            "status": ("gpulayer.cli.commands.jobs:job_status", "State, endpoints and reasons, one line per replica."),
+            "logs": ("gpulayer.cli.commands.jobs:job_logs", "What its replicas wrote, and a line for each restart."),
+            "endpoints": ("gpulayer.cli.commands.jobs:job_endpoints", "host:port of each replica that is ready."),
+            "events": ("gpulayer.cli.commands.jobs:job_events", "What happened to it."),
+            "explain": ("gpulayer.cli.commands.jobs:job_explain", "Why it is where and how it is, node by node."),
             "wait": (
-                "gpulayer.cli.jobs:job_wait",
+                "gpulayer.cli.commands.jobs:job_wait",
                 "Return when it has ended, or all of several; exit code 0 if each succeeded.",
             ),
-            "restart": ("gpulayer.cli.jobs:job_restart", "Replace its processes by new ones, or that of one replica."),
-            "scale": ("gpulayer.cli.jobs:job_scale", "Give a service more replicas, or fewer."),
-            "update": ("gpulayer.cli.updates:job_update", "Change a service while it runs, replica by replica."),
+            "restart": (
+                "gpulayer.cli.commands.jobs:job_restart",
+                "Replace its processes by new ones, or that of one replica.",
+            ),
+            "scale": ("gpulayer.cli.commands.jobs:job_scale", "Give a service more replicas, or fewer."),
+            "update": (
+                "gpulayer.cli.commands.updates:job_update",
+                "Change a service while it runs, replica by replica.",
+            ),
             "rollback": (
-                "gpulayer.cli.updates:job_rollback",
+                "gpulayer.cli.commands.updates:job_rollback",
                 "Update a service to what it was before.",
             ),
-            "history": ("gpulayer.cli.updates:job_history", "Its revisions: what was changed when, and which failed."),
-            "stop": ("gpulayer.cli.jobs:job_stop", "Stop one replica: another one starts, or with --shrink none."),
-            "cancel": ("gpulayer.cli.jobs:job_cancel", "Stop every replica of it, or of several."),
+            "history": (
+                "gpulayer.cli.commands.updates:job_history",
+                "Its revisions: what was changed when, and which failed.",
+            ),
+            "stop": (
+                "gpulayer.cli.commands.jobs:job_stop",
+                "Stop one replica: another one starts, or with --shrink none.",
+            ),
+            "cancel": ("gpulayer.cli.commands.jobs:job_cancel", "Stop every replica of it, or of several."),
         },
     ),
     "node": (
         "The hosts that the cluster consists of.",
         {
-            "list": ("gpulayer.cli.nodes:node_list", "Nodes: alive or since when not, what is free, what is wrong."),
-            "status": ("gpulayer.cli.nodes:node_status", "All that is known of one node, and what runs there."),
-            "cordon": ("gpulayer.cli.node_care:node_cordon", "Place nothing new on it; what is there stays."),
-            "uncordon": ("gpulayer.cli.node_care:node_uncordon", "Place on it again; ends a drain."),
-            "block": ("gpulayer.cli.node_care:node_block", "Place nothing new on it, or on a GPU of it, for a time."),
-            "unblock": ("gpulayer.cli.node_care:node_unblock", "Place on it again before that time is over."),
-            "drain": ("gpulayer.cli.node_care:node_drain", "Move its services elsewhere, one ready before one stops."),
-            "remove": ("gpulayer.cli.node_care:node_remove", "Forget a node that is gone for good."),
+            "list": (
+                "gpulayer.cli.commands.nodes:node_list",
+                "Nodes: alive or since when not, what is free, what is wrong.",
+            ),
+            "status": (
+                "gpulayer.cli.commands.nodes:node_status",
+                "All that is known of one node, and what runs there.",
+            ),
+            "cordon": (
+                "gpulayer.cli.commands.node_maintenance:node_cordon",
+                "Place nothing new on it; what is there stays.",
+            ),
+            "uncordon": ("gpulayer.cli.commands.node_maintenance:node_uncordon", "Place on it again; ends a drain."),
+            "block": (
+                "gpulayer.cli.commands.node_maintenance:node_block",
+                "Place nothing new on it, or on a GPU of it, for a time.",
+            ),
+            "unblock": (
+                "gpulayer.cli.commands.node_maintenance:node_unblock",
+                "Place on it again before that time is over.",
+            ),
+            "drain": (
+                "gpulayer.cli.commands.node_maintenance:node_drain",
+                "Move its services elsewhere, one ready before one stops.",
+            ),
+            "remove": ("gpulayer.cli.commands.node_maintenance:node_remove", "Forget a node that is gone for good."),
         },
     ),
     "resources": (
         "What there is of GPUs, CPUs, memory and disk.",
         {
-            "detect": ("gpulayer.cli.resources:resources_detect", "What this machine has; asks no daemon."),
-            "list": ("gpulayer.cli.resources:resources_list", "Stock over the cluster: idle and all, by model."),
+            "detect": ("gpulayer.cli.commands.resources:resources_detect", "What this machine has; asks no daemon."),
+            "list": (
+                "gpulayer.cli.commands.resources:resources_list",
+                "Stock over the cluster: idle and all, by model.",
+            ),
         },
     ),
     "cluster": (
         "Who leads and votes, the keys that the cluster has; what to do when it is lost.",
         {
-            "status": ("gpulayer.cli.agreement:cluster_status", "Leader, voters, term and index of the log, keys."),
+            "status": (
+                "gpulayer.cli.commands.cluster:cluster_status",
+                "Leader, voters, term and index of the log, keys.",
+            ),
             "recover": (
-                "gpulayer.cli.recovery:cluster_recover",
+                "gpulayer.cli.commands.recovery:cluster_recover",
                 "Go on with this node's copy of the log, when most voters are gone for good.",
             ),
-            "backup": ("gpulayer.cli.recovery:cluster_backup", "Write all that is agreed into a file."),
-            "restore": ("gpulayer.cli.recovery:cluster_restore", "Begin a cluster from such a file."),
+            "backup": ("gpulayer.cli.commands.recovery:cluster_backup", "Write all that is agreed into a file."),
+            "restore": ("gpulayer.cli.commands.recovery:cluster_restore", "Begin a cluster from such a file."),
             "rotate-keys": (
-                "gpulayer.cli.agreement:cluster_rotate_keys",
+                "gpulayer.cli.commands.cluster:cluster_rotate_keys",
                 "Replace the key that gossip is sealed with.",
             ),
         },
@@ -104,9 +155,12 @@ _GROUPS = {
     "token": (
         "Tokens: for clients that do not use the daemon's socket, and for hosts that join.",
         {
-            "create": ("gpulayer.cli.tokens:token_create", "Make a token and print it; it is never shown again."),
-            "list": ("gpulayer.cli.tokens:token_list", "Tokens by id, role and label; never the secrets."),
-            "revoke": ("gpulayer.cli.tokens:token_revoke", "Refuse a token from now on."),
+            "create": (
+                "gpulayer.cli.commands.tokens:token_create",
+                "Make a token and print it; it is never shown again.",
+            ),
+            "list": ("gpulayer.cli.commands.tokens:token_list", "Tokens by id, role and label; never the secrets."),
+            "revoke": ("gpulayer.cli.commands.tokens:token_revoke", "Refuse a token from now on."),
         },
     ),
 }
@@ -163,7 +217,7 @@ def main(words: Sequence[str] | None = None) -> int:
     """
     _occupy_standard_descriptors()
     given = _as_options(list(sys.argv[1:] if words is None else words))
-    code = failure.guarded(given, lambda: _run(given))
+    code = errors.guarded(given, lambda: _run(given))
     if words is None and given[:1] != ["up"]:
         # All is written by now. Taking down the interpreter in good order would be a tenth of what a command takes.
         sys.stderr.flush()
@@ -185,7 +239,7 @@ def _occupy_standard_descriptors() -> None:
 
 def _run(words: list[str]) -> int:
     # Nothing of what is imported from here to the command is ever garbage, and looking for some takes a tenth of the
-    # time. On again where a command begins to work: connection.py, up.py, demo.py.
+    # time. On again where a command begins to work: connection.py, cli/commands/up.py, cli/commands/demo.py.
     gc.disable()
     page = _page_without_cyclopts(words)
     if page is not None:

@@ -56,7 +56,7 @@ def options_of_table(table: Mapping[str, Any], path: str) -> dict[str, Any]:
     for written, value in table.items():
         option = _TABLE_KEYS.get(written.replace("-", "_"))
         if option is None:
-            from gpulayer.wire.http import nearest
+            from gpulayer.wire.api.bodies import nearest
 
             hint = f"{nearest(written, _TABLE_KEYS)}; keys of the job itself belong above [check]"
             raise InvalidRequest(f"{path}: unknown key {written!r} in [check]", hint=hint.replace("?;", "?"))

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from gpulayer.model.address import split_host_port
 from gpulayer.model.errors import StorageFailed
-from gpulayer.model.places import API_PORT
+from gpulayer.model.locations import API_PORT
 
 if TYPE_CHECKING:
     from gpulayer.cli.connection import Connection

@@ -13,8 +13,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.model.errors import InvalidRequest, PermissionDenied
-from gpulayer.model.places import API_PORT, SOCKET_NAME, default_data_dir
-from gpulayer.model.secrets import WithSecrets
+from gpulayer.model.locations import API_PORT, SOCKET_NAME, default_data_dir
+from gpulayer.model.redaction import WithSecrets
 
 _CA_CHARS_MAX = 64 * 1024
 

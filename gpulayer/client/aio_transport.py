@@ -18,6 +18,7 @@ from anyio.abc import SocketAttribute
 
 from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.calls import Call, Feed
+from gpulayer.client.connection_modes import Way, Ways, wrong_authority
 from gpulayer.client.exchange import (
     ANSWER_BYTES_MAX,
     ANSWER_SECONDS_MAX,
@@ -33,7 +34,6 @@ from gpulayer.client.exchange import (
 )
 from gpulayer.client.stream import Absence, Following, Lines, StreamLost
 from gpulayer.client.transport import pid_behind
-from gpulayer.client.ways import Way, Ways, wrong_authority
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")

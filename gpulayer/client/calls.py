@@ -356,7 +356,7 @@ def _key(given: str | None) -> str:
     if given is None:
         return os.urandom(16).hex()
     # Only here, so that what needs no check does not pay for the model.
-    from gpulayer.wire.http import checked_idempotency_key
+    from gpulayer.wire.api.bodies import checked_idempotency_key
 
     return checked_idempotency_key(_text(given, "idempotency_key"))
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied, Unreachable
-from gpulayer.model.places import API_PORT, PEER_PORT, SOCKET_NAME
+from gpulayer.model.locations import API_PORT, PEER_PORT, SOCKET_NAME
 
 CONNECT_SECONDS_MAX = 5.0
 # The daemon commits a write within milliseconds; half a minute covers a disk that stalls.
@@ -70,7 +70,7 @@ def _no_daemon(address: Address, why: str) -> GpulayerError:
 def error_in(content: bytes, status: int) -> GpulayerError:
     """What an answer of 400 and more says went wrong."""
     # Only here, so that what goes well does not pay for the model.
-    from gpulayer.wire.http import error_from_json
+    from gpulayer.wire.api.bodies import error_from_json
 
     try:
         document = json.loads(content)

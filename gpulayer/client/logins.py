@@ -17,7 +17,7 @@ from typing import ClassVar
 
 from gpulayer.client.address import Secure, Trust
 from gpulayer.model.errors import InvalidRequest, PermissionDenied, StorageFailed
-from gpulayer.model.secrets import WithSecrets
+from gpulayer.model.redaction import WithSecrets
 
 LOGIN_BYTES_MAX = 256 * 1024
 URLS_MAX = 64

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 from msgspec import Struct
 
 from gpulayer.client.check import Check, definition_of, patch_of
-from gpulayer.client.keys import (
+from gpulayer.client.validation import (
     flag,
     in_python,
     path,
@@ -83,8 +83,8 @@ class JobRequest(Struct, frozen=True, kw_only=True):
 
     def body(self) -> dict[str, Any]:
         """The body of POST /v1/jobs: every key; no name where none was given."""
-        # wire/http.py's spec_to_json, again: importing what that module needs would take a tenth of the time that a
-        # submit may take. A test holds the two together.
+        # wire/api/bodies.py's spec_to_json, again: importing what that module needs would take a tenth of the time that
+        # a submit may take. A test holds the two together.
         spec, needs = self.spec, self.spec.requirements
         return {
             "kind": spec.kind,

@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.client.calls import Call, Feed
+from gpulayer.client.connection_modes import Way, Ways, wrong_authority
 from gpulayer.client.exchange import (
     ANSWER_BYTES_MAX,
     ANSWER_SECONDS_MAX,
@@ -34,7 +35,6 @@ from gpulayer.client.exchange import (
     understanding,
 )
 from gpulayer.client.stream import Absence, Following, Lines, StreamLost
-from gpulayer.client.ways import Way, Ways, wrong_authority
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")

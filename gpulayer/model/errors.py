@@ -1,6 +1,6 @@
 """What can go wrong, one class per thing a caller would treat differently.
 
-Raised where the facts are. Turned into HTTP in api/problems.py and into text and exit code in cli/failure.py,
+Raised where the facts are. Turned into HTTP in api/http/problems.py and into text and exit code in cli/errors.py,
 nowhere else. Expected refusals (a plan that found no place) are values, not errors.
 """
 

@@ -1,4 +1,4 @@
-"""What a driver says of the devices of this host at one moment: read by a shell, judged by core/inventory.py."""
+"""What a driver says of the devices of this host at one moment: read by a shell, judged by core/agent/gpu_health.py."""
 
 from __future__ import annotations
 

@@ -148,7 +148,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """Set: do not begin with it any more. A node that has not begun refuses it, and the replica waits again; one that
     has says so (ReplicaAccepted), and this is None again."""
     leaving: bool = False
-    """Of a service that is to run elsewhere (core/cluster/leaving.py): it goes on until another copy is ready."""
+    """Of a service that is to run elsewhere (core/cluster/eviction.py): it goes on until another copy is ready."""
     start_failed: bool = False
     """It could not be started there, and that was counted against its node."""
     device_fault: Reason | None = None

@@ -7,7 +7,7 @@ from typing import ClassVar, Literal, TypeAlias
 from msgspec import Struct
 
 from gpulayer.model.ids import NodeId, TokenId
-from gpulayer.model.secrets import WithSecrets
+from gpulayer.model.redaction import WithSecrets
 
 # Of a join token.
 JOIN_USES_MAX = 1000

@@ -21,12 +21,12 @@ from gpulayer.model.address import Address, shares_family, split_host_port
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import NodeId, checked_name
 from gpulayer.model.job import GPU_IDS, GpuIds, sorted_pairs
-from gpulayer.model.places import API_PORT, CONFIG_PATH, PEER_PORT, default_data_dir
-from gpulayer.model.secrets import WithSecrets
+from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, default_data_dir
+from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.units import MILLI, parse_count, parse_size
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
 from gpulayer.runtime.accelerators.exclude import checked_exclusions
-from gpulayer.wire.join_token import JoinTokenText, parse_join_token
+from gpulayer.wire.peer.join_token import JoinTokenText, parse_join_token
 
 LOG_FORMATS = ("auto", "json", "text")
 
@@ -80,7 +80,7 @@ class Config(Struct, frozen=True, kw_only=True):
     data_dir: Path
     bind: str = "127.0.0.1"
     advertise: str = "127.0.0.1"
-    """Empty: one that the way to others shows (node/own_address.py)."""
+    """Empty: one that the way to others shows (node/membership/advertise.py)."""
     api_port: int | None = API_PORT
     """None: only the unix socket."""
     peer_port: int | None = PEER_PORT
@@ -331,7 +331,8 @@ def _checked_labels(labels: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
 
 
 def _checked_volumes(volumes: Mapping[str, Any], path: str) -> tuple[tuple[str, str], ...]:
-    """Whether they are there is looked at again and again (own_record.py): a file system may be mounted later."""
+    """Whether they are there is looked at again and again (node/worker/node_record.py): a file system may be mounted
+    later."""
     for name, directory in volumes.items():
         checked_name(name, f"{path}: volumes")
         if not isinstance(directory, str) or not directory.startswith("/") or not directory.isprintable():

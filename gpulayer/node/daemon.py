@@ -2,7 +2,7 @@
 
 Start: this node's place in its cluster, its peers, what its sandboxes hold, then serve. Stop: tell the peers, answer
 nobody any more, leave the replicas running. A crash of any part ends the daemon loudly; the shims, and so the replicas,
-go on. starting.py makes one; what handlers see of it is facade.py.
+go on. startup.py makes one; what handlers see of it is api_backend.py.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer import __version__
-from gpulayer.api.app import make_app, make_peer_app
-from gpulayer.api.server import BoundSockets, serve
-from gpulayer.core.agent import Agent
+from gpulayer.api.http.application import make_app, make_peer_app
+from gpulayer.api.http.server import BoundSockets, serve
+from gpulayer.core.agent.core import Agent
+from gpulayer.core.agent.gpu_health import Inventory
 from gpulayer.core.cluster.commands import (
     AdmitNode,
     Command,
@@ -31,11 +32,10 @@ from gpulayer.core.cluster.commands import (
     RaiseFeatureLevel,
 )
 from gpulayer.core.cluster.feature_levels import members_of
-from gpulayer.core.consensus.config import Config as LogConfig
+from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
 from gpulayer.core.gossip.messages import MemberChanged
-from gpulayer.core.inventory import Inventory
-from gpulayer.core.losses import while_away
+from gpulayer.core.leader.node_loss import while_away
 from gpulayer.core.orders.messages import (
     FollowOrders,
     Orders,
@@ -60,52 +60,52 @@ from gpulayer.model.address import Address
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.member import DISK_LOW, SLUGGISH, Run
-from gpulayer.model.places import SOCKET_NAME
 from gpulayer.model.replica import DeviceShare
-from gpulayer.node.admission import Admission
-from gpulayer.node.agent_loop import AgentLoop
-from gpulayer.node.certificates import Certificates
+from gpulayer.node.api_backend import Facade
 from gpulayer.node.config import Config, DeviceOwner
-from gpulayer.node.event_relay import EventRelay, keep_events
-from gpulayer.node.facade import Facade
-from gpulayer.node.following import Following, Ways
-from gpulayer.node.forward import BulkRequests, PeerApi
-from gpulayer.node.leading import Leading
-from gpulayer.node.leading import Outside as LeadersOutside
-from gpulayer.node.log_links import LogLinks, cluster_lives
-from gpulayer.node.mesh import Mesh
-from gpulayer.node.notify import ServiceNotifier
-from gpulayer.node.orders import SentReport
-from gpulayer.node.own_events import OwnEvents
-from gpulayer.node.own_record import OwnRecord
-from gpulayer.node.place import Place
-from gpulayer.node.placeable import Placeable
-from gpulayer.node.planning import Planning
-from gpulayer.node.voter import Standing, Voter
-from gpulayer.runtime import trust
+from gpulayer.node.leader.leader_loop import Leading
+from gpulayer.node.leader.leader_loop import Outside as LeadersOutside
+from gpulayer.node.leader.placeable import Placeable
+from gpulayer.node.leader.planning import Planning
+from gpulayer.node.membership.admission import Admission
+from gpulayer.node.membership.certificates import Certificates
+from gpulayer.node.membership.mesh import Mesh
+from gpulayer.node.node_context import Place
+from gpulayer.node.raft.peers import LogLinks, cluster_lives
+from gpulayer.node.raft.raft_server import Standing, Voter
+from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
+from gpulayer.node.sd_notify import ServiceNotifier
+from gpulayer.node.worker.agent_loop import AgentLoop
+from gpulayer.node.worker.event_relay import EventRelay, keep_events
+from gpulayer.node.worker.leader_session import Following, Ways
+from gpulayer.node.worker.node_events import OwnEvents
+from gpulayer.node.worker.node_record import OwnRecord
+from gpulayer.node.worker.orders import SentReport
 from gpulayer.runtime.accelerators.declared import declared_accelerators
 from gpulayer.runtime.accelerators.device_locks import SHARED_DIRECTORIES, DeviceLocks, shared_directory
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.exclude import is_excluded
 from gpulayer.runtime.accelerators.nvml import pci_gpus
-from gpulayer.runtime.event_store import EventStore
-from gpulayer.runtime.frame_stream import FrameStream
-from gpulayer.runtime.host import detect_host
-from gpulayer.runtime.identity import DataDir, Membership, atomic_write, membership, note_membership
-from gpulayer.runtime.known_devices import KnownDevices
-from gpulayer.runtime.lag import LagMonitor
-from gpulayer.runtime.load import disk_free_mib
-from gpulayer.runtime.looks import next_look
-from gpulayer.runtime.order_store import FILE_NAME as ORDERS_NAME
-from gpulayer.runtime.order_store import open_order_store
-from gpulayer.runtime.peer_cache import PeerCache
-from gpulayer.runtime.peer_sockets import PeerSockets
-from gpulayer.runtime.supervisor import Supervisor
+from gpulayer.runtime.host.detect import detect_host
+from gpulayer.runtime.host.load import disk_free_mib
+from gpulayer.runtime.net.frame_stream import FrameStream
+from gpulayer.runtime.net.peer_sockets import PeerSockets
+from gpulayer.runtime.observe.lag import LagMonitor
+from gpulayer.runtime.pki import x509
+from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.process.supervisor import Supervisor
+from gpulayer.runtime.storage.data_dir import DataDir, Membership, atomic_write, membership, note_membership
+from gpulayer.runtime.storage.event_store import EventStore
+from gpulayer.runtime.storage.known_devices import KnownDevices
+from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME
+from gpulayer.runtime.storage.order_store import open_order_store
+from gpulayer.runtime.storage.peer_cache import PeerCache
+from gpulayer.runtime.ticks import next_look
 from gpulayer.runtime.timing import gossip_profile
-from gpulayer.runtime.trust_files import TrustFiles
 from gpulayer.runtime.watch import Watch
-from gpulayer.wire.peer import (
+from gpulayer.wire.peer.messages import (
     CertificateGiven,
     CertificateWanted,
     EventsKept,
@@ -431,8 +431,8 @@ class Daemon:
             await voter.propose(CreateCluster(cluster_id="c-" + secrets.token_hex(8), feature_level=SUPPORTED_LEVEL))
         state = voter.state.value
         if closes_the_circle and state.authority is None:
-            key = trust.new_gossip_key(secrets.token_bytes(32), state.time_utc)
-            await voter.propose(FoundTrust(authority=trust.new_authority(state.cluster_id), key=key))
+            key = x509.new_gossip_key(secrets.token_bytes(32), state.time_utc)
+            await voter.propose(FoundTrust(authority=x509.new_authority(state.cluster_id), key=key))
         wanted = AdmitNode(
             node=self._node,
             name=self._config.name,

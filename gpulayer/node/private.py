@@ -3,7 +3,8 @@
     python -P -m gpulayer.node.private [DATA_DIR]
 
 The same composition as `gpulayer up`, by the same configuration and with the same device locks, in a directory of its
-own (runtime/private_dirs.py) and on its unix socket alone. What it is to do it is asked for by HTTP, as any node.
+own (runtime/storage/local_run_dirs.py) and on its unix socket alone. What it is to do it is asked for by HTTP, as any
+node.
 
 stdin is a pipe: at its end, or after SIGTERM or SIGINT, everything is stopped as its job says, nothing is left, and the
 process ends. On stdout it tells, a JSON document a line: `{"directory": …}`, the data directory that it has made;
@@ -13,7 +14,7 @@ wrong. If it is killed, its replicas end with it: they are tethered (shim/shim.p
 
 from __future__ import annotations
 
-import gpulayer.runtime.lean_structlog  # noqa: F401
+import gpulayer.runtime.observe.lean_structlog  # noqa: F401
 
 # isort: split
 import json
@@ -30,19 +31,19 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from gpulayer.api.server import bind_sockets
+from gpulayer.api.http.server import bind_sockets
 from gpulayer.core.cluster.commands import StopJob
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
-from gpulayer.model.places import SOCKET_NAME
+from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.replica import Reason
+from gpulayer.node.api_backend import Facade
 from gpulayer.node.config import Config, DeviceOwner, UpOptions, load_config
-from gpulayer.node.facade import Facade
-from gpulayer.node.notify import ServiceNotifier
-from gpulayer.node.starting import run_node
-from gpulayer.runtime.identity import known_node_id, open_data_dir
-from gpulayer.runtime.private_dirs import end_runs, open_private_dir, remove, remove_leftovers
-from gpulayer.runtime.routes import default_source
-from gpulayer.runtime.telemetry import configure_logs
+from gpulayer.node.sd_notify import ServiceNotifier
+from gpulayer.node.startup import run_node
+from gpulayer.runtime.net.source_address import default_source
+from gpulayer.runtime.observe.logging_setup import configure_logs
+from gpulayer.runtime.storage.data_dir import known_node_id, open_data_dir
+from gpulayer.runtime.storage.local_run_dirs import end_runs, open_private_dir, remove, remove_leftovers
 
 # A driver that hangs is given up by then (runtime/accelerators/nvml.py): a job for a GPU is refused for the reason.
 FIRST_LOOK_SECONDS = 4.0

@@ -17,8 +17,8 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from gpulayer.core.consensus.profile import Profile as ConsensusProfile
-from gpulayer.core.gossip.profile import Profile as GossipProfile
+from gpulayer.core.consensus.settings import Profile as ConsensusProfile
+from gpulayer.core.gossip.settings import Profile as GossipProfile
 from gpulayer.model.errors import InvalidRequest
 
 VARIABLE = "GPULAYER_TEST_TIMING"

@@ -1,5 +1,5 @@
-"""The bytes of logs/NNNNNNNN.log: what the writer (the shim) and the reader (gpulayer/runtime/replica_logs.py) agree
-on.
+"""The bytes of logs/NNNNNNNN.log: what the writer (the shim) and the reader (gpulayer/runtime/process/replica_logs.py)
+agree on.
 
     segment = segment header, record*
     segment header = magic "gpulog\\r\\n", version u16, header bytes u16, 0 u32, offset u64, opened_at_ns u64

@@ -14,8 +14,8 @@ from msgspec import Struct
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.features import SUPPORTED_LEVEL
+from gpulayer.wire.api.bodies import Json
 from gpulayer.wire.codec import DecodeError, decode, encode_large
-from gpulayer.wire.http import Json
 
 # Indexed by feature level. Every release refuses a format that it does not know, so none restores a newer state.
 FORMATS = tuple(f"gpulayer backup {level + 1}" for level in range(SUPPORTED_LEVEL + 1))

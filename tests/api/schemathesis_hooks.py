@@ -1,6 +1,6 @@
 """What schemathesis has to know of this API that no document says: which requests would hang, hurt, or find nothing.
 
-Loaded by the schemathesis command, not by pytest; tests/api/test_openapi.py starts it, and says in the environment
+Loaded by the schemathesis command, not by pytest; tests/api/http/test_openapi.py starts it, and says in the environment
 which jobs and tokens are there.
 """
 

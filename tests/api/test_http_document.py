@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from gpulayer.api.openapi import OPERATIONS
-from gpulayer.wire.http import SPEC_KEYS
+from gpulayer.api.http.openapi import OPERATIONS
+from gpulayer.wire.api.bodies import SPEC_KEYS
 
 if TYPE_CHECKING:
     from tests.api.conftest import Daemon

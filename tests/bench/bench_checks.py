@@ -16,8 +16,8 @@ from pathlib import Path
 
 from tests.bench.bench_services import REPLICAS, Row, cpu_seconds, running
 from tests.integration.daemon import environment, wait_for
+from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve
-from tests.integration.several import Hosts
 from tests.serving.models import ask, listed, llama_server, stand_in
 
 POLL_SECONDS = 0.01

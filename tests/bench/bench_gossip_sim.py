@@ -18,9 +18,9 @@ from contextlib import contextmanager
 
 from gpulayer.core.gossip.messages import RecordChanged
 from tests.sim.cluster import LARGE, Cluster
+from tests.sim.failure_observer import Opinions, first, last_of_each, percentile
 from tests.sim.faults import Partition, Starve
 from tests.sim.processes import Host, Process
-from tests.sim.watch import Opinions, first, last_of_each, percentile
 
 KEY = "r/j-aaaaaaaaaa.0.1"
 

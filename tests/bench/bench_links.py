@@ -18,22 +18,22 @@ from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.model.trust import KeyRing
-from gpulayer.runtime import trust
-from gpulayer.runtime.frame_stream import FrameStream, LinkEnded
-from gpulayer.runtime.peer_links import PeerLinks
-from gpulayer.runtime.peer_sockets import bind_peer_sockets
-from gpulayer.runtime.trust import Contexts
-from gpulayer.runtime.trust_files import TrustFiles
-from gpulayer.wire.peer import PROTOCOL, GossipFrame, Hello, JoinRejected, JoinRequest, PeerFrame, Use
+from gpulayer.runtime.net.frame_stream import FrameStream, LinkEnded
+from gpulayer.runtime.net.peer_links import PeerLinks
+from gpulayer.runtime.net.peer_sockets import bind_peer_sockets
+from gpulayer.runtime.pki import x509
+from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.pki.x509 import Contexts
+from gpulayer.wire.peer.messages import PROTOCOL, GossipFrame, Hello, JoinRejected, JoinRequest, PeerFrame, Use
 
-AUTHORITY = trust.new_authority("c-1")
+AUTHORITY = x509.new_authority("c-1")
 
 
 def contexts_of(directory: Path, node: str) -> Contexts:
     directory.mkdir()
-    keys, files = trust.new_key_pair(), TrustFiles(directory)
+    keys, files = x509.new_key_pair(), TrustFiles(directory)
     files.write(
-        certificate_pem=trust.issue(AUTHORITY, NodeId(node), "c-1", keys.public_pem, ["127.0.0.1"]),
+        certificate_pem=x509.issue(AUTHORITY, NodeId(node), "c-1", keys.public_pem, ["127.0.0.1"]),
         private_key_pem=keys.private_pem,
         ca_certificate_pem=AUTHORITY.certificate_pem,
         key_ring=KeyRing(),

@@ -20,7 +20,7 @@ from pathlib import Path
 import trio
 
 from gpulayer.model.ids import NodeId
-from gpulayer.runtime.log_store import Entry, LogStore, open_store
+from gpulayer.runtime.storage.raft_store import Entry, LogStore, open_store
 
 PAYLOAD = os.urandom(400)  # as large as the entry of a usual submit
 CONCURRENT = 64

@@ -18,16 +18,16 @@ from random import Random
 
 from msgspec.structs import replace
 
-from gpulayer.core.agreement import PlanMade
-from gpulayer.core.leader import as_command
+from gpulayer.core.leader.core import as_command
+from gpulayer.core.leader.plan_check import difference
 from gpulayer.core.placement.plan import PLACEMENTS_MAX, RULES, Placed, Planner
-from gpulayer.core.plan_check import difference
+from gpulayer.core.replicated_state import PlanMade
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec, Requirements
 from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.replica import Assignment
-from gpulayer.node.planning import PLACEMENTS_CHECKED_MAX
+from gpulayer.node.leader.planning import PLACEMENTS_CHECKED_MAX
 
 # Thousandths of GPUs, thousandths of CPUs, MiB, and how often: the most frequent of the trace that openb.py replays.
 USUAL = (

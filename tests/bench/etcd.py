@@ -1,4 +1,4 @@
-"""The yardstick of bench_agreeing: etcd (Debian's etcd-server) on the same hosts and disk, asked in the same run.
+"""The yardstick of bench_cluster_api: etcd (Debian's etcd-server) on the same hosts and disk, asked in the same run.
 
 A time says little about a machine that nobody else has; how it stands to etcd's says more.
 """

@@ -15,7 +15,7 @@ import pytest
 import gpulayer as gl
 from gpulayer.client.address import Loopback, Secure, UnixSocket, find_address, parse_url
 from gpulayer.client.waits import UntilReady
-from gpulayer.wire.http import spec_to_json, submit_from_json
+from gpulayer.wire.api.bodies import spec_to_json, submit_from_json
 
 
 def test_importing_the_client_brings_nothing_heavy_along() -> None:

@@ -20,17 +20,17 @@ from msgspec.structs import replace
 
 import gpulayer as gl
 from gpulayer.client.address import Secure, Trust, UnixSocket, find_address
+from gpulayer.client.connection_modes import Ways
 from gpulayer.client.exchange import CONNECT_SECONDS_MAX, not_connected
 from gpulayer.client.logins import Login, fingerprint, logins_directory, read_logins, save
-from gpulayer.client.ways import Ways
-from gpulayer.runtime import trust
+from gpulayer.runtime.pki import x509
 from tests.node.nodes import Node, running
 from tests.own_ports import free_port
-from tests.runtime.test_peer_links import AUTHORITY, CLUSTER
+from tests.runtime.net.test_peer_links import AUTHORITY, CLUSTER
 
 SECONDS_MAX = 60.0
 EVERYWHERE = "0.0.0.0"
-OTHER = trust.new_authority("c-other")
+OTHER = x509.new_authority("c-other")
 
 
 async def in_thread(call: Any, *arguments: Any, **keywords: Any) -> Any:
@@ -256,14 +256,14 @@ def test_the_socket_of_a_daemon_comes_before_a_login(home: Path, monkeypatch: py
 
 
 def test_a_fingerprint_is_the_pin_of_join_tokens() -> None:
-    assert fingerprint(AUTHORITY.certificate_pem) == trust.pin(AUTHORITY.certificate_pem)
+    assert fingerprint(AUTHORITY.certificate_pem) == x509.pin(AUTHORITY.certificate_pem)
 
 
 async def test_login_pins_the_authority_and_keeps_the_token(tmp_path: Path, home: Path) -> None:
     async with running(tmp_path, "a", bind=EVERYWHERE) as (node,):
         token = await node.token("admin")
         (home / "token").write_text(token + "\n")
-        pin = trust.pin(AUTHORITY.certificate_pem)
+        pin = x509.pin(AUTHORITY.certificate_pem)
         words = ("login", url_of(node), "--fingerprint", pin, "--token-file", str(home / "token"))
         done = await in_thread(cli, *words)
         assert done.returncode == 0, done.stderr
@@ -284,11 +284,11 @@ async def test_login_pins_the_authority_and_keeps_the_token(tmp_path: Path, home
 
 async def test_login_refuses_what_is_not_certain(tmp_path: Path, home: Path) -> None:
     async with running(tmp_path, "a", bind=EVERYWHERE) as (node,):
-        token, pin = await node.token("admin"), trust.pin(AUTHORITY.certificate_pem)
+        token, pin = await node.token("admin"), x509.pin(AUTHORITY.certificate_pem)
         nobody = await in_thread(cli, "login", url_of(node), GPULAYER_TOKEN=token)
         assert nobody.returncode == 2
         assert f"--fingerprint {pin}" in nobody.stderr
-        wrong = trust.pin(OTHER.certificate_pem)
+        wrong = x509.pin(OTHER.certificate_pem)
         other = await in_thread(cli, "login", url_of(node), "--fingerprint", wrong, GPULAYER_TOKEN=token)
         assert other.returncode == 5
         assert pin in other.stderr
@@ -317,7 +317,7 @@ async def test_login_asks_a_person_and_hides_the_token(tmp_path: Path, home: Pat
     async with running(tmp_path, "a", bind=EVERYWHERE) as (node,):
         token = await node.token("admin")
         said = await in_thread(_at_terminal, ["login", url_of(node)], [("Type yes", "yes"), ("Token", token)])
-        assert trust.pin(AUTHORITY.certificate_pem) in said
+        assert x509.pin(AUTHORITY.certificate_pem) in said
         assert token not in said
         assert [each.token for each in read_logins(os.environ)] == [token]
 

@@ -10,7 +10,7 @@ import pytest
 from tests.compat.release import Release, extract
 from tests.fakes.nvml import locks_of_fakes  # noqa: F401
 from tests.integration.conftest import make_daemon  # noqa: F401
-from tests.integration.several import Hosts
+from tests.integration.local_cluster import Hosts
 
 
 @pytest.fixture(scope="session")

@@ -10,8 +10,8 @@ import pytest
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import InvalidRequest, StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
-from gpulayer.node.recovery import look_at_stopped, restore
-from gpulayer.runtime.identity import FORMAT, open_data_dir, pin_level, pinned_level
+from gpulayer.node.raft.offline_recovery import look_at_stopped, restore
+from gpulayer.runtime.storage.data_dir import FORMAT, open_data_dir, pin_level, pinned_level
 from gpulayer.wire.backup import Backup, backup_of, read_backup
 
 FUTURE = SUPPORTED_LEVEL + 1

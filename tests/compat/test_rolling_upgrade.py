@@ -14,8 +14,8 @@ from gpulayer.model.features import SUPPORTED_LEVEL
 from tests.compat.release import VERSION, Release, upgrade
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import SECONDS_MAX, Answered, Daemon, get, wait_for
+from tests.integration.local_cluster import Hosts, add, jobs_of, once_led, wait_for_copy
 from tests.integration.programs import serve
-from tests.integration.several import Hosts, add, jobs_of, once_led, wait_for_copy
 
 # The release ignores the test timing, and all members of a cluster must use the same.
 pytestmark = pytest.mark.production_timing

@@ -15,10 +15,10 @@ from msgspec import NODEFAULT, Struct
 from msgspec.structs import asdict
 
 import gpulayer
-from gpulayer.api import openapi
+from gpulayer.api.http import openapi
 from gpulayer.client.logs import LogLine
 from gpulayer.core.cluster.commands import LogEntry
-from gpulayer.core.consensus.marks import Mark
+from gpulayer.core.consensus.rollback_guard import Mark
 from gpulayer.core.orders.messages import LeaderToNode
 from gpulayer.core.placement import refusal
 from gpulayer.model.cluster import ClusterState
@@ -26,11 +26,12 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.features import FEATURES
 from gpulayer.model.replica import REASON_CODES
 from gpulayer.model.wire_names import WireField, wire_fields, wire_name
-from gpulayer.node.audit import Difference
-from gpulayer.runtime.identity import Membership
-from gpulayer.runtime.log_file import LogStats
-from gpulayer.wire import codec, gossip
-from gpulayer.wire.peer import PeerFrame
+from gpulayer.node.worker.host_audit import Difference
+from gpulayer.runtime.storage.data_dir import Membership
+from gpulayer.runtime.storage.raft_db import LogStats
+from gpulayer.wire import codec
+from gpulayer.wire.peer import gossip
+from gpulayer.wire.peer.messages import PeerFrame
 
 # The JSON made with asdict(), by the name of the call's argument: (format, type, whether gpulayer reads it back).
 ASDICT_FORMATS: dict[str, tuple[str, type[Struct], bool]] = {

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.model.places import API_PORT
-from gpulayer.node.mesh import PARTING_SECONDS
+from gpulayer.model.locations import API_PORT
+from gpulayer.node.membership.mesh import PARTING_SECONDS
 from gpulayer.runtime import timing
 from tests.hosts.conftest import ClusterMaker
 from tests.hosts.hosts import PEER_PORT, Cluster, Node, Watched, stays_so

@@ -10,7 +10,7 @@ import pytest
 
 from tests.fakes.nvml import locks_of_fakes  # noqa: F401
 from tests.integration.daemon import ENDED, Daemon
-from tests.integration.several import Hosts
+from tests.integration.local_cluster import Hosts
 
 TWO_GPUS = """
 [[accelerators]]

@@ -8,10 +8,18 @@ from contextlib import closing
 
 import pytest
 
-from gpulayer.runtime import trust
+from gpulayer.runtime.pki import x509
 from tests.integration.daemon import SECONDS_MAX, Daemon, UnixConnection, standing_still, wait_for
+from tests.integration.local_cluster import (
+    SLEEP,
+    Hosts,
+    add,
+    once_led,
+    stale_jobs_of,
+    wait_for_copy,
+    wait_until_caught_up,
+)
 from tests.integration.programs import sh
-from tests.integration.several import SLEEP, Hosts, add, once_led, stale_jobs_of, wait_for_copy, wait_until_caught_up
 
 pytestmark = pytest.mark.production_timing
 
@@ -38,7 +46,7 @@ def test_a_node_with_a_new_address_gets_its_certificate_when_somebody_leads_agai
     moved.start("--bind", "127.0.0.2")
     leader.start()
     certificate = moved.data_dir / "trust" / "node.pem"
-    wait_for(lambda: "127.0.0.2" in trust.names_of(certificate.read_text()), what=moved.log_tail)
+    wait_for(lambda: "127.0.0.2" in x509.names_of(certificate.read_text()), what=moved.log_tail)
 
 
 @pytest.mark.full

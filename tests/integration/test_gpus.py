@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from gpulayer.runtime.known_devices import FILE_NAME
+from gpulayer.runtime.storage.known_devices import FILE_NAME
 from tests.fakes.nvml import FakeNvml
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import Daemon, environment, is_alive, wait_for

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.daemon import Daemon, wait_for
+from tests.integration.local_cluster import Hosts, jobs_of, wait_for_copy
 from tests.integration.programs import serve
-from tests.integration.several import Hosts, jobs_of, wait_for_copy
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 
 from tests.integration.conftest import ONE_GPU, DaemonMaker
 from tests.integration.daemon import Daemon, get, wait_for
+from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve, sh
-from tests.integration.several import Hosts
 
 
 def hold(daemon: Daemon, **spec: object) -> str:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.integration.daemon import Daemon, wait_for
-from tests.integration.several import SLEEP, Hosts
+from tests.integration.local_cluster import SLEEP, Hosts
 
 
 @pytest.mark.production_timing

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from tests.integration.daemon import standing_still
-from tests.integration.several import Hosts
+from tests.integration.local_cluster import Hosts
 
 # Longer than the production election timeout and the production suspicion timeout.
 STALL_SECONDS = 4.5

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.runtime.shim_link import lock_holders
+from gpulayer.runtime.process.shim_link import lock_holders
 from tests.fakes.nvml import FakeNvml
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import Daemon, is_alive, standing_still, wait_for
+from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve
-from tests.integration.several import Hosts
 from tests.own_ports import free_port
 
 QUARTER_MIB = 256 * 1024

@@ -17,9 +17,9 @@ from typing import Any
 import httpx
 import trio
 
-from gpulayer.api.app import make_app, make_peer_app
-from gpulayer.api.facade import AuditReport, PeerAnswer
-from gpulayer.api.server import BoundSockets, bind_sockets, serve
+from gpulayer.api.http.application import make_app, make_peer_app
+from gpulayer.api.http.backend import AuditReport, PeerAnswer
+from gpulayer.api.http.server import BoundSockets, bind_sockets, serve
 from gpulayer.core.cluster.commands import (
     AdmitNode,
     Command,
@@ -36,18 +36,18 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.member import Run
 from gpulayer.model.node import Capabilities
+from gpulayer.model.node_view import NodeSeen, NodeState, Table
 from gpulayer.model.replica import ReplicaStatus
-from gpulayer.model.seen import NodeSeen, NodeState, Table
-from gpulayer.node.forward import BulkRequests, PeerApi
-from gpulayer.node.voter import Voter
-from gpulayer.runtime.frame_stream import FrameStream, Limits
-from gpulayer.runtime.sandboxes import Sandboxes
-from gpulayer.runtime.trust_files import TrustFiles
+from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
+from gpulayer.runtime.net.frame_stream import FrameStream, Limits
+from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim.log_writer import LogWriter
-from gpulayer.wire.peer import RequestHead
+from gpulayer.wire.peer.messages import RequestHead
 from tests.node.voters import sole_voter
-from tests.runtime.test_peer_links import AUTHORITY, CLUSTER, End, contexts_of, end
+from tests.runtime.net.test_peer_links import AUTHORITY, CLUSTER, End, contexts_of, end
 
 ANSWER_SECONDS_MAX = 40.0
 

@@ -8,7 +8,7 @@ import pytest
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.node.config import Seed, UpOptions, load_config
-from gpulayer.wire.join_token import JoinTokenText
+from gpulayer.wire.peer.join_token import JoinTokenText
 
 
 def write(tmp_path: Path, text: str) -> str:

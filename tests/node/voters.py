@@ -11,7 +11,7 @@ import trio
 
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
-from gpulayer.node.voter import Outside, Voter
+from gpulayer.node.raft.raft_server import Outside, Voter
 
 
 async def nothing() -> None:

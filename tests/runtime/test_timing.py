@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from gpulayer.core.consensus.profile import Profile as ConsensusProfile
-from gpulayer.core.gossip.profile import Profile as GossipProfile
+from gpulayer.core.consensus.settings import Profile as ConsensusProfile
+from gpulayer.core.gossip.settings import Profile as GossipProfile
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.runtime.timing import VARIABLE, consensus_profile, gossip_profile
 from tests.configs import clean_environment

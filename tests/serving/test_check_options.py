@@ -3,9 +3,9 @@
 import pytest
 
 import gpulayer as gl
-from gpulayer.cli.submit import request_from_keys, with_file
+from gpulayer.cli.commands.submit import request_from_keys, with_file
 from gpulayer.model.check import HealthCheck
-from gpulayer.wire.http import submit_from_json
+from gpulayer.wire.api.bodies import submit_from_json
 from tests.integration.daemon import Answered, Daemon
 
 SERVICE = ("--service", "--check", "/health")

@@ -6,7 +6,7 @@ import os
 import pwd
 
 from gpulayer.node.config import UpOptions, load_config
-from gpulayer.runtime.environment import with_user
+from gpulayer.runtime.process.environment import with_user
 from tests.integration.conftest import TWO_GPUS, DaemonMaker
 from tests.integration.gpus import SLEEP
 from tests.serving.replica_env import variables, without_user

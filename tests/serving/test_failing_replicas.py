@@ -5,10 +5,10 @@ import time
 
 import pytest
 
-from gpulayer.core.copies import KNOWN_SECONDS
+from gpulayer.core.leader.duplicate_replicas import KNOWN_SECONDS
 from tests.integration.daemon import wait_for
+from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve, sh
-from tests.integration.several import Hosts
 from tests.serving.models import ask, fifo, stand_in
 
 

@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from tests.integration.daemon import is_alive, wait_for
-from tests.integration.several import Hosts
+from tests.integration.local_cluster import Hosts
 from tests.serving.models import Load, complete, fifo, listed, llama_server, stand_in
 
 

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
-from gpulayer.runtime.ports import NoPort, Ports, can_bind
+from gpulayer.runtime.process.ports import NoPort, Ports, can_bind
 from tests.integration.conftest import DaemonMaker
 from tests.integration.gpus import SLEEP
 from tests.own_ports import service_ports

@@ -11,7 +11,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from gpulayer.runtime.replica_logs import LINE_BYTES_MAX, Cursor, LogLine, LogReader, last_lines, read, tail_cursor
+from gpulayer.runtime.process.replica_logs import (
+    LINE_BYTES_MAX,
+    Cursor,
+    LogLine,
+    LogReader,
+    last_lines,
+    read,
+    tail_cursor,
+)
 from gpulayer.shim import log_format
 from gpulayer.shim.log_format import RUN_ENDED, RUN_STARTED, STDERR, STDOUT, SUPERVISOR
 from gpulayer.shim.log_writer import LogWriter

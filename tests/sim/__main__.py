@@ -7,7 +7,7 @@ import sys
 import time
 from dataclasses import replace
 
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from tests.sim.scenarios import draw, play, shrink
 
 

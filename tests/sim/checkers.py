@@ -35,9 +35,9 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
 from gpulayer.model.record import RECORD_BYTES_MAX
 from gpulayer.model.units import Instant
-from gpulayer.wire.datagram import OVERHEAD
-from gpulayer.wire.gate import Opened
-from gpulayer.wire.gossip import written
+from gpulayer.wire.peer.datagram import OVERHEAD
+from gpulayer.wire.peer.gossip import written
+from gpulayer.wire.peer.packet_filter import Opened
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster

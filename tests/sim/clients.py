@@ -8,15 +8,15 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from gpulayer.core.agreement import AgreementEvent, CommandWanted, Decided, NotDecided
 from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.commands import Command, StopJob
 from gpulayer.core.consensus.messages import ReadWanted
+from gpulayer.core.replicated_state import AgreementEvent, CommandWanted, Decided, NotDecided
 from gpulayer.model.replica import Reason
 from tests.core.cluster.states import batch, submit
 from tests.sim.linearizability import Operation
 from tests.sim.machines import command
-from tests.sim.together import LogOf, Together
+from tests.sim.raft_cluster import LogOf, Together
 
 CALL_SECONDS_MAX = 10.0
 PAUSE_SECONDS = 0.3

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.messages import MemberChanged, Received, RecordChanged, SetLeader, SetRegistry
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId, node_id
 from gpulayer.model.member import MemberState, Run

@@ -1,4 +1,4 @@
-"""The log on a simulated disk: what runtime/log_file.py keeps of it, and gives back after whatever happened.
+"""The log on a simulated disk: what runtime/storage/raft_db.py keeps of it, and gives back after whatever happened.
 
 A write is one transaction: all of it is there or nothing, also where it was cut in the middle. It is answered when it
 is synced. A process that is killed leaves the rest in its system's memory, where the next one finds it; a power cut may
@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.log import Base
-from gpulayer.core.consensus.marks import Mark
 from gpulayer.core.consensus.messages import Install, Persist
+from gpulayer.core.consensus.rollback_guard import Mark
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import NodeId
 from tests.core.consensus.world import Disk

@@ -39,7 +39,7 @@ from gpulayer.model.replica import Exit, Reason
 from gpulayer.model.units import MILLI, Instant
 
 if TYPE_CHECKING:
-    from tests.sim.working import Working
+    from tests.sim.workload_run import Working
 
 PORTS = 20000
 # A shim is forked, and syncs the run's marker before it executes anything.

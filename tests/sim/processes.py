@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from gpulayer.core.base import Tick
+from gpulayer.core.gossip.anti_entropy import FRAME_ROOM
 from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.messages import (
     CloseLink,
@@ -41,15 +42,14 @@ from gpulayer.core.gossip.messages import (
     Suspended,
     Warned,
 )
-from gpulayer.core.gossip.sync import FRAME_ROOM
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, Run
 from gpulayer.model.trust import KeyRing
 from gpulayer.model.units import NEVER, Instant
-from gpulayer.wire import gossip as codec
-from gpulayer.wire.datagram import OVERHEAD
-from gpulayer.wire.gate import PacketGate
+from gpulayer.wire.peer import gossip as codec
+from gpulayer.wire.peer.datagram import OVERHEAD
+from gpulayer.wire.peer.packet_filter import PacketGate
 from tests.sim.network import HANDSHAKE_BYTES, RECEIVE_BUFFER_PACKETS, Captured, Link
 
 if TYPE_CHECKING:

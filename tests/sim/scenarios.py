@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from tests.sim.checkers import Broken, Checks
 from tests.sim.cluster import Cluster
 from tests.sim.faults import (

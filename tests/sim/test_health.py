@@ -10,8 +10,8 @@ from gpulayer.core.cluster.relocation import MOVES_MAX
 from gpulayer.core.consensus.messages import TransferWanted
 from gpulayer.model.check import HealthCheck
 from tests.core.cluster.states import service, submit
-from tests.sim.people import with_command
-from tests.sim.test_working import are_ready, at_work, attempts, commit, cut_off, elsewhere, job_of, runs
+from tests.sim.test_workloads import are_ready, at_work, attempts, commit, cut_off, elsewhere, job_of, runs
+from tests.sim.users import with_command
 
 CHECK = HealthCheck(path="/health", interval_seconds=1.0, unready_after=3, restart_after=3)
 

@@ -8,19 +8,19 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.durable import Durable
 from gpulayer.core.gossip.core import Gossip
+from gpulayer.core.gossip.merge import Words
 from gpulayer.core.gossip.suspicion import Suspicions
-from gpulayer.core.gossip.words import Words
-from gpulayer.core.losses import Losses
-from gpulayer.core.orders.follower import Follower
+from gpulayer.core.leader.node_loss import Losses
+from gpulayer.core.orders.subscriber import Follower
 from gpulayer.model.job import JobSpec
 from gpulayer.model.units import NEVER, Instant
-from gpulayer.wire.replay import ReplayWindow
+from gpulayer.wire.peer.replay import ReplayWindow
 from tests.sim import test_scenarios as stories
-from tests.sim import test_working as working_stories
-from tests.sim.agreeing import life
+from tests.sim import test_workloads as working_stories
+from tests.sim.consensus_run import life
 
 
 def test_without_vouching_a_node_that_is_heard_and_hears_nobody_is_buried(monkeypatch: pytest.MonkeyPatch) -> None:

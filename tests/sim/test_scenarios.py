@@ -9,17 +9,17 @@ import sys
 import pytest
 
 from gpulayer.core.gossip.messages import Alive, Dead, Ping, Received, SetRegistry, SetSelf, Suspect
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.member import DUPLICATE, RESTARTING
-from gpulayer.wire.gate import Opened
+from gpulayer.wire.peer.packet_filter import Opened
 from tests.sim.checkers import Checks
 from tests.sim.cluster import LARGE, Cluster
+from tests.sim.failure_observer import Opinions, first, last_of_each
 from tests.sim.faults import Kill, Partition, Replay, SmallMtu, Starve, Suspend
 from tests.sim.network import BOTH, Captured
 from tests.sim.processes import Host, Process
 from tests.sim.scenarios import Plan, play
-from tests.sim.watch import Opinions, first, last_of_each
 
 # Some of these happened to hundreds of nodes, or over hours. To play them so takes minutes each.
 IS_FULL_SIZE = bool(os.environ.get("GPULAYER_TEST_FULL_SIZE"))

@@ -16,16 +16,16 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import (
+    credentials,
+    eviction,
     feature_levels,
-    leaving,
     lost_nodes,
+    maintenance,
     node_blocks,
-    node_care,
     registry,
     relocation,
     scaling,
-    trust,
-    updating,
+    updates,
 )
 from gpulayer.core.cluster.applied import (
     Accepted,
@@ -83,7 +83,7 @@ from gpulayer.core.cluster.commands import (
     UseKey,
     WithdrawUnaccepted,
 )
-from gpulayer.core.cluster.endings import (
+from gpulayer.core.cluster.termination import (
     all_told_to_stop,
     begun_anew,
     by_policy,
@@ -136,13 +136,13 @@ def _applied(state: ClusterState, command: Command) -> Applied:
         case RemoveNode():
             return registry.remove_node(state, command)
         case FoundTrust():
-            return trust.found_trust(state, command)
+            return credentials.found_trust(state, command)
         case InstallKey():
-            return trust.install_key(state, command)
+            return credentials.install_key(state, command)
         case UseKey():
-            return trust.use_key(state, command)
+            return credentials.use_key(state, command)
         case RetireKey():
-            return trust.retire_key(state, command)
+            return credentials.retire_key(state, command)
         case SubmitJob():
             return _submit_job(state, command)
         case StopJob():
@@ -154,11 +154,11 @@ def _applied(state: ClusterState, command: Command) -> Applied:
         case StopReplica():
             return scaling.stop_replica(state, command)
         case UpdateJob():
-            return updating.update_job(state, command)
+            return updates.update_job(state, command)
         case ReplaceReplicas():
-            return updating.replace_replicas(state, command)
+            return updates.replace_replicas(state, command)
         case EndRollout():
-            return updating.end_rollout(state, command)
+            return updates.end_rollout(state, command)
         case PermitRestart():
             return relocation.permit_restart(state, command)
         case MoveReplica():
@@ -182,13 +182,13 @@ def _applied(state: ClusterState, command: Command) -> Applied:
         case KeepCopy():
             return lost_nodes.keep_copy(state, command)
         case CordonNode():
-            return node_care.cordon(state, command)
+            return maintenance.cordon(state, command)
         case DrainNode():
-            return node_care.drain(state, command)
+            return maintenance.drain(state, command)
         case StopDrained():
-            return node_care.stop_drained(state, command)
+            return maintenance.stop_drained(state, command)
         case UncordonNode():
-            return node_care.uncordon(state, command)
+            return maintenance.uncordon(state, command)
         case BlockNode():
             return node_blocks.block(state, command)
         case UnblockNode():
@@ -196,17 +196,17 @@ def _applied(state: ClusterState, command: Command) -> Applied:
         case EndBlocks():
             return node_blocks.end_blocks(state)
         case DeviceFailed():
-            return leaving.device_failed(state, command)
+            return eviction.device_failed(state, command)
         case CountFailedStart():
             return node_blocks.count_failed_start(state, command)
         case ForgetJobs():
             return _forget_jobs(state, command)
         case CreateToken():
-            return trust.create_token(state, command)
+            return credentials.create_token(state, command)
         case CreateJoinToken():
-            return trust.create_join_token(state, command)
+            return credentials.create_join_token(state, command)
         case RevokeToken():
-            return trust.revoke_token(state, command)
+            return credentials.revoke_token(state, command)
         case _:
             assert_never(command)
 
@@ -512,8 +512,8 @@ def _replica_ended(state: ClusterState, command: ReplicaEnded) -> Applied:
         return Applied(state=state, result=found)
     job, replica = found
     copy = replica.copy(command.attempt)
-    if copy is not None and replica.outcome is None and updating.failure_of_update(job, copy):
-        applied = updating.ended_while_updated(state, job, replica, copy, command)
+    if copy is not None and replica.outcome is None and updates.failure_of_update(job, copy):
+        applied = updates.ended_while_updated(state, job, replica, copy, command)
         return _counted_against_node(applied, job, copy, command)
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
     if other is not None:
@@ -825,7 +825,7 @@ def check(state: ClusterState) -> None:
     }
     assert held_by <= state.nodes.keys(), f"assigned to nodes that are not there: {held_by - state.nodes.keys()}"
     _check_devices(state.jobs)
-    trust.check_trust(state)
+    credentials.check_trust(state)
 
 
 def _check_job(job: Job) -> None:

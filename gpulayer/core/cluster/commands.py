@@ -208,7 +208,7 @@ class CommitPlan(Struct, frozen=True, kw_only=True):
     """A plan made from the state at `based_on`; apply checks each placement again and drops what no longer holds.
     `together`: of these jobs all of them are dropped if one is.
 
-    The rest is for whoever makes the plan again from the log (core/plan_check.py)."""
+    The rest is for whoever makes the plan again from the log (core/leader/plan_check.py)."""
 
     based_on: int
     placements: tuple[Placement, ...]

@@ -10,7 +10,7 @@ Invariants:
 
 - Every member has pinned the committed level, so no member ever receives an entry that it cannot decode.
 - The committed level never decreases.
-- No command that needs more than the committed level enters the log (core/agreement.py calls `rejection`).
+- No command that needs more than the committed level enters the log (core/replicated_state.py calls `rejection`).
 
 The caller must make a pin durable before it reports the pin.
 """
@@ -27,8 +27,8 @@ from gpulayer.core.cluster.commands import RaiseFeatureLevel
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.features import SUPPORTED_LEVEL, features_needed
 from gpulayer.model.ids import NodeId
+from gpulayer.model.node_view import NodeSeen, Table
 from gpulayer.model.record import NodeFacts
-from gpulayer.model.seen import NodeSeen, Table
 from gpulayer.model.units import NEVER, Duration, Instant
 
 REFUSAL_CODE = "feature_level_too_low"

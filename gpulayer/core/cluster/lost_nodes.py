@@ -1,8 +1,8 @@
 """Nodes that are given up with their work, and that come back with it: what becomes of each replica, and of its copies.
 
-Decides neither when a node is lost (core/losses.py) nor where what was lost runs next (placement). A copy that was lost
-is remembered, for it may run on where nobody sees it; when its node is back it is one of several, and the first of them
-that is ready stays.
+Decides neither when a node is lost (core/leader/node_loss.py) nor where what was lost runs next (placement). A copy
+that was lost is remembered, for it may run on where nobody sees it; when its node is back it is one of several, and the
+first of them that is ready stays.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, counted, event_of, rejected
 from gpulayer.core.cluster.commands import KeepCopy, MarkLost, Reconcile
-from gpulayer.core.cluster.endings import (
+from gpulayer.core.cluster.eviction import is_leaving
+from gpulayer.core.cluster.termination import (
     by_policy,
     finish,
     led_by,
@@ -23,7 +24,6 @@ from gpulayer.core.cluster.endings import (
     with_replica,
     without_copy,
 )
-from gpulayer.core.cluster.leaving import is_leaving
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.ids import AttemptId, JobId

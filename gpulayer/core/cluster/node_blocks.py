@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import BlockNode, CountFailedStart, EndBlocks, UnblockNode
-from gpulayer.core.cluster.endings import with_copy
-from gpulayer.core.cluster.leaving import block_over, with_leaving
+from gpulayer.core.cluster.eviction import block_over, with_leaving
+from gpulayer.core.cluster.termination import with_copy
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId

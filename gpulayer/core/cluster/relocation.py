@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of, rejected
 from gpulayer.core.cluster.commands import MoveReplica, PermitRestart, ReplicaEnded
-from gpulayer.core.cluster.endings import (
+from gpulayer.core.cluster.termination import (
     finish,
     node_name,
     released_event,

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, counted, event_of, rejected
 from gpulayer.core.cluster.commands import ScaleJob, StopReplica
-from gpulayer.core.cluster.endings import (
+from gpulayer.core.cluster.termination import (
     finish,
     in_words,
     node_name,

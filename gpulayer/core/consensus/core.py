@@ -14,10 +14,10 @@ from random import Random
 from typing import assert_never
 
 from gpulayer.core.base import Tick
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.durable import Durable
 from gpulayer.core.consensus.election import Ballot, ElectionTimer, Leadership
-from gpulayer.core.consensus.leading import Leading
+from gpulayer.core.consensus.leadership import Leading
 from gpulayer.core.consensus.log import Entry, Log
 from gpulayer.core.consensus.messages import (
     Append,
@@ -56,9 +56,9 @@ from gpulayer.core.consensus.messages import (
     VoteAsked,
     Vouched,
 )
-from gpulayer.core.consensus.profile import Profile
 from gpulayer.core.consensus.progress import Progress
 from gpulayer.core.consensus.reads import READS_MAX, Read
+from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
 

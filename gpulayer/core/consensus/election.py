@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from random import Random
 
-from gpulayer.core.consensus.profile import Profile
+from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
 

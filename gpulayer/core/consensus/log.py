@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 
 EntryKind: TypeAlias = Literal["command", "config", "noop"]
 # What an entry costs beside its payload, on the wire and in memory.

@@ -10,7 +10,7 @@ from collections import deque
 from typing import Literal, TypeAlias
 
 from gpulayer.core.consensus.messages import Appended
-from gpulayer.core.consensus.profile import Profile
+from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.units import Instant
 
 FlowState: TypeAlias = Literal["probe", "replicate", "snapshot"]

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.model.ids import NodeId
 
 READS_MAX = 10_000

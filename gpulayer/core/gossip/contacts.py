@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from random import Random
 
+from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import CloseLink, Contact
-from gpulayer.core.gossip.outbox import Outbox
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant

@@ -16,12 +16,14 @@ from random import Random
 from typing import assert_never
 
 from gpulayer.core.base import Tick
+from gpulayer.core.gossip.broadcast import Spread
 from gpulayer.core.gossip.contacts import Contacts
-from gpulayer.core.gossip.copies import Copies
 from gpulayer.core.gossip.departure import Departure
 from gpulayer.core.gossip.detection import Detection
-from gpulayer.core.gossip.health import Health
+from gpulayer.core.gossip.effects import Outbox
+from gpulayer.core.gossip.local_health import Health
 from gpulayer.core.gossip.members import Members, News
+from gpulayer.core.gossip.merge import Words
 from gpulayer.core.gossip.messages import (
     Ack,
     Alive,
@@ -57,14 +59,12 @@ from gpulayer.core.gossip.messages import (
     SyncMembers,
     Vouch,
 )
-from gpulayer.core.gossip.outbox import Outbox
-from gpulayer.core.gossip.own_word import OwnWord
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.record_sync import Copies
 from gpulayer.core.gossip.records import Records
-from gpulayer.core.gossip.spread import Spread
-from gpulayer.core.gossip.streams import Streams
+from gpulayer.core.gossip.refutation import OwnWord
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.core.gossip.suspicion import Suspicions
-from gpulayer.core.gossip.words import Words
+from gpulayer.core.gossip.tcp_health import Streams
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run

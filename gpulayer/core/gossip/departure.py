@@ -9,10 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import Ack, Departed, Left
-from gpulayer.core.gossip.outbox import Outbox
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.model.units import NEVER, Instant

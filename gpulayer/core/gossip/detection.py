@@ -12,7 +12,10 @@ from collections.abc import Sequence
 from random import Random
 from typing import Literal
 
-from gpulayer.core.gossip.health import Health
+from gpulayer.core.gossip.address_conflicts import Twins
+from gpulayer.core.gossip.broadcast import Spread
+from gpulayer.core.gossip.effects import Outbox
+from gpulayer.core.gossip.local_health import Health
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import (
     Ack,
@@ -25,14 +28,11 @@ from gpulayer.core.gossip.messages import (
     Suspect,
     Vouch,
 )
-from gpulayer.core.gossip.outbox import Outbox
 from gpulayer.core.gossip.paths import Paths
 from gpulayer.core.gossip.probe import Probes, Round
-from gpulayer.core.gossip.profile import Profile
 from gpulayer.core.gossip.relaying import Relaying
-from gpulayer.core.gossip.spread import Spread
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.core.gossip.suspicion import Suspicion, Suspicions
-from gpulayer.core.gossip.twins import Twins
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import IMPAIRED, DeathCause, Member, MemberState, Run

@@ -16,7 +16,7 @@ from enum import Enum, auto
 from msgspec.structs import replace
 
 from gpulayer.core.gossip.messages import Alive, Dead, Left, Newer, Ping, Suspect
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DeathCause, Member, Run

@@ -1,8 +1,8 @@
 """What gossip says to peers (messages), hears (events) and wants done (effects).
 
 Messages are wire format: a new meaning is a new message or a new last field with a default, never a changed one.
-wire/gossip.py makes bytes of them. Who sent a message is never one of its fields: that is the authenticated run it came
-from.
+wire/peer/gossip.py makes bytes of them. Who sent a message is never one of its fields: that is the authenticated run it
+came from.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gpulayer.core.gossip.outbox import Outbox
+from gpulayer.core.gossip.effects import Outbox
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant
 

@@ -13,7 +13,7 @@ from random import Random
 
 from msgspec import Struct
 
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run

@@ -25,8 +25,7 @@ from types import MappingProxyType
 from msgspec import Struct
 
 from gpulayer.core.gossip.messages import Delta, Entry, Pull
-from gpulayer.core.gossip.profile import Profile
-from gpulayer.core.gossip.record_copy import (
+from gpulayer.core.gossip.record_version import (
     DELTA_BYTES,
     VERSION_MAX,
     RecordCopy,
@@ -35,6 +34,7 @@ from gpulayer.core.gossip.record_copy import (
     malformed,
     parts,
 )
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run

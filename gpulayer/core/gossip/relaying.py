@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import Ack, Nack, PingRequest, Suspect
-from gpulayer.core.gossip.outbox import Outbox
 from gpulayer.core.gossip.probe import Probes
 from gpulayer.model.member import Run
 from gpulayer.model.units import Instant

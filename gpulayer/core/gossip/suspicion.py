@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Literal
 
 from gpulayer.core.gossip.messages import Suspect
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import MemberState, Run
 from gpulayer.model.units import NEVER, Instant

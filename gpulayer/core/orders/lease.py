@@ -1,16 +1,16 @@
 """Leases: how long what may never run twice at a time (`--stop-after`) goes on without a word of the leader.
 
 Pure. The node asks once a second; the shim of each run keeps the lease, and needs no daemon to end the run when it is
-over. When a leader may place such a replica again: core/losses.py. All instants here are of a clock that goes on while
-the machine sleeps.
+over. When a leader may place such a replica again: core/leader/node_loss.py. All instants here are of a clock that goes
+on while the machine sleeps.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from gpulayer.core.orders.follower import CURRENT_SECONDS
 from gpulayer.core.orders.messages import LeaseWanted
+from gpulayer.core.orders.subscriber import CURRENT_SECONDS
 from gpulayer.core.replica.messages import Order
 
 

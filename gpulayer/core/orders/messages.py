@@ -1,6 +1,7 @@
 """How a node learns what it shall run, and knows that it is current: what leader and nodes say to one another.
 
-Messages go over the peer link between a node and the leader; they are wire format (wire/peer.py makes bytes of them).
+Messages go over the peer link between a node and the leader; they are wire format (wire/peer/messages.py makes bytes of
+them).
 """
 
 from __future__ import annotations

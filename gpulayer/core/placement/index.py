@@ -17,10 +17,10 @@ from itertools import chain, compress, repeat
 from operator import is_not, xor
 from typing import TypeAlias, TypeVar
 
+from gpulayer.core.placement.demand import sample, seen_until, usual_work
 from gpulayer.core.placement.fit import Choice, DeviceKind, Free, fit, gpus_of, idle_milli_of, kind_of, left_of
 from gpulayer.core.placement.refusal import Refusal
 from gpulayer.core.placement.score import Score, Worth, together_milli
-from gpulayer.core.placement.usual import sample, seen_until, usual_work
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import Requirements

@@ -1,7 +1,8 @@
 """Which waiting replica goes where now, and for the others why not. Knows capacities and rules, not processes.
 
 plan() is a pure function of the state and the facts given with it; two leaders with the same state make the same plan,
-so a plan proposed twice after an election does no harm. It runs when something changed, not by a timer (leader.py).
+so a plan proposed twice after an election does no harm. It runs when something changed, not by a timer
+(core/leader/core.py).
 
 The queue is by priority, then by time of submission. A job that does not fit lets those behind it pass, within two
 bounds. On one node, the one nearest to having room for it, what it lacks there (GPUs, CPUs, memory or disk) is kept

@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
+from gpulayer.core.placement.demand import ROW_LENGTH
 from gpulayer.core.placement.fit import DeviceKind, could_use
-from gpulayer.core.placement.usual import ROW_LENGTH
 from gpulayer.model.ids import NodeId
 from gpulayer.model.job import Requirements
 from gpulayer.model.units import MILLI, format_gpus

@@ -1,7 +1,7 @@
 """The life of one attempt: when a run starts, is ready, is stopped, is followed by another, and what its end means.
 
-Pure: events in, effects out. Knows no processes, files or clocks; agent.py owns one `Lifecycle` per assignment and
-routes events to it, runtime/supervisor.py does what the effects say and tells what came of it.
+Pure: events in, effects out. Knows no processes, files or clocks; core/agent/core.py owns one `Lifecycle` per
+assignment and routes events to it, runtime/process/supervisor.py does what the effects say and tells what came of it.
 
     Launching ── RunStarted ──> Starting ── listener / alive 1 s ──> Ready <──> Unready
         │                          └──────────┬───────────────────────┘
@@ -11,7 +11,7 @@ routes events to it, runtime/supervisor.py does what the effects say and tells w
 
 With a health check (health.py), Ready also needs the check's verdict, and the check may stop an Unready run.
 
-What holds in every order of events (tests/core/replica/test_laws.py):
+What holds in every order of events (tests/core/replica/test_invariants.py):
 - a run is started only when no process of the one before is left (TreeGone), so at most one lives at any time;
 - a batch is never executed again once a process of it may have been (P4);
 - an endpoint is listed only while Ready (P5); whoever stops, loses or doubts a run takes it away in the same step;
@@ -953,8 +953,8 @@ def _end(
 
 
 def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> Owed | None:
-    """What the log must still hear of an attempt; agent.py says it again until the log shows it. `is_recalled`: the log
-    thinks that it has not begun."""
+    """What the log must still hear of an attempt; core/agent/core.py says it again until the log shows it.
+    `is_recalled`: the log thinks that it has not begun."""
     if not isinstance(life.phase, Ended):
         return ReportAccepted() if is_recalled and not outcome_known else None
     if not outcome_known and life.phase.refused is not None:

@@ -1,7 +1,7 @@
 """What the life cycle of a replica hears (events) and wants done (effects), for one attempt.
 
 The agent routes events to the attempt they are about and hands effects on with the attempt's id;
-runtime/supervisor.py does them.
+runtime/process/supervisor.py does them.
 """
 
 from __future__ import annotations

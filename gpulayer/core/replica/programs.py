@@ -1,8 +1,8 @@
 """Recognise well-known model servers and launchers in a job's command. Pure.
 
 One table serves three purposes: choosing GPU ids (gpu_ids.py), suggesting a health check, and warning about options
-that override CUDA_VISIBLE_DEVICES (traps.py). Only the command line is read, so a program that is started from a script
-file or in a container is not recognised.
+that override CUDA_VISIBLE_DEVICES (command_lint.py). Only the command line is read, so a program that is started from a
+script file or in a container is not recognised.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gpulayer.core.replica import traps
+from gpulayer.core.replica import command_lint
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Exit, Reason
 from gpulayer.model.units import format_duration
@@ -63,7 +63,7 @@ def reason_for_exit(exit: Exit, spec: JobSpec, job_name: str, warning: Reason | 
         return Reason(code="signal", text=f"signal {exit.signal_text} {after}", hint=hint)
     if exit.code is None:
         return _unknown(after)
-    trap = traps.after_exit(spec, exit)
+    trap = command_lint.after_exit(spec, exit)
     if exit.code == 0:
         return Reason(code="exit_zero", text=f"exit code 0 {after}", hint=str(trap or ""))
     cause = warning.hint if warning is not None and warning.code == "gpu_uuid_rejected" else trap
@@ -111,7 +111,7 @@ def left_in_background(exit: Exit, spec: JobSpec) -> Reason | None:
     """The warning for a run whose first process ended before the processes that it had started."""
     if not _has_left(exit):
         return None
-    trap = traps.after_exit(spec, exit) if exit.succeeded else None
+    trap = command_lint.after_exit(spec, exit) if exit.succeeded else None
     otherwise = "a run ends with its first process: end the script with `exec PROGRAM` or with `wait`, start no daemons"
     return Reason(code="left_background_processes", text=f"it left {_left(exit)}", hint=str(trap or otherwise))
 

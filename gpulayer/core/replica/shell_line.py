@@ -1,6 +1,7 @@
 """What a command says, read as a shell would read it, as far as that can be told without being one.
 
-Used for hints (traps.py) and to recognise known programs (programs.py). A command that cannot be parsed has no steps.
+Used for hints (command_lint.py) and to recognise known programs (programs.py). A command that cannot be parsed has no
+steps.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ from urllib.parse import quote, unquote
 from msgspec import Struct
 
 from gpulayer.model.errors import StorageFailed
-from gpulayer.model.places import default_data_dir
+from gpulayer.model.locations import default_data_dir
 from gpulayer.model.units import MILLI
 from gpulayer.shim.tree import printable
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.inventory import SeenProcess
+from gpulayer.core.agent.gpu_health import SeenProcess
 from gpulayer.model.inventory import Reading
 from gpulayer.shim import tree
 

@@ -1,7 +1,7 @@
 """The devices of this node at work: asks the driver every second, takes and keeps the host-wide locks, confirms that a
 device is free.
 
-What it all means is core/inventory.py's; here are the child that asks, /proc, the locks, and the time.
+What it all means is core/agent/gpu_health.py's; here are the child that asks, /proc, the locks, and the time.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.inventory import (
+from gpulayer.core.agent.gpu_health import (
     PROCESSES_NAMED,
     DevicesRead,
     Elsewhere,
@@ -35,7 +35,7 @@ from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Held, Hold
 from gpulayer.runtime.accelerators.device_users import DeviceUsers, pids_of, without_strange_pids
 from gpulayer.runtime.accelerators.nvml import NO_DRIVER, NvmlChild, PciGpu, driver_is_likely
 from gpulayer.runtime.accelerators.survey import cards_not_listed
-from gpulayer.runtime.looks import next_look_at
+from gpulayer.runtime.ticks import next_look_at
 
 log = structlog.get_logger()
 

@@ -2,8 +2,8 @@
 
 Two ways to ask the same child (nvml_child.py): `read_once` blocks and needs no event loop, for the command line;
 `NvmlChild` keeps the child between readings, for the daemon. Both give a Reading or a ReadingFailed that says what
-happened; what that means for a device is judged elsewhere (core/inventory.py). No timer runs here: who asks, decides
-when. `driver_is_likely` and `pci_gpus` look at files only, so that a host without a driver pays for no child.
+happened; what that means for a device is judged elsewhere (core/agent/gpu_health.py). No timer runs here: who asks,
+decides when. `driver_is_likely` and `pci_gpus` look at files only, so that a host without a driver pays for no child.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias, assert_never
 
 from gpulayer.model.inventory import DeviceProcess, DeviceReading, Reading, ReadingFailed
-from gpulayer.runtime.children import without_users_modules
+from gpulayer.runtime.process.child_env import without_users_modules
 
 Json: TypeAlias = dict[str, Any]
 

@@ -17,7 +17,7 @@ from typing import Any, Literal, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.inventory import (
+from gpulayer.core.agent.gpu_health import (
     DevicesRead,
     Elsewhere,
     ElsewhereSeen,

@@ -53,8 +53,8 @@ from gpulayer.core.cluster.commands import (
     UseKey,
     WithdrawUnaccepted,
 )
-from gpulayer.core.cluster.trust import key_id
-from gpulayer.core.leader import as_command
+from gpulayer.core.cluster.credentials import key_id
+from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId

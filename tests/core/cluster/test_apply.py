@@ -26,9 +26,9 @@ from gpulayer.core.cluster.commands import (
     RevokeToken,
     StopJob,
 )
-from gpulayer.core.cluster.endings import with_job
 from gpulayer.core.cluster.registry import DEVICES_TOLD_MAX
-from gpulayer.core.leader import as_command
+from gpulayer.core.cluster.termination import with_job
+from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.cluster import Replica
 from gpulayer.model.ids import JobId, NodeId, TokenId

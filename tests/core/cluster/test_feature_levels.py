@@ -9,20 +9,20 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.agreement import Decided
 from gpulayer.core.cluster.applied import Accepted, Rejected
 from gpulayer.core.cluster.commands import CreateCluster, RaiseFeatureLevel, RemoveNode, UpdateJob
 from gpulayer.core.cluster.feature_levels import REFUSAL_CODE, RETRY_DELAY, LevelRaiser, level_to_pin, rejection
+from gpulayer.core.replicated_state import Decided
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.features import Feature, features_needed
 from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.node_view import NodeSeen, Table
 from gpulayer.model.record import NodeFacts
-from gpulayer.model.seen import NodeSeen, Table
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.wire.codec import decode, encode, encode_large, parse
 from tests.core.cluster.states import Cluster, admit, capabilities, service, submit
 from tests.core.cluster.test_registry import founded, join, token
-from tests.core.test_agreement import alone
+from tests.core.test_replicated_state import alone
 
 N1, N2 = NodeId("n-n1"), NodeId("n-n2")
 CHECKED = replace(service(), check=HealthCheck(path="/health"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base
 from gpulayer.core.consensus.messages import (
@@ -16,7 +16,7 @@ from gpulayer.core.consensus.messages import (
     TimeoutNow,
     Unreachable,
 )
-from gpulayer.core.consensus.profile import Profile
+from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.ids import NodeId
 from tests.core.consensus.world import Disk, Machine, World
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.durable import Durable
 from gpulayer.core.consensus.election import Leadership
-from gpulayer.core.consensus.leading import Leading
+from gpulayer.core.consensus.leadership import Leading
 from gpulayer.core.consensus.messages import Appended
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant

@@ -28,7 +28,7 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Entry
 from gpulayer.core.consensus.messages import (
@@ -40,7 +40,7 @@ from gpulayer.core.consensus.messages import (
     RoleChanged,
     SendSnapshot,
 )
-from gpulayer.core.consensus.profile import Profile
+from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.ids import NodeId
 from tests.core.consensus.world import Machine, World
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from gpulayer.core.base import Tick
-from gpulayer.core.consensus.config import Config
+from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base, Entry, Log
 from gpulayer.core.consensus.messages import (
@@ -47,7 +47,7 @@ from gpulayer.core.consensus.messages import (
     Unreachable,
     VoteAnswered,
 )
-from gpulayer.core.consensus.profile import Profile
+from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
 

@@ -35,12 +35,12 @@ from gpulayer.core.gossip.messages import (
     SetSeeds,
     Warned,
 )
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
 from gpulayer.model.units import Instant
-from gpulayer.wire.gossip import HEAD_BYTES, decode, encode, size_of
+from gpulayer.wire.peer.gossip import HEAD_BYTES, decode, encode, size_of
 
 # A sealed packet's header and tag, and those of UDP and IP.
 OVERHEAD = 60 + 28

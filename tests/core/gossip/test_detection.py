@@ -25,7 +25,7 @@ from gpulayer.core.gossip.messages import (
     Vouch,
     Warned,
 )
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, IMPAIRED, Run
 from gpulayer.model.units import Instant

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gpulayer.core.gossip.members import PENDING_MAX, Members, News
 from gpulayer.core.gossip.messages import Alive, Dead, Suspect
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from gpulayer.core.gossip.probe import RELAYED_MAX, RELAYED_PER_ASKER_MAX, ROUNDS_MAX, Probes
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run

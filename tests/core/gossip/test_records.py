@@ -11,15 +11,15 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from msgspec.structs import replace
 
 from gpulayer.core.gossip.messages import Delta, Entry, Pull
-from gpulayer.core.gossip.profile import Profile
-from gpulayer.core.gossip.record_copy import ENTRIES_MAX, VALUE_BYTES_MAX, bytes_of
+from gpulayer.core.gossip.record_version import ENTRIES_MAX, VALUE_BYTES_MAX, bytes_of
 from gpulayer.core.gossip.records import SERIES_SECONDS_MAX, Applied, Records
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.model.record import RECORD_BYTES_MAX, RECORDS_BYTES_MAX
 from gpulayer.model.units import NEVER, Instant
-from gpulayer.wire.gossip import HEAD_BYTES, decode, encode, size_of
+from gpulayer.wire.peer.gossip import HEAD_BYTES, decode, encode, size_of
 
 PROFILE = Profile()
 NOW = Instant(1000.0)

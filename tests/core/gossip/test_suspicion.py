@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from gpulayer.core.gossip.messages import Suspect
-from gpulayer.core.gossip.profile import Profile
+from gpulayer.core.gossip.settings import Profile
 from gpulayer.core.gossip.suspicion import VOUCH_ECHO, Suspicion, Suspicions
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.apply import Accepted, apply, check
 from gpulayer.core.cluster.commands import CordonNode, DrainNode, LogEntry, ScaleJob, StopJob, StopReplica
-from gpulayer.core.leader import as_command
+from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import (
     PASSED_OVER_MAX,
     PLACEMENTS_MAX,

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from gpulayer.core.leader import as_command
-from gpulayer.core.placement import usual
+from gpulayer.core.leader.core import as_command
+from gpulayer.core.placement import demand
 from gpulayer.core.placement.plan import Planner, explain_job, obstacle, plan
 from gpulayer.model.ids import NodeId
 from tests.core.cluster.states import (
@@ -37,7 +37,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.fixture(autouse=True, scope="module")
 def usual_work_is_looked_at_often() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(usual, "LOOK_EVERY", 7)
+        patched.setattr(demand, "LOOK_EVERY", 7)
         yield
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gpulayer.core.replica import traps
+from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.programs import recognise
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.job import JobSpec
@@ -91,16 +91,16 @@ def test_a_mere_mention_is_not_recognised(command: str) -> None:
     ],
 )
 def test_a_known_server_without_a_check_gets_a_suggestion(command: str, options: str) -> None:
-    suggestion = traps.missing_check(service(command))
+    suggestion = command_lint.missing_check(service(command))
     assert suggestion is not None
     assert suggestion.instead == f"add {options}"
-    assert traps.missing_check(service(command, check=HealthCheck(path="/ready"))) is None
-    assert traps.missing_check(service(command, port=False)) is None
+    assert command_lint.missing_check(service(command, check=HealthCheck(path="/ready"))) is None
+    assert command_lint.missing_check(service(command, port=False)) is None
 
 
 @pytest.mark.parametrize("command", ["vllm bench serve", "vllm serve m --headless", "ollama pull m", "deepspeed a.py"])
 def test_a_command_that_serves_no_http_gets_no_suggestion(command: str) -> None:
-    assert traps.missing_check(service(command)) is None
+    assert command_lint.missing_check(service(command)) is None
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_a_command_that_serves_no_http_gets_no_suggestion(command: str) -> None:
     ],
 )
 def test_a_launcher_that_overrides_the_visible_devices_is_noted(command: str, named: str) -> None:
-    [trap] = traps.at_submit(service(command))
+    [trap] = command_lint.at_submit(service(command))
     assert named in trap.what
 
 
@@ -134,7 +134,7 @@ def test_a_launcher_that_overrides_the_visible_devices_is_noted(command: str, na
     ],
 )
 def test_a_launcher_that_keeps_the_visible_devices_is_not_noted(command: str) -> None:
-    assert traps.at_submit(service(command)) == ()
+    assert command_lint.at_submit(service(command)) == ()
 
 
 @given(

@@ -1,0 +1,50 @@
+"""Refuse a job spec that needs a higher feature level in the two cases where no command reaches this node's log: a dry
+run, and a request that would be forwarded to a leader too old to parse it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from starlette.routing import Route
+
+from gpulayer.api.http.backend import NodeFacade
+from gpulayer.core.cluster.feature_levels import rejection
+from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.features import SUPPORTED_LEVEL
+from gpulayer.model.job import JobSpec
+from gpulayer.wire.api.bodies import merged, parse_submit, parse_update, spec_from_json
+
+
+def require_level(node: NodeFacade, spec: JobSpec, level: int) -> None:
+    """Raise Refused if `spec` needs more than `level`."""
+    rejected = rejection(spec, level, node.table().nodes.values())
+    if rejected is not None:
+        raise Refused(rejected.message, hint=rejected.hint, code=rejected.code)
+
+
+def require_leader_support(node: NodeFacade, route: Route, body: bytes) -> None:
+    """Raise Refused if the request needs more than the leader supports. The leader would report an unknown key."""
+    parse = _SPEC_PARSERS.get(route.path)
+    if parse is None or not body or node.leader is None:
+        return
+    leader = node.table().nodes.get(node.leader)
+    if leader is None or leader.facts is None or leader.is_stale or leader.facts.supported_level >= SUPPORTED_LEVEL:
+        return
+    try:
+        spec = parse(body)
+    except InvalidRequest:
+        return  # the leader reports what is wrong with it
+    require_level(node, spec, leader.facts.supported_level)
+
+
+def _updated_spec(body: bytes) -> JobSpec:
+    """Apply an update to a minimal service, because this node may not have the job's own spec."""
+    request = parse_update(body)
+    minimal = {"name": "service", "kind": "service", "command": ["true"]}
+    return spec_from_json(merged(minimal, request.spec or request.changes or {}))
+
+
+_SPEC_PARSERS: dict[str, Callable[[bytes], JobSpec]] = {
+    "/v1/jobs": lambda body: parse_submit(body).spec,
+    "/v1/jobs/{job}/update": _updated_spec,
+}

@@ -1,0 +1,81 @@
+"""Which work holds a GPU that has failed, and when something is to be done about it. The leader's, and pure.
+
+By what is agreed of the nodes' devices. A device that recovers within moments costs nobody anything; what follows for
+the others is cluster's business (core/cluster/eviction.py).
+"""
+
+from __future__ import annotations
+
+from gpulayer.core.cluster.commands import DeviceFailed
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.ids import NodeId
+from gpulayer.model.node import Accelerator
+from gpulayer.model.replica import Assignment, Reason
+from gpulayer.model.units import NEVER, Duration, Instant
+
+# A driver that is loaded anew, or a GPU that is reset, is there again by then.
+PATIENCE_SECONDS = Duration(10.0)
+LOOKS_SECONDS = Duration(1.0)
+
+
+class DeviceFaults:
+    """GPUs that have failed, and since when it is known here."""
+
+    def __init__(self) -> None:
+        self._since: dict[NodeId, dict[str, Instant]] = {}
+        self._look_at: Instant = NEVER
+
+    @property
+    def deadline(self) -> Instant:
+        return self._look_at
+
+    def follow(self, before: ClusterState, after: ClusterState, now: Instant) -> None:
+        """A newer state is applied."""
+        if after.nodes is before.nodes:
+            return
+        for node_id, node in after.nodes.items():
+            if before.nodes.get(node_id) is not node:
+                known = self._since.pop(node_id, {})
+                failed = [device.uuid for device in node.capabilities.accelerators if device.fault]
+                if failed:
+                    self._since[node_id] = {uuid: known.get(uuid, now) for uuid in failed}
+                if failed or known or node_id not in before.nodes:
+                    self._look_at = min(self._look_at, now)
+        for node_id in self._since.keys() - after.nodes.keys():
+            del self._since[node_id]
+
+    def due(self, state: ClusterState, now: Instant) -> list[DeviceFailed]:
+        """What is to be committed now; again after a while, should it have come to nothing."""
+        if now < self._look_at:
+            return []
+        found = []
+        for job in state.jobs.values():
+            if not job.is_live or job.stopping is not None or not job.spec.requirements.gpus_milli:
+                continue
+            for replica in job.replicas:
+                for copy in replica.copies:
+                    if replica.outcome is None and copy.withdrawn is None and copy.node in state.nodes:
+                        reason = self._reason_to_leave(job, copy, state, now)
+                        if (reason is None) != (copy.device_fault is None):
+                            found.append(
+                                DeviceFailed(job=job.id, replica=replica.index, attempt=copy.attempt, reason=reason)
+                            )
+        self._look_at = Instant(now + LOOKS_SECONDS) if found or self._since else NEVER
+        return sorted(found, key=lambda each: (each.job, each.replica, each.attempt))
+
+    def _reason_to_leave(self, job: Job, copy: Assignment, state: ClusterState, now: Instant) -> Reason | None:
+        failed = self._since.get(copy.node)
+        if not failed or job.spec.on_gpu_fault == "keep":
+            return None
+        held = {share.uuid for share in copy.devices}
+        for device in state.nodes[copy.node].capabilities.accelerators:
+            is_due = device.uuid in held and failed.get(device.uuid, NEVER) + PATIENCE_SECONDS <= now
+            if is_due and _cannot_stay(job, device):
+                name = state.nodes[copy.node].name
+                return Reason(code="device_lost", text=f"{device.label} of {name} has failed: {device.unhealthy}")
+        return None
+
+
+def _cannot_stay(job: Job, device: Accelerator) -> bool:
+    """Nobody notices that a service moves; a batch loses what it has done, and may be near its end."""
+    return device.fault == "lost" or job.spec.kind == "service"

@@ -1,0 +1,283 @@
+"""Whose turn it is while a service is updated, and when that has failed. The leader's, and pure.
+
+At most `max_unavailable` replicas are replaced at a time, and the next ones only when these have been ready for
+`min_healthy_seconds`. What serves nobody ends at once, whatever else is under way: nobody misses it. Else the new copy
+is ready before the old one ends (duplicate_replicas.py). Where there is no room for both, the old one ends first, if
+another replica serves meanwhile, or there is no other.
+
+An instance of the new revision that exits, cannot be started or fails its health check causes a rollback. So does a
+changed check that fails on an instance which was adopted without a restart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from types import MappingProxyType
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas
+from gpulayer.model.check import CheckStatus
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.replica import Assignment, Reason
+from gpulayer.model.units import NEVER, Duration, Instant
+
+# A plan takes milliseconds. What has found no place after this needs the one of the copy that it replaces.
+ROOM_SECONDS = Duration(3.0)
+# A commit takes milliseconds; what has come to nothing after a second is said again.
+AGAIN_SECONDS = Duration(1.0)
+# Room on a node whose daemon restarts is waited for. What keeps a node closed for longer may last for days.
+AWAY_SECONDS = Duration(60.0)
+# A daemon that was restarted calls nothing ready before it has looked at it, and a busy host lets that wait.
+UNREADY_SECONDS = Duration(30.0)
+
+
+class Rollouts:
+    """The services that are updated, and how their copies are."""
+
+    def __init__(
+        self, *, fits_instead: Callable[[Job, Sequence[int]], bool], fits_beside: Callable[[Job, int], bool]
+    ) -> None:
+        """Both as the Planner's, of the newest state."""
+        self._fits_instead, self._fits_beside = fits_instead, fits_beside
+        self._updated: frozenset[JobId] = frozenset()
+        self._ready: dict[NodeId, dict[AttemptId, Instant]] = {}
+        """Of nodes that are heard, and since when it is known here."""
+        self._busy: dict[NodeId, frozenset[AttemptId]] = {}
+        self._idle: dict[NodeId, dict[AttemptId, Instant]] = {}
+        """Those that are neither ready nor busy, and from when on they are taken to serve nobody."""
+        self._failed: dict[NodeId, Mapping[AttemptId, Reason]] = {}
+        """Of which a run has ended by itself, or could not begin."""
+        self._checks: dict[NodeId, Mapping[AttemptId, CheckStatus]] = {}
+        self._without_place: dict[tuple[JobId, int, int], Instant] = {}
+        """By job, revision and replica, since when another copy is wanted and there is none."""
+        self._proposed: dict[JobId, tuple[object, Instant]] = {}
+        self._due_at: Instant = NEVER
+
+    @property
+    def deadline(self) -> Instant:
+        return self._due_at
+
+    def follow(self, before: ClusterState, after: ClusterState) -> None:
+        """A newer state is applied."""
+        if after.jobs is not before.jobs:
+            self._updated = frozenset(id for id, job in after.jobs.items() if job.rollout is not None and job.is_live)
+
+    def hear(
+        self,
+        node: NodeId,
+        now: Instant,
+        *,
+        attempts: frozenset[AttemptId],
+        ready: frozenset[AttemptId],
+        busy: frozenset[AttemptId],
+        backing_off: frozenset[AttemptId],
+        failed: Mapping[AttemptId, Reason],
+        checks: Mapping[AttemptId, CheckStatus] = MappingProxyType({}),
+    ) -> None:
+        """What its record says."""
+        was_ready, was_idle = self._ready.get(node, {}), self._idle.get(node, {})
+        self._ready[node] = {attempt: was_ready.get(attempt, now) for attempt in ready}
+        self._idle[node] = {
+            attempt: now if attempt in backing_off else was_idle.get(attempt, Instant(now + UNREADY_SECONDS))
+            for attempt in attempts - ready - busy
+        }
+        self._busy[node], self._failed[node], self._checks[node] = busy, failed, checks
+
+    def forget(self, node: NodeId) -> None:
+        """It is not heard any more."""
+        for known in (self._ready, self._busy, self._idle, self._failed, self._checks):
+            known.pop(node, None)
+
+    def due(self, state: ClusterState, now: Instant) -> list[ReplaceReplicas | EndRollout]:
+        """What is to be committed now."""
+        self._due_at = NEVER
+        found: list[ReplaceReplicas | EndRollout] = []
+        if not self._updated:
+            self._without_place, self._proposed = {}, {}
+            return found
+        wanted = set[tuple[JobId, int, int]]()
+        for id in sorted(self._updated):
+            job = state.jobs[id]
+            if job.stopping is not None:
+                continue
+            command = self._next(job, now, wanted)
+            if command is None:
+                # Whether there is room may change without a word to this one.
+                self._due_at = min(self._due_at, Instant(now + AGAIN_SECONDS))
+                continue
+            last, at = self._proposed.get(id, (None, now))
+            if last == command and now < at + AGAIN_SECONDS:
+                self._due_at = min(self._due_at, Instant(at + AGAIN_SECONDS))
+                continue
+            self._proposed[id] = command, now
+            self._due_at = min(self._due_at, Instant(now + AGAIN_SECONDS))
+            found.append(command)
+        self._without_place = {key: since for key, since in self._without_place.items() if key in wanted}
+        return found
+
+    def _next(self, job: Job, now: Instant, wanted: set[tuple[JobId, int, int]]) -> ReplaceReplicas | EndRollout | None:
+        rollout = job.rollout
+        assert rollout is not None
+        failed = self._failure(job) if rollout.back_to is not None else None
+        if failed is not None:
+            return EndRollout(job=job.id, revision=job.revision, failed=failed)
+        missed = {each.index for each in job.wanted if each.is_to_move and self._is_missed(job, each.index, now)}
+        # The planner may give them the room that another one makes. That does as well: else each waits for the other.
+        as_planned = _with_staying(job, missed)
+        under_way = held = 0
+        turn: list[Replica] = []
+        without_room: list[int] = []
+        for replica in job.wanted:
+            own = replica.assignment
+            if replica.outcome is not None:
+                continue
+            if own is None:
+                under_way += 1  # it is placed as the new revision
+            elif own.revision == job.revision:
+                under_way += not self._is_settled(job, own, now)
+            elif replica.index not in rollout.moving:
+                turn.append(replica)
+            else:
+                under_way += 1
+                held += replica.index in missed and self._is_ready(own)
+                if replica.is_to_move and self._needs_its_place(as_planned, replica, own, now, wanted):
+                    without_room.append(replica.index)
+        if without_room:
+            return self._replaced(job, without_room, stops_first=True)
+        if job.starts_together and turn:
+            every = [replica.index for replica in job.wanted if replica.outcome is None]
+            indexes = [replica.index for replica in turn]
+            return self._replaced(job, indexes, stops_first=True) if self._fits_instead(job, every) else None
+        idle = [replica.index for replica in turn if not self._serves(replica.assignment, now)]
+        if idle and self._fits_instead(job, idle):
+            return self._replaced(job, idle, stops_first=True)
+        turn.sort(key=lambda replica: not self._is_busy(replica.assignment))
+        if turn and self._is_busy(turn[0].assignment):
+            under_way -= held  # they wait for another one to be ready, which this one may never be
+        serving = [replica.index for replica in turn if replica.index not in idle]
+        # What finds no place may wait for days. Whether another one may end first is asked when there is no room.
+        waiting = [each.index for each in job.wanted if each.assignment is None and each.outcome is None]
+        if serving and waiting and not self._fits_instead(job, waiting[:1]):
+            under_way -= len(waiting)
+        begin = idle + serving[: max(0, rollout.max_unavailable - under_way - len(idle))]
+        if any(job.spec_of(replica.assignment.revision).runs_alone for replica in turn if replica.assignment):
+            # It ends as soon as it is its turn.
+            begin = [index for index in begin if not self._is_missed(job, index, now)]
+            begin = begin if self._fits_instead(job, begin) else []
+        if begin:
+            return self._replaced(job, begin, stops_first=False)
+        if not turn and not under_way:
+            return EndRollout(job=job.id, revision=job.revision)
+        return None
+
+    def _replaced(self, job: Job, replicas: list[int], *, stops_first: bool) -> ReplaceReplicas:
+        return ReplaceReplicas(
+            job=job.id, revision=job.revision, replicas=tuple(sorted(replicas)), stops_first=stops_first
+        )
+
+    def _failure(self, job: Job) -> Reason | None:
+        for replica in job.wanted:
+            for copy in replica.copies:
+                if copy.withdrawn is not None:
+                    continue
+                why = self._check_failure(job, copy)
+                if why is None and copy.revision == job.revision and not copy.was_adopted:
+                    why = self._failed.get(copy.node, {}).get(copy.id)
+                if why is not None:
+                    return Reason(code=why.code, text=f"replica {replica.index}: {why.text or why.code}")
+        return None
+
+    def _check_of(self, copy: Assignment) -> CheckStatus | None:
+        """Return the instance's check status, or None until its node has reported it for the instance's revision."""
+        status = self._checks.get(copy.node, {}).get(copy.id)
+        return status if status is not None and status.revision == copy.revision else None
+
+    def _has_passed_anywhere(self, job: Job) -> bool:
+        copies = (copy for replica in job.wanted for copy in replica.copies if copy.revision == job.revision)
+        return any(status is not None and status.stage == "healthy" for status in map(self._check_of, copies))
+
+    def _check_failure(self, job: Job, copy: Assignment) -> Reason | None:
+        """Also judges the instances of a superseded update, whose check may still be on trial."""
+        check, status = job.spec_of(copy.revision).check, self._check_of(copy)
+        if check is None or status is None:
+            return None
+        is_current = copy.revision == job.revision
+        if status.last is not None and status.failures >= check.unready_after:
+            if status.stage == "trial":
+                return Reason(code="check_rejected", text=f"the new check fails: {check.label}: {status.last.text}")
+            if is_current and not copy.was_adopted:
+                return Reason(code="check_failed", text=f"{check.label} is failing: {status.last.text}")
+        is_new_check = is_current and copy.was_adopted and job.has_changed_check
+        if is_new_check and status.start_timed_out and not self._has_passed_anywhere(job):
+            return Reason(code="check_rejected", text=f"{check.label} did not pass within the start timeout")
+        return None
+
+    def _is_settled(self, job: Job, copy: Assignment, now: Instant) -> bool:
+        """It has been ready for long enough. What was gone back to is not doubted."""
+        assert job.rollout is not None
+        if job.rollout.back_to is None:
+            return True
+        check = self._check_of(copy)
+        if job.has_changed_check and (check is None or check.stage == "trial"):
+            return False
+        if copy.was_adopted:
+            # An instance that was failing before the update must not hold it up, once the check is known to work.
+            is_healthy = check is not None and check.stage == "healthy"
+            return not job.has_changed_check or is_healthy or self._has_passed_anywhere(job)
+        ready_at = self._ready.get(copy.node, {}).get(copy.id)
+        if ready_at is None or (check is not None and check.failures):
+            return False
+        settled_at = Instant(ready_at + job.rollout.min_healthy_seconds)
+        if settled_at > now:
+            self._due_at = min(self._due_at, settled_at)
+        return settled_at <= now
+
+    def _needs_its_place(
+        self, job: Job, replica: Replica, own: Assignment, now: Instant, wanted: set[tuple[JobId, int, int]]
+    ) -> bool:
+        """No other copy of it has found a place; it would if this one ended, and nobody is left without service."""
+        if not self._serves(own, now):
+            return self._fits_instead(job, [replica.index])
+        key = job.id, job.revision, replica.index
+        wanted.add(key)
+        since = self._without_place.setdefault(key, now)
+        if now < since + ROOM_SECONDS:
+            self._due_at = min(self._due_at, Instant(since + ROOM_SECONDS))
+            return False
+        if now < since + AWAY_SECONDS and self._fits_beside(job, replica.index):
+            return False
+        return not self._is_missed(job, replica.index, now) and self._fits_instead(job, [replica.index])
+
+    def _is_missed(self, job: Job, index: int, now: Instant) -> bool:
+        """Nobody else would serve without it, or too many are missing already."""
+        assert job.rollout is not None
+        others = [each.assignment for each in job.wanted if each.index != index and each.outcome is None]
+        if job.rollout.max_unavailable > len(others) or not self._serves(job.replicas[index].assignment, now):
+            return False
+        # What is busy may as well hang: it stands in for its like, and not for one that is ready.
+        has_its_like = self._is_busy(job.replicas[index].assignment) and any(map(self._is_busy, others))
+        has_stand_in = has_its_like or any(map(self._is_ready, others))
+        return others.count(None) >= job.rollout.max_unavailable or not has_stand_in
+
+    def _is_ready(self, copy: Assignment | None) -> bool:
+        return copy is not None and copy.id in self._ready.get(copy.node, ())
+
+    def _is_busy(self, copy: Assignment | None) -> bool:
+        return copy is not None and copy.id in self._busy.get(copy.node, ())
+
+    def _serves(self, copy: Assignment | None, now: Instant) -> bool:
+        """Unless it is known not to: of a node that is not heard, or has not told of it yet, nothing is."""
+        return copy is not None and now < self._idle.get(copy.node, {}).get(copy.id, NEVER)
+
+
+def _with_staying(job: Job, indexes: Collection[int]) -> Job:
+    """As if these replicas asked for no other place."""
+    replicas = tuple(
+        replace(each, assignment=replace(each.assignment, leaving=False))
+        if each.assignment is not None and each.index in indexes
+        else each
+        for each in job.replicas
+    )
+    return replace(job, replicas=replicas)

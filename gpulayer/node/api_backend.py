@@ -1,0 +1,410 @@
+"""The node, as the HTTP handlers see it: api.facade.NodeFacade, of what the parts of the daemon know and do."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Collection, Mapping
+from contextlib import AbstractAsyncContextManager
+from hashlib import sha256
+from pathlib import Path
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gpulayer.api.http.backend import AuditReport, LogMember, LogStatus, PeerAnswer
+from gpulayer.core.agent.core import Agent
+from gpulayer.core.cluster.applied import Accepted
+from gpulayer.core.cluster.commands import Command
+from gpulayer.core.cluster.feature_levels import REFUSAL_CODE, rejection
+from gpulayer.core.placement.plan import Planner, Verdict
+from gpulayer.core.views.node_table import make_table
+from gpulayer.model import ids
+from gpulayer.model.check import CheckStatus
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.errors import GpulayerError, Refused, Unreachable
+from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.member import DISK_LOW
+from gpulayer.model.node_view import Table
+from gpulayer.model.replica import ReplicaStatus
+from gpulayer.node.config import Config
+from gpulayer.node.leader.placeable import Placeable
+from gpulayer.node.leader.planning import Planning
+from gpulayer.node.membership.certificates import Certificates
+from gpulayer.node.membership.wipe import note_left
+from gpulayer.node.node_context import Place
+from gpulayer.node.raft.raft_server import error_of
+from gpulayer.node.worker.host_audit import audit_host
+from gpulayer.node.worker.node_record import OwnRecord
+from gpulayer.runtime.accelerators.devices import Devices
+from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.observe.lag import LagMonitor
+from gpulayer.runtime.process.supervisor import Supervisor
+from gpulayer.runtime.storage.data_dir import DataDir
+from gpulayer.runtime.storage.event_store import EventStore
+from gpulayer.runtime.watch import Watch
+from gpulayer.wire.peer.messages import RequestHead
+
+log = structlog.get_logger()
+
+# A shim answers `quit` at once; one that hangs must not keep the daemon.
+LEAVE_SECONDS = 15.0
+# Two elections.
+HAND_OVER_SECONDS = 3.0
+HAND_OVER_AGAIN_SECONDS = 0.3
+
+
+class Facade:
+    def __init__(
+        self,
+        *,
+        config: Config,
+        data: DataDir,
+        place: Place,
+        own_record: OwnRecord,
+        placeable: Placeable,
+        planning: Planning,
+        certificates: Certificates,
+        agent: Agent,
+        supervisor: Supervisor,
+        devices: Devices,
+        events: EventStore,
+        view: Watch[int],
+        lag: LagMonitor,
+    ) -> None:
+        """`view`: rises with every change of what is shown."""
+        self.node_id: NodeId = data.node_id
+        self.node_name = config.name
+        self.started_at_utc = time.time()
+        self.events = events
+        self.stop_requested = trio.Event()
+        self.is_ready = False
+        self.has_left = False
+        self._config, self._data, self._place = config, data, place
+        self._own_record, self._placeable, self._planning = own_record, placeable, planning
+        self._certificates, self._agent, self._supervisor, self._devices = certificates, agent, supervisor, devices
+        self._view, self._lag = view, lag
+        self._observed: tuple[ClusterState, int, ClusterState] | None = None
+
+    # --- what is known --------------------------------------------------------------------------------------------
+
+    @property
+    def leads(self) -> bool:
+        return self._place.leads or self._is_stuck
+
+    @property
+    def _is_stuck(self) -> bool:
+        """Its disk has failed, and nobody else has a vote: what it knows is all that is agreed, and stays so."""
+        return self._place.voter.failed is not None and self._place.voter.is_alone
+
+    @property
+    def has_log(self) -> bool:
+        return self._place.has_log
+
+    async def read(self) -> None:
+        if not self._is_stuck:
+            await self._place.voter.read()
+
+    @property
+    def age_seconds(self) -> float:
+        return self._place.voter.age_seconds
+
+    def log_status(self) -> LogStatus | None:
+        voter = self._place.voter
+        agreement, store = voter.agreement, voter.store
+        if agreement is None or store is None:
+            return None
+        consensus, stats, now = agreement.consensus, store.stats(), trio.current_time()
+        return LogStatus(
+            role="failed" if voter.failed is not None else consensus.role,
+            last_index=consensus.log.last,
+            last_term=consensus.log.last_term,
+            members={
+                node: LogMember(
+                    match=progress.durable,  # what it has only received is gone with its daemon
+                    answered_seconds_ago=now - progress.acked_at if progress.acked_at is not None else None,
+                )
+                for node, progress in consensus.followers.items()
+            },
+            remarks=self._place.leading.members.explain() if self._place.leading is not None else {},
+            first_index=stats.first_index,
+            snapshot_index=stats.snapshot_index,
+            last_write_seconds=stats.last_commit_seconds,
+            waiting_write_seconds=stats.oldest_pending_seconds,
+        )
+
+    @property
+    def disowned(self) -> str:
+        return self._place.mesh.disowned if self._place.mesh is not None else ""
+
+    @property
+    def running_here(self) -> int:
+        return sum(status.state != "ended" for status in self._agent.statuses().values())
+
+    def end_all_here(self) -> None:
+        assert self.disowned, "its leader says what runs here"
+        if self._place.following is not None:
+            self._place.following.forget_orders()
+
+    async def host_answers(self, node: NodeId) -> bool:
+        return await self._place.host_answers(node)
+
+    def has_vote(self, node: NodeId) -> bool:
+        return node in self.state.voters | self.state.outgoing
+
+    @property
+    def state(self) -> ClusterState:
+        return self._place.voter.last_known
+
+    @property
+    def observed_state(self) -> ClusterState:
+        """The state, with every node as it is seen now: what a node says of itself is committed a little later."""
+        state, view = self.state, self._view.value
+        made = self._observed
+        if made is None or made[0] is not state or made[1] != view:
+            nodes = dict(state.nodes)
+            for id, node in state.nodes.items():
+                facts = self._own_record.facts() if id == self.node_id else self._place.record(id).facts
+                if facts is not None and facts.capabilities != node.capabilities:
+                    nodes[id] = replace(node, capabilities=facts.capabilities)
+            made = self._observed = state, view, replace(state, nodes=nodes)
+        return made[2]
+
+    @property
+    def leader(self) -> NodeId | None:
+        return self._place.leader
+
+    @property
+    def leader_name(self) -> str:
+        if self._place.leads:
+            return self.node_name if not self.not_ready else ""
+        table = self.table()
+        return table.nodes[table.leader].name if table.leader is not None else ""
+
+    @property
+    def ca_pem(self) -> str:
+        return self._certificates.ca_pem
+
+    def table(self) -> Table:
+        if self._place.mesh is not None:
+            table = self._place.mesh.table()
+        else:
+            table = make_table(
+                own=self.node_id,
+                members={},
+                records={self.node_id: self._own_record.now()},
+                registry={id: node.name for id, node in self.state.nodes.items()},
+                now=trio.current_time(),
+                heard_at=trio.current_time(),
+                is_isolated=False,
+                leader=self.node_id if self._place.leads else None,
+            )
+        own = table.nodes.get(self.node_id)
+        if own is None:
+            return table
+        # What is said here is heard by gossip a moment later.
+        record = self._own_record.now()
+        fresh = replace(own, name=self.node_name, facts=record.facts, load=record.load, replicas=record.replicas)
+        nodes = {**table.nodes, self.node_id: fresh}
+        # Who has begun to vote just now may end before it has told everybody; it stands in the log.
+        if electors := self._place.voter.electors:
+            wrong = [node for node in nodes.values() if node.is_voter != (node.id in electors)]
+            nodes |= {node.id: replace(node, is_voter=not node.is_voter) for node in wrong}
+        return replace(table, nodes=nodes)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        found = [*self._config.warnings, *self._supervisor.warnings, *self._devices.warnings]
+        if self._devices.inventory.gpu_detect == "error":
+            found += self._devices.inventory.undetected
+        voter, following = self._place.voter, self._place.following
+        if voter.failed is not None:
+            found.append(f"voter: storage failed: {voter.failed.message}")
+        elif voter.leads and voter.store is not None and voter.store.disk_low:
+            found.append(f"the disk of {self._data.path} is nearly full: nothing new is accepted until there is room")
+        elif self._says_of_itself(DISK_LOW):
+            found.append(
+                f"the disk of {self._data.path} is nearly full: nothing new is placed here until there is room"
+            )
+        found += [f"voter: this node has no vote: {text}" for text in sorted({*voter.objections.values()})]
+        if following is not None:
+            found += following.warnings
+        if self._place.mesh is not None:
+            found += self._place.mesh.warnings
+        return tuple(found)
+
+    def _says_of_itself(self, flag: int) -> bool:
+        own = self._place.mesh.gossip.member(self.node_id) if self._place.mesh is not None else None
+        return own is not None and bool(own.flags & flag)
+
+    @property
+    def not_ready(self) -> str:
+        voter = self._place.voter
+        if voter.failed is not None and self._is_stuck:
+            return f"storage failed: {voter.failed.message}"
+        return "" if self.is_ready else "starting"
+
+    @property
+    def version_of_view(self) -> int:
+        return self._view.value
+
+    async def wait_for_change(self, seen: int) -> int:
+        return await self._view.wait_for(lambda version: version > seen)
+
+    def statuses(self) -> Mapping[AttemptId, ReplicaStatus]:
+        if self._place.mesh is None:
+            return self._agent.statuses()
+        found: dict[AttemptId, ReplicaStatus] = {}
+        for node in self._place.mesh.table().nodes.values():
+            if not node.is_self:
+                found.update({attempt: replica.status for attempt, replica in node.replicas.items()})
+        return found | self._agent.statuses()
+
+    def history(self, attempt: AttemptId) -> tuple[tuple[float, str], ...]:
+        now = trio.current_time()
+        return tuple((now - at, text) for at, text in self._agent.history(attempt))
+
+    def check_status(self, attempt: AttemptId) -> CheckStatus | None:
+        return self._supervisor.check_status(attempt)
+
+    def placeable(self) -> Mapping[NodeId, str]:
+        return self._placeable.now()
+
+    async def when_placed(self, attempt: AttemptId) -> tuple[Verdict, ...] | None:
+        return await self._place.voter.when_placed(attempt)
+
+    @property
+    def planner(self) -> Planner:
+        return self._planning.planner
+
+    def verified_seconds_ago(self) -> float:
+        return self._supervisor.listeners_checked_seconds_ago()
+
+    def sandbox(self, attempt: AttemptId) -> Path:
+        return self._supervisor.sandbox_path(attempt)
+
+    def log_dir(self, attempt: AttemptId) -> Path:
+        return self._supervisor.log_dir(attempt)
+
+    def store_stats(self) -> object:
+        store = self._place.voter.store
+        return store.stats() if store is not None else None
+
+    def counters(self) -> Mapping[str, int]:
+        of_peers = self._place.mesh.counters() if self._place.mesh is not None else {}
+        return {**of_peers, **self._planning.counters()}
+
+    def loop_lag_seconds(self, part: float) -> float:
+        return self._lag.quantile(part)
+
+    # --- time and chance ------------------------------------------------------------------------------------------
+
+    def now_utc(self) -> float:
+        return time.time()
+
+    def cluster_time_utc(self) -> float:
+        return self._place.voter.now_utc()
+
+    def new_job_id(self) -> JobId:
+        return ids.job_id(secrets.token_bytes(8))
+
+    def new_token(self) -> tuple[str, str, str]:
+        secret = "gpl_" + secrets.token_urlsafe(32)
+        return "t-" + secrets.token_hex(4), secret, sha256(secret.encode()).hexdigest()
+
+    def new_secret(self) -> bytes:
+        return secrets.token_bytes(32)
+
+    # --- what is asked for ----------------------------------------------------------------------------------------
+
+    def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:
+        if self._place.bulk is None:
+            raise Unreachable("this node speaks to no other one", hint="it is starting, or it is a private node")
+        return self._place.bulk.ask(node, head)
+
+    async def propose(self, command: Command) -> Accepted:
+        try:
+            return await self._place.voter.propose(command)
+        except Refused as error:
+            # The log does not know the nodes' versions, so its refusal cannot name them.
+            if error.code == REFUSAL_CODE and (
+                named := rejection(command, self.state.feature_level, self.table().nodes.values())
+            ):
+                raise error_of(named) from None
+            raise
+
+    async def hand_over(self) -> None:
+        voter = self._place.voter
+        agreement = voter.agreement
+        if agreement is None:
+            return
+        if agreement.consensus.config.electors == {self.node_id}:
+            await self._give_the_vote_away(agreement.consensus.config.learners)
+        with trio.move_on_after(HAND_OVER_SECONDS):
+            while voter.standing.value.role == "leader":
+                if self.node_id in agreement.consensus.config.voters:
+                    voter.hand_over()  # declined while one is under way, and given up where the successor is busy
+                with trio.move_on_after(HAND_OVER_AGAIN_SECONDS):
+                    await voter.standing.wait_for(lambda standing: standing.role != "leader")
+            while self._place.leads:
+                await self.wait_for_change(self._view.value)
+            return
+        raise Refused(
+            f"{self.node_name} leads the cluster, and no other node could take over within {HAND_OVER_SECONDS:g} s",
+            hint="gpulayer cluster status shows who votes, and who is missing",
+        )
+
+    async def recover(self) -> None:
+        await self._place.voter.recover()
+
+    async def _give_the_vote_away(self, standbys: frozenset[NodeId]) -> None:
+        """The only voter, to a node that has its log."""
+        error: GpulayerError = Refused(
+            f"{self.node_name} has the log of the cluster, and no other node is there that has it",
+            hint="gpulayer cluster status shows who stands by. If the others are gone for good, leaving would end the "
+            "cluster: stop the jobs and the daemon, and remove its data directory",
+        )
+        # One that leaves at the same time would take it with it, and nobody could agree on anything any more.
+        for standby in sorted(standbys & self.state.nodes.keys() - self.leaving()):
+            try:
+                await self._place.voter.change_members(frozenset({standby}), standbys - {standby} | {self.node_id})
+                return
+            except Refused:
+                continue
+        raise error
+
+    def leaving(self) -> Collection[NodeId]:
+        return self._placeable.leaving()
+
+    def keep_empty(self, node: NodeId, seconds: float) -> None:
+        self._placeable.keep_empty(node, seconds)
+
+    async def audit(self) -> AuditReport:
+        return await audit_host(
+            data_dir=self._data.path,
+            orders=lambda: tuple(self._place.orders.values()),
+            statuses=self._agent.statuses,
+            now_utc=self.now_utc,
+            gpu_processes=lambda: self._devices.inventory.processes,
+        )
+
+    def note_left(self) -> str:
+        if self._place.mesh is None or self._place.leads:
+            return ""
+        self.has_left, path = True, self._data.path
+        try:
+            note_left(path)
+        except OSError as error:
+            log.warning("leave.not_noted", path=str(path), reason=error.strerror)
+            return f"the cluster's keys and log stay on {self.node_name} ({error.strerror}): remove {path} by hand"
+        return ""
+
+    async def leave(self) -> None:
+        # Released is the log's word; the shims are still being told to go, and one that is not told stays.
+        with trio.move_on_after(LEAVE_SECONDS):
+            await self._supervisor.wait_for_nothing()
+        if self._place.mesh is not None and self.has_left:
+            await self._place.mesh.leave()
+            failpoint("leave.after_goodbye")
+        self.stop_requested.set()

@@ -1,0 +1,122 @@
+"""This node's certificate while it runs: in time a new one, also when the node is called by another name.
+
+The leader issues them; the founder of a cluster its first one. The key pair stays; what is served changes with the
+file.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from ipaddress import ip_address
+from ssl import SSLContext
+
+import structlog
+import trio
+
+from gpulayer.core.orders.messages import OrderStamp
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import NodeId
+from gpulayer.node.config import Config
+from gpulayer.node.node_context import Place
+from gpulayer.runtime.pki import x509
+from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.ticks import next_look
+from gpulayer.wire.peer.messages import CertificateGiven, CertificateWanted
+
+log = structlog.get_logger()
+
+LOOKS_SECONDS = 6 * 3600.0
+# And twice as long each time: a name that is another node's is never given.
+ASKED_AGAIN_SECONDS = 1.0
+
+
+class Certificates:
+    def __init__(self, *, node: NodeId, config: Config, files: TrustFiles, place: Place) -> None:
+        self.files = files
+        self._node, self._config, self._place = node, config, place
+        self._tls: SSLContext | None = None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """What others call this node, for its certificate."""
+        names = [self._config.advertise, self._config.name]
+        if not ip_address(self._config.bind).is_unspecified:
+            names.append(self._config.bind)
+        return x509.checked_names(tuple(dict.fromkeys(names)))
+
+    @property
+    def ca_pem(self) -> str:
+        """Of the cluster's authority; empty where it has none yet."""
+        if not self.files.exist:
+            return ""
+        try:
+            return self.files.ca_path.read_text("ascii")
+        except OSError:
+            return ""
+
+    def api_tls(self) -> SSLContext:
+        """What the API is served with now. StorageFailed."""
+        if self._tls is None:
+            self._tls = self.files.server_context(ask_for_client_certificate=False)
+        return self._tls
+
+    async def run(self) -> None:
+        """Looks for good whether there has to be a new one, once the node has its place."""
+        pause = ASKED_AGAIN_SECONDS
+        while True:
+            try:
+                held = await trio.to_thread.run_sync(partial(self.files.read, self._node, may_be_expired=True))
+                if x509.needs_renewal(held.certificate_pem, self.names):
+                    await self._ask()
+                    await trio.sleep(pause)
+                    pause = min(2 * pause, LOOKS_SECONDS)
+                    continue
+            except GpulayerError as error:
+                log.warning("certificate.not_looked_at", reason=error.message)
+            pause = ASKED_AGAIN_SECONDS
+            await trio.sleep(LOOKS_SECONDS)
+
+    async def _ask(self) -> None:
+        """As soon as somebody leads."""
+        while (leader := self._place.leader) is None:
+            await next_look(ASKED_AGAIN_SECONDS)
+        self._place.send(leader, CertificateWanted(public_key_pem=self.files.public_key_pem(), names=self.names))
+
+    def certify_self(self, state: ClusterState) -> None:
+        """Where the log lies here and nobody else votes on it: its own certificate, where there is none yet or it does
+        not do any more. StorageFailed."""
+        authority = state.authority
+        assert authority is not None
+        if self.files.exist:
+            held = self.files.read(self._node, may_be_expired=True)
+            is_ours = held.ca_certificate_pem == authority.certificate_pem
+            if is_ours and not x509.needs_renewal(held.certificate_pem, self.names):
+                if held.key_ring.version < state.key_ring.version:
+                    self.files.write_key_ring(state.key_ring)
+                return
+        keys = x509.new_key_pair()
+        self.files.write(
+            certificate_pem=x509.issue(
+                authority, self._node, state.cluster_id, keys.public_pem, self.names, member_as_of=OrderStamp.of(state)
+            ),
+            private_key_pem=keys.private_pem,
+            ca_certificate_pem=authority.certificate_pem,
+            key_ring=state.key_ring,
+        )
+
+    async def take(self, given: CertificateGiven) -> None:
+        """By the leader, as asked."""
+        try:
+            await trio.to_thread.run_sync(self.files.replace_certificate, given.certificate_pem)
+            await self._use()
+            log.info("certificate.renewed", names=x509.names_of(given.certificate_pem))
+        except GpulayerError as error:
+            log.warning("certificate.not_taken", reason=error.message)
+
+    async def _use(self) -> None:
+        """What the files hold now, from the next handshake on."""
+        contexts = await trio.to_thread.run_sync(self.files.contexts)
+        if self._place.mesh is not None:
+            self._place.mesh.use_contexts(contexts)
+        self._tls = None

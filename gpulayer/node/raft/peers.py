@@ -1,0 +1,250 @@
+"""Between this node's copy of the log and the other members': who is heard, and when there is a copy here at all.
+
+A leader that wants this node to have the log begins to send it, and so it is made; it is thrown away when this node is
+no member any more. A node whose disk was set back is not listened to, and hears so.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+
+import structlog
+import trio
+from msgspec.structs import asdict, replace
+
+from gpulayer.core.consensus.configuration import Config
+from gpulayer.core.consensus.messages import Append, Appended, Message, SendSnapshot
+from gpulayer.core.consensus.rollback_guard import DiskHeld, Mark, Marks
+from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.ids import NodeId
+from gpulayer.model.member import Run
+from gpulayer.node.raft.raft_server import Voter
+from gpulayer.runtime.net.frame_stream import FrameStream
+from gpulayer.runtime.net.raft_links import Outside, VoterLinks
+from gpulayer.runtime.storage.data_dir import atomic_write
+from gpulayer.runtime.ticks import next_look
+from gpulayer.wire.peer.messages import SnapshotTold
+
+log = structlog.get_logger()
+
+LOOKS_SECONDS = 5.0
+# A leader speaks to each member four times a second. Whoever has heard of another leader and none of its entries for so
+# long, and has no vote, was taken out while it was away.
+UNHEARD_SECONDS = 30.0
+# For so long after its last leader a cluster counts as going on: it may be electing the next.
+LED_SECONDS = 30.0
+
+
+def cluster_lives() -> Refused:
+    return Refused(
+        "this node was restored from a backup, and the cluster that it is of goes on, with all it has done since",
+        hint="it can join again like a new host: gpulayer token create --join, on a member, prints the command; add "
+        "--abandon-state to it. If nobody leads there, gpulayer cluster recover on a member loses least; here, it "
+        "goes on from the backup all the same, and what was done since is lost",
+        code="cluster_lives",
+    )
+
+
+class LogLinks:
+    """`run` it once there are peers."""
+
+    def __init__(
+        self,
+        voter: Voter,
+        *,
+        path: Path,
+        open_stream: Callable[[NodeId], Awaitable[FrameStream]],
+        note: Callable[[bool, int], None],
+        has_leader: Callable[[], bool],
+        heard: Callable[[Run], None] = lambda run: None,
+        is_restored: bool = False,
+        note_needless: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`path`: where what others have promised is remembered. `note`: makes it durable that there is a log here (or
+        not), and how many other nodes have it. `has_leader`: whether this node's orders are current. `heard`: is told
+        whose message has come. `is_restored`: the log here came out of a backup, and nobody else has it.
+        `note_needless`: makes it durable that its cluster goes on without it."""
+        self._voter, self._path, self._note, self._has_leader = voter, path, note, has_leader
+        self._tell_heard = heard
+        self._marks = Marks(_read(path))
+        self._written = dict(self._marks.known)
+        self._is_restored, self._note_needless = is_restored, note_needless
+        self._is_needless = trio.Event()
+        """The cluster that the backup is of goes on."""
+        self._looks_unheard = 0
+        """In a row, with a leader and no word of its log. Not seconds, in which this process may have stood still."""
+        self._looks_unled = math.inf
+        """Since it last had a leader."""
+        self._was_member = False
+        self._is_opening = False
+        self.distrusted: dict[NodeId, str] = {}
+        """Whose disk is not to be believed, and why."""
+        self._spoken_in = 0
+        """The generation that the links which stand were opened in."""
+        self._generation = 0
+        """Of the cluster, by the word of whoever sends us the log."""
+        self._epochs: dict[NodeId, int] = {}
+        """Of the runs that were heard last."""
+        self._runs = trio.Event()
+        self._nursery: trio.Nursery | None = None
+        self.links = VoterLinks(
+            Outside(
+                open_stream=open_stream,
+                disk=self._disk,
+                objection=self._objection,
+                heard=self._heard,
+                refused=partial(voter.unreachable, refused=True),
+                judged=voter.judged,
+                snapshot=self._snapshot,
+            )
+        )
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """For good."""
+        async with trio.open_nursery() as self._nursery:
+            await self._nursery.start(self.links.run)
+            if self._voter.agreement is not None:
+                self.members_changed(self._voter.agreement.consensus.config, True)
+            self._nursery.start_soon(self._end_if_needless)
+            self._runs.set()
+            task_status.started()
+            while True:
+                await next_look(LOOKS_SECONDS)
+                await self._remember()
+                self._looks_unheard = self._looks_unheard + 1 if self._has_leader() else 0
+                self._looks_unled = 0 if self._has_leader() else self._looks_unled + 1
+                if self._is_surplus():
+                    await self._voter.discard()
+
+    async def serve(self, run: Run, stream: FrameStream) -> None:
+        """A link that another member has opened, perhaps before this runs; until its end."""
+        await self._runs.wait()
+        await self.links.serve(run, stream)
+
+    async def _end_if_needless(self) -> None:
+        await self._is_needless.wait()
+        self._note_needless()
+        raise cluster_lives()
+
+    def may_refuse(self, generation: int) -> bool:
+        """Whether the log here may outlast one of that later generation, which could be a backup's. Their greeting
+        settles it; to obey its orders before would end what the backup does not know."""
+        own = self._disk()
+        return own.is_led and 0 < own.generation < generation
+
+    def members_changed(self, config: Config, has_log: bool) -> None:
+        """Of the log, as it stands in it."""
+        own, generation = self._voter.own, self._voter.disk.generation
+        if self._spoken_in and generation and generation != self._spoken_in:
+            self.links.drop()  # those that stand are of before, and nobody would ask again
+        self._spoken_in = generation
+        if own in config.members:
+            self._was_member = True
+            self._note(True, len(config.members) - 1)
+        elif not has_log:
+            self._was_member = False
+            self._note(False, 0)
+        if self._nursery is not None:
+            self.links.keep(config.members - {own})
+            self._marks.keep(config.members)
+
+    def _is_surplus(self) -> bool:
+        agreement = self._voter.agreement
+        if agreement is None or self._voter.failed is not None:
+            return False
+        is_unheard = self._looks_unheard * LOOKS_SECONDS > UNHEARD_SECONDS
+        return agreement.is_surplus(was_member=self._was_member, is_unheard=is_unheard)
+
+    # --- what others say ----------------------------------------------------------------------------------------------
+
+    def _objection(self, run: Run, disk: DiskHeld) -> str:
+        text = self._judged(run, disk)
+        if text:
+            self.distrusted[run.node] = text
+            return text
+        self.distrusted.pop(run.node, None)
+        if self._epochs.get(run.node) != run.epoch:
+            self._epochs[run.node] = run.epoch
+            self._voter.restarted(run.node)
+        return ""
+
+    def _disk(self) -> DiskHeld:
+        has_log = self._voter.has_log
+        is_led = has_log and (self._has_leader() or self._looks_unled * LOOKS_SECONDS <= LED_SECONDS)
+        return replace(self._voter.disk, is_restored=self._is_restored and has_log, is_led=is_led)
+
+    def _judged(self, run: Run, disk: DiskHeld) -> str:
+        own, agreement = self._disk(), self._voter.agreement
+        if own.is_needless_beside(disk):
+            self._is_needless.set()
+        if disk.is_needless_beside(own):
+            return self._marks.objection(run.node, disk, own=own, is_elector=False)
+        if own.is_outdated_by(disk):
+            assert self._nursery is not None, "it runs"
+            log.warning("voter.outdated", reason="the cluster was recovered without this node's log")
+            self._nursery.start_soon(partial(self._voter.discard, keeps_copy=True, older_than=disk.generation))
+        self._generation = max(self._generation, disk.generation)
+        electors = agreement.consensus.config.electors if agreement is not None else frozenset()
+        return self._marks.objection(run.node, disk, own=own, is_elector=run.node in electors)
+
+    def _heard(self, run: Run, message: Message) -> None:
+        self._marks.heard(run.node, run.epoch, message)
+        self._tell_heard(run)
+        if self._has_leader():
+            self._looks_unled = 0
+        if isinstance(message, Appended):
+            self._is_restored = False  # another one has it now
+        if isinstance(message, Append):
+            self._looks_unheard = 0
+            if not self._voter.has_log and not self._is_opening:
+                assert self._nursery is not None, "it runs"
+                self._is_opening = True
+                self._nursery.start_soon(self._open)
+        self._voter.hear(run.node, message)
+
+    async def _open(self) -> None:
+        """An empty log, for a leader that wants this node to have it."""
+        try:
+            self._note(True, 1)  # durable before anything is promised
+            await self._voter.open(founds=False, generation=self._generation)
+            log.info("voter.follows_the_log")
+        except GpulayerError as error:
+            log.error("voter.not_opened", reason=error.message, hint=error.hint)
+            await trio.sleep(LOOKS_SECONDS)
+        finally:
+            self._is_opening = False
+
+    async def _snapshot(self, run: Run, told: SnapshotTold, blob: bytes) -> bool:
+        return await self._voter.take_snapshot(run.node, told.term, told.session, blob)
+
+    async def send_snapshot(self, wanted: SendSnapshot, blob: bytes) -> bool:
+        told = SnapshotTold(term=wanted.term, session=wanted.session, size=len(blob))
+        return await self.links.send_snapshot(wanted.to, told, blob)
+
+    # --- what is remembered -------------------------------------------------------------------------------------------
+
+    async def _remember(self) -> None:
+        known = dict(self._marks.known)
+        if known == self._written:
+            return
+        try:
+            document = {node: asdict(mark) for node, mark in known.items()}
+            await trio.to_thread.run_sync(atomic_write, self._path, json.dumps(document).encode())
+            self._written = known
+        except OSError as error:
+            log.warning("voters.not_remembered", path=str(self._path), reason=error.strerror)
+
+
+def _read(path: Path) -> dict[NodeId, Mark]:
+    """Who forgets what others have promised is only less strict with them."""
+    try:
+        return {NodeId(node): Mark(**mark) for node, mark in json.loads(path.read_bytes()).items()}
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, TypeError, AttributeError) as error:
+        log.warning("voters.forgotten", path=str(path), reason=str(error))
+        return {}

@@ -1,0 +1,149 @@
+"""Who has the log, looked after by the leader: what core/leader/voter_selection.py finds due is asked of consensus, and
+nothing else is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import cast
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gpulayer.core.leader.voter_selection import (
+    LOOK_INTERVAL,
+    Candidate,
+    ChangeCommitted,
+    ChangeDeclined,
+    ChangeVoters,
+    Follower,
+    Looked,
+    View,
+    Voters,
+    VotersEvent,
+    VoterWish,
+)
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import NodeId
+from gpulayer.model.member import MemberState
+from gpulayer.model.node_view import NodeSeen, NodeState, Table
+from gpulayer.node.raft.raft_server import Voter
+from gpulayer.runtime.drive import now
+from gpulayer.runtime.ticks import next_look
+
+log = structlog.get_logger()
+
+# A joint configuration is left behind as soon as it is committed: two rounds.
+CHANGED_SECONDS_MAX = 10.0
+LOOKS_SECONDS_MIN = 0.1
+_BY_GOSSIP: Mapping[NodeState, MemberState] = {
+    "alive": "alive",
+    "suspect": "suspect",
+    "unsupervised": "dead",
+    "silent": "dead",
+    "lost": "dead",
+    "left": "left",
+}
+
+
+class Members:
+    """`run` it while this node leads."""
+
+    def __init__(
+        self,
+        voter: Voter,
+        *,
+        table: Callable[[], Table],
+        leaving: Callable[[], Collection[NodeId]],
+        distrusted: Callable[[], Collection[NodeId]],
+    ) -> None:
+        """`leaving`: who is about to leave the cluster. `distrusted`: whose disk holds less than it has promised."""
+        self._voter, self._table, self._leaving, self._distrusted = voter, table, leaving, distrusted
+        self._core: Voters | None = None
+
+    def explain(self) -> Mapping[NodeId, str]:
+        """Of each node that does not vote, why; of each voter that should not be one, what keeps it."""
+        return self._core.explain() if self._core is not None else {}
+
+    async def run(self) -> None:
+        """For good."""
+        self._core = core = Voters(self._voter.own, now())
+        while True:
+            view = self._view()
+            if view is not None:
+                for change in core.step(Looked(view=view), now()):
+                    core.step(await self._changed(change), now())
+                self._hand_over_if_in_trouble(view)
+            if core.deadline - now() > LOOKS_SECONDS_MIN:
+                await next_look(LOOK_INTERVAL)
+            else:
+                await trio.sleep(LOOKS_SECONDS_MIN)
+
+    async def _changed(self, change: ChangeVoters) -> VotersEvent:
+        log.info("members.change", kind=change.kind, voters=sorted(change.voters), reason=change.why)
+        try:
+            await self._voter.change_members(change.voters, change.learners)
+            with trio.fail_after(CHANGED_SECONDS_MAX):
+                await self._voter.state.wait_for(
+                    lambda state: (
+                        not state.outgoing and (state.voters, state.standbys) == (change.voters, change.learners)
+                    )
+                )
+        except (GpulayerError, trio.TooSlowError) as error:
+            log.info("members.not_changed", reason=str(error) or "it takes too long")
+            return ChangeDeclined()
+        return ChangeCommitted()
+
+    def _hand_over_if_in_trouble(self, view: View) -> None:
+        """A leader whose disk takes nothing more leaves it to another one whose disk does."""
+        trouble = self._voter.trouble
+        able = [
+            node.id
+            for node in view.nodes
+            if node.id in view.config.voters - {self._voter.own} and node.state == "alive" and not node.conditions
+        ]
+        if trouble and able:
+            log.warning("leader.hands_over", reason=trouble)
+            self._voter.hand_over(min(able))
+
+    def _view(self) -> View | None:
+        agreement = self._voter.agreement
+        if agreement is None or not self._voter.leads:
+            return None
+        consensus, state = agreement.consensus, agreement.state
+        seen, distrusted = self._table().nodes, self._distrusted()
+        followers = {
+            node: Follower(
+                silent_since=progress.acked_at if progress.acked_at is not None else progress.since,
+                caught_up_since=progress.caught_up_since,
+                lag=max(0, consensus.commit - progress.match),
+                is_distrusted=node in distrusted,
+            )
+            for node, progress in consensus.followers.items()
+        }
+        config = consensus.config
+        if any(node not in followers for node in config.members - {self._voter.own}):
+            return None
+        leaving = self._leaving()
+        nodes = [_candidate(node.id, node.name, seen.get(node.id)) for node in state.nodes.values()]
+        return View(
+            config=config,
+            is_changing=config.is_joint or consensus.log.config_index > consensus.commit,
+            has_majority=consensus.has_quorum or config.is_alone,
+            nodes=tuple(replace(node, state="left") if node.id in leaving else node for node in nodes),
+            followers=followers,
+        )
+
+
+def _candidate(id: NodeId, name: str, seen: NodeSeen | None) -> Candidate:
+    if seen is None:
+        return Candidate(id=id, name=name, state=None)
+    facts = seen.facts
+    return Candidate(
+        id=id,
+        name=name,
+        wish=cast(VoterWish, facts.voter) if facts is not None else "auto",
+        labels=facts.capabilities.labels if facts is not None else (),
+        state=None if facts is None and not seen.is_self else _BY_GOSSIP[seen.state],
+        conditions=seen.conditions,
+    )

@@ -1,0 +1,324 @@
+"""`gpulayer up`, from the configuration to a daemon that runs, and from its end to an exit code.
+
+What can be refused is refused first; then this node's place is found (a new cluster, the one it is of, or one that it
+asks to be let into), and what a daemon works on is opened, and closed after it.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import secrets
+import signal
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from random import Random
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gpulayer.api.http.server import BoundSockets, bind_sockets
+from gpulayer.core.consensus.settings import Profile
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import NodeId
+from gpulayer.model.locations import SOCKET_NAME
+from gpulayer.model.node import Capabilities
+from gpulayer.node.api_backend import Facade
+from gpulayer.node.config import Config, UpOptions, load_config
+from gpulayer.node.daemon import SHUTDOWN_SECONDS, Daemon
+from gpulayer.node.membership.advertise import note_own_address, own_address
+from gpulayer.node.membership.join import Applicant, join, keep, way_in
+from gpulayer.node.membership.wipe import forget_cluster_if_left
+from gpulayer.node.raft.raft_server import TRAILING_ENTRIES, Outside, Voter
+from gpulayer.node.sd_notify import ServiceNotifier
+from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
+from gpulayer.runtime.accelerators.survey import DriverAsked, survey
+from gpulayer.runtime.host.detect import detect_host
+from gpulayer.runtime.host.load import DiskRoom
+from gpulayer.runtime.net.handshake import ask_to_join
+from gpulayer.runtime.net.peer_sockets import PeerSockets, bind_peer_sockets
+from gpulayer.runtime.observe.logging_setup import configure_logs
+from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.storage.data_dir import (
+    ABANDONED,
+    DataDir,
+    Membership,
+    atomic_write,
+    check_cluster,
+    membership,
+    open_data_dir,
+)
+from gpulayer.runtime.storage.event_store import open_event_store
+from gpulayer.runtime.storage.local_run_dirs import end_shims
+from gpulayer.runtime.storage.raft_store import LogDamaged
+from gpulayer.runtime.timing import consensus_profile
+
+log = structlog.get_logger()
+
+
+def run(options: UpOptions) -> int:
+    """`gpulayer up`: returns the exit code, or raises a GpulayerError that says why it could not start."""
+    # A signal that the caller blocked would never end us.
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    config = load_config(options, os.environ, uid=os.getuid())
+    # Whatever the caller's is: nobody else may write where the data directory lies, and we ourselves always may.
+    os.umask(0o077)
+    configure_logs(config.log_format)
+    notifier = ServiceNotifier(os.environ)
+    return trio.run(_main, config, notifier)
+
+
+async def _main(config: Config, notifier: ServiceNotifier) -> int:
+    # What can be refused without touching anything comes first: no half start.
+    declared_accelerators(config.accelerators, node_id=NodeId("n-0"))
+    with (
+        open_data_dir(config.data_dir, abandon_state=config.abandon_state) as data,
+        bind_sockets(unix_path=data.path / SOCKET_NAME, host=config.bind, port=config.api_port) as sockets,
+        _peer_sockets(config, data) as peers,
+    ):
+        for text in data.warnings:
+            log.warning("data_dir.changed", text=text)
+        if config.abandon_state:
+            await trio.to_thread.run_sync(_end_what_was_abandoned, data.path)
+        forget_cluster_if_left(data.path)
+        if peers is not None and way_in(config, data) == "join":
+            notifier.send("STATUS=asking to be let into the cluster")
+            config = await _join(config, data, peers.port)
+        if config.advertise:
+            note_own_address(config.advertise, data.path)
+        else:
+            config = replace(config, advertise=await own_address(config, data.path))
+        return await run_node(_named(config, data), data, sockets, peers, notifier, beside=_stop_on_signal)
+
+
+def _end_what_was_abandoned(data_dir: Path) -> None:
+    """Nobody would look after it any more, and its GPUs would stay taken."""
+    for path in sorted(data_dir.glob(f"{ABANDONED}*")):
+        if ended := end_shims(path):
+            log.warning("data_dir.runs_ended", path=str(path), replicas=ended)
+
+
+@contextmanager
+def _peer_sockets(config: Config, data: DataDir) -> Iterator[PeerSockets | None]:
+    """Where any port will do it is the one of the last start, if that is free: there the others look for this node, and
+    when all of them were killed nobody else could tell them where it is."""
+    if config.peer_port is None:
+        yield None
+        return
+    # Of a wildcard both families, where there are both.
+    hosts = ("0.0.0.0", "::") if config.bind == "::" else (config.bind,)
+    path = data.path / "peer-port"
+    last = _port_in(path)
+    with ExitStack() as stack:
+        bound = None
+        if last and config.peer_port == 0:
+            try:
+                bound = stack.enter_context(bind_peer_sockets(hosts, last))
+            except GpulayerError as error:
+                text = f"{error.message}, where the other nodes know this one; it takes another port"
+                log.warning("peer_port.changed", text=text, hint="a fixed --peer-port keeps it")
+        bound = bound or stack.enter_context(bind_peer_sockets(hosts, config.peer_port))
+        if bound.port != last:
+            try:
+                atomic_write(path, b"%d\n" % bound.port)
+            except OSError as error:  # on a full disk too replicas are looked after (P10)
+                log.warning("peer_port.not_written", path=str(path), reason=error.strerror)
+        yield bound
+
+
+def _port_in(path: Path) -> int:
+    """0: none that can be used."""
+    try:
+        port = int(path.read_bytes()[:8])
+    except (OSError, ValueError):
+        return 0
+    return port if 0 < port < 65536 else 0
+
+
+async def _join(config: Config, data: DataDir, peer_port: int) -> Config:
+    assert config.join_token is not None
+    keys = TrustFiles(data.path).key_to_join_with()
+    applicant = Applicant(
+        node=data.node_id,
+        name=config.name,
+        name_is_derived=config.name_is_derived,
+        advertise=config.advertise,
+        peer_port=peer_port,
+        bind=config.bind,
+        api_names=(config.name,),
+        capabilities=await trio.to_thread.run_sync(_surveyed, config, data.path),
+        keys=keys,
+    )
+    joined = await join(applicant, config.seeds, config.join_token, rng=Random(secrets.randbits(64)), ask=ask_to_join)
+    keep(data, joined, keys)
+    return replace(config, name=joined.accepted.name, advertise=joined.advertise)
+
+
+def _surveyed(config: Config, data_dir: Path) -> Capabilities:
+    """What this host has, for the request to be let in. Its daemon looks again."""
+    found = survey(
+        DriverAsked(),
+        data_dir=data_dir,
+        declared=config.accelerators,
+        excluded=config.devices_excluded,
+        foreign_processes=config.foreign_processes,
+    )
+    host = detect_host(data_dir)
+    return Capabilities(
+        accelerators=tuple(each.device for each in found.devices if each.state != "excluded"),
+        cpus_milli=config.cpus_milli or host.cpus_milli,
+        memory_mib=config.memory_mib or host.memory_mib,
+        labels=config.labels,
+        undetected=(*host.undetected, *found.undetected),
+        gpu_detect=found.gpu_detect,
+        drivers=tuple(
+            sorted({**declared_drivers(config.accelerators), **dict(host.drivers), **dict(found.drivers)}.items())
+        ),
+        disk_mib=host.disk_mib,
+        disk_usable_mib=config.disk_mib or DiskRoom(host.disk_free_mib).mib,
+        volumes=config.volumes,
+        numa=host.numa,
+    )
+
+
+def _named(config: Config, data: DataDir) -> Config:
+    """With the name that the cluster knows this node by."""
+    member = membership(data.path)
+    # Who has the log alone agrees to its new name itself.
+    may_rename = member is not None and member.is_voter and not member.copies and not config.name_is_derived
+    if member is not None and member.name and member.name != config.name and not may_rename:
+        if not config.name_is_derived:
+            text = (
+                f"its configuration (`name`, or --name) calls this node {config.name}; its cluster knows it as "
+                f"{member.name}, and so it stays. Say {member.name} there, or nothing; for another name "
+                "gpulayer leave, and join again with it"
+            )
+            log.warning("name.not_taken", text=text)
+            config = replace(config, warnings=(*config.warnings, text))
+        config = replace(config, name=member.name)
+    return config
+
+
+async def run_node(
+    config: Config,
+    data: DataDir,
+    sockets: BoundSockets,
+    peers: PeerSockets | None,
+    notifier: ServiceNotifier,
+    *,
+    beside: Callable[[Facade], Awaitable[None]],
+) -> int:
+    """A node, from its log to its end. `beside` runs as long as it does, and says when it is to stop. `peers`: None for
+    a node that is alone for good."""
+    assert config.advertise, "found by now"
+    member = membership(data.path)
+    events = await open_event_store(data.path / "events.db")
+    voter = Voter(
+        data.path / "log.db",
+        own=data.node_id,
+        epoch=data.epoch,
+        cluster_id=member.cluster_id if member is not None else "",
+        outside=Outside(now_utc=time.time, on_events=events.add, before_snapshot=events.flush),
+        snapshot_every=config.snapshot_every,
+        disk_free_min_mib=config.disk_free_min_mib,
+        profile=consensus_profile(Profile(trailing=TRAILING_ENTRIES)),
+    )
+    try:
+        if member is None or member.is_voter:
+            await _open_log(voter, data, member)
+        if voter.has_log and voter.missing:
+            then = "the other voters give it again"
+            if voter.is_alone:
+                then = "it goes on without: look whether what was asked for last is there"
+                config = replace(config, warnings=(*config.warnings, f"{voter.missing}; {then}"))
+            hint = f"{then}; look at the disk and at the kernel's log (dmesg)"
+            log.error("voter.log_shortened", reason=voter.missing, hint=hint)
+        daemon = Daemon(config, data, voter, events, _raise_open_files_limit())
+        await _run_daemon(daemon, sockets, peers, notifier, beside)
+    finally:
+        await _closed(voter.close)
+        await _closed(events.close)
+    forget_cluster_if_left(data.path)
+    log.info("daemon.stopped")
+    return 0
+
+
+async def _open_log(voter: Voter, data: DataDir, member: Membership | None) -> None:
+    """What was there, or the first log of a new cluster. One that is lost, or damaged, is no end where others have it
+    too. Nor is one whose last entries are missing: where it was the only one that counts, those that stand by may have
+    them; where nobody else has it a host that starts nothing at all would be the greater loss."""
+    has_others = member is not None and member.copies > 0
+    damage = ""
+    try:
+        await voter.open(founds=not has_others)
+        damage = voter.missing if has_others and voter.is_alone else ""
+    except LogDamaged as error:
+        if not has_others:
+            raise
+        damage = error.message
+    if member is None or (voter.cluster_id == member.cluster_id and not damage):
+        return
+    if not has_others or voter.cluster_id:
+        check_cluster(data, voter.cluster_id)
+    log.error(
+        "voter.log_lost",
+        path=str(data.path / "log.db"),
+        reason=damage or "it is not there",
+        hint="this node votes no more until the others have put another in its place; its replicas go on. Where it was "
+        "the only one that voted: gpulayer cluster recover, on a node that stands by",
+    )
+    await voter.discard(is_lost=True, keeps_copy=bool(damage))
+
+
+async def _run_daemon(
+    daemon: Daemon,
+    sockets: BoundSockets,
+    peers: PeerSockets | None,
+    notifier: ServiceNotifier,
+    beside: Callable[[Facade], Awaitable[None]],
+) -> None:
+    refused: list[GpulayerError] = []
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(beside, daemon.facade)
+            await daemon.run(sockets, peers, notifier)
+            nursery.cancel_scope.cancel()
+    except* GpulayerError as group:
+        # Words for a person, such as a full disk that the node cannot be entered on; not a crash.
+        refused = _leaves(group)
+    if refused:
+        raise refused[0]
+
+
+def _leaves(group: BaseExceptionGroup[GpulayerError]) -> list[GpulayerError]:
+    found: list[GpulayerError] = []
+    for each in group.exceptions:
+        found += _leaves(each) if isinstance(each, BaseExceptionGroup) else [each]
+    return found
+
+
+async def _closed(close: Callable[[], Awaitable[None]]) -> None:
+    with trio.CancelScope(shield=True, deadline=trio.current_time() + SHUTDOWN_SECONDS):
+        await close()
+
+
+async def _stop_on_signal(node: Facade) -> None:
+    """SIGHUP too, which is the end of the terminal that it was started in; unless nohup has said to ignore it."""
+    wanted = [signal.SIGTERM, signal.SIGINT]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        wanted.append(signal.SIGHUP)
+    with trio.open_signal_receiver(*wanted) as received:
+        async for number in received:
+            log.info("daemon.signalled", signal=signal.Signals(number).name)
+            node.stop_requested.set()
+
+
+def _raise_open_files_limit() -> tuple[int, int]:
+    """Three descriptors a replica. Returns the limits there were, which the runs get back."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < hard:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    return soft, hard

@@ -1,0 +1,229 @@
+"""What this node publishes of itself: what it has, what runs on it, how busy it is.
+
+Into gossip for everybody, and to the leader's plans where it leads itself. A change is told at once, and
+again with the next one where gossip could not take it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import structlog
+import trio
+
+from gpulayer import __version__
+from gpulayer.core.cluster.feature_levels import level_to_pin
+from gpulayer.core.leader.node_loss import HostsJudged
+from gpulayer.model.address import Address
+from gpulayer.model.errors import StorageFailed
+from gpulayer.model.features import SUPPORTED_LEVEL
+from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.node import Capabilities
+from gpulayer.model.record import Load, MarkedNode, NodeFacts, NodeRecord, ReplicaRecord
+from gpulayer.model.replica import ReplicaStatus
+from gpulayer.node.config import Config
+from gpulayer.node.node_context import Place
+from gpulayer.runtime.accelerators.declared import declared_drivers
+from gpulayer.runtime.accelerators.devices import Devices
+from gpulayer.runtime.accelerators.nvml import PciGpu
+from gpulayer.runtime.accelerators.survey import cards_of_other_vendors
+from gpulayer.runtime.host.detect import Host
+from gpulayer.runtime.host.load import DiskRoom, LoadMeter, disk_free_mib
+from gpulayer.runtime.storage.data_dir import pin_level, pinned_level
+from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.watch import Watch
+from gpulayer.wire.peer.record import changes, entries_of
+
+log = structlog.get_logger()
+
+# A change of the record waits so long for others that come with it: a replica's start is three within milliseconds.
+PUBLISH_SECONDS = 0.02
+LOAD_SECONDS = 10.0
+# A network's file system answers in milliseconds, or hangs for minutes.
+VOLUME_SECONDS_MAX = 0.5
+# Threads that a file system holds: each look at it leaves one behind until there are so many.
+VOLUME_LOOKS_MAX = 8
+# Polled only during an upgrade, until this node has pinned the level that it supports.
+PIN_POLL_SECONDS = 0.5
+PIN_RETRY_SECONDS = 10.0
+
+
+class OwnRecord:
+    """`run` it; whoever changes something of it calls `say`."""
+
+    def __init__(
+        self,
+        *,
+        node: NodeId,
+        config: Config,
+        data_dir: Path,
+        host: Host,
+        cards: list[PciGpu],
+        devices: Devices,
+        statuses: Callable[[], Mapping[AttemptId, ReplicaStatus]],
+        place: Place,
+        on_said: Callable[[], None],
+    ) -> None:
+        """`cards`: that the kernel sees. `statuses`: of what runs here. `on_said`: the record may have changed."""
+        self.api_address: Address | None = None
+        """Where this node serves its API to others."""
+        self._node, self._config, self._data_dir = node, config, data_dir
+        self._host, self._cards, self._devices = host, cards, devices
+        self._statuses, self._place, self._on_said = statuses, place, on_said
+        self._load: Load | None = None
+        self._room = DiskRoom(host.disk_free_mib)
+        self._declared_drivers = declared_drivers(config.accelerators)
+        self._looks = trio.CapacityLimiter(VOLUME_LOOKS_MAX)
+        self._volumes: tuple[tuple[str, str], ...] = ()
+        """Of those of the configuration the ones that are there."""
+        self._said: Watch[int] = Watch(0)
+        self._pinned_level = pinned_level(data_dir)
+
+    async def pin(self, level: int) -> None:
+        """Pin a feature level in the data directory, then publish it. Raises StorageFailed."""
+        if level > self._pinned_level:
+            await trio.to_thread.run_sync(pin_level, self._data_dir, level)
+            self._pinned_level = level
+            self.say()
+
+    async def _pin_supported_levels(self) -> None:
+        """Pin each feature level as soon as every member supports it."""
+        place = self._place
+        while self._pinned_level < SUPPORTED_LEVEL and place.mesh is not None:
+            # Without current assignments, the registry known here may lack members.
+            is_current = place.following is not None and place.following.is_current
+            level = max(place.state.feature_level, level_to_pin(place.mesh.table()) if is_current else 0)
+            try:
+                await self.pin(level)
+            except StorageFailed as error:
+                log.warning("feature_level.not_pinned", reason=error.message, hint=error.hint)
+                await trio.sleep(PIN_RETRY_SECONDS)
+            await next_look(PIN_POLL_SECONDS)
+
+    def say(self) -> None:
+        """It may have changed."""
+        self._said.set(self._said.value + 1)
+        self._on_said()
+
+    def capabilities(self) -> Capabilities:
+        host, inventory = self._host, self._devices.inventory
+        return Capabilities(
+            accelerators=inventory.accelerators,
+            cpus_milli=self._config.cpus_milli or host.cpus_milli,
+            memory_mib=self._config.memory_mib or host.memory_mib,
+            labels=self._config.labels,
+            undetected=(
+                *host.undetected,
+                *inventory.undetected,
+                *cards_of_other_vendors(self._cards, inventory.accelerators),
+            ),
+            gpu_detect=inventory.gpu_detect,
+            # The module's own version, where the library does not tell: after an upgrade they may differ.
+            drivers=tuple(sorted({**self._declared_drivers, **dict(host.drivers), **dict(inventory.drivers)}.items())),
+            disk_mib=host.disk_mib,
+            disk_usable_mib=self._config.disk_mib or self._room.mib,
+            volumes=self._volumes,
+            gpus_excluded=len(inventory.excluded),
+            numa=host.numa,
+        )
+
+    def facts(self) -> NodeFacts:
+        hosts = self._place.leading.hosts if self._place.leading is not None else HostsJudged()
+        return NodeFacts(
+            name=self._config.name,
+            advertise=self._config.advertise,
+            capabilities=self.capabilities(),
+            api=self.api_address,
+            gpulayer_version=__version__,
+            is_voter=self._place.voter.is_elector,
+            voter=self._config.voter,
+            warnings=(*self._config.warnings, *self._devices.warnings),
+            marked=self._marked(),
+            hosts_up=tuple(sorted(hosts.up)),
+            hosts_silent=tuple(sorted(hosts.silent)),
+            supported_level=SUPPORTED_LEVEL,
+            pinned_level=self._pinned_level,
+        )
+
+    def _marked(self) -> tuple[MarkedNode, ...]:
+        nodes = self._place.state.nodes if self._place.leading is not None else {}
+        return tuple(
+            MarkedNode(node=id, marks=node.shown_marks, blocks=node.blocks)
+            for id, node in sorted(nodes.items())
+            if node.shown_marks or node.blocks
+        )
+
+    def now(self) -> NodeRecord:
+        replicas = {}
+        orders = self._place.orders
+        for attempt, status in self._statuses().items():
+            order = orders.get(attempt)
+            if order is None:
+                continue  # a leftover that is being ended
+            replicas[attempt] = ReplicaRecord(
+                status=status,
+                job_name=order.job_name,
+                kind=order.spec.kind,
+                revision=order.assignment.revision,
+                devices=order.assignment.devices,
+                cpus_milli=order.assignment.cpus_milli,
+                memory_mib=order.assignment.memory_mib,
+                disk_mib=order.assignment.disk_mib,
+            )
+        return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)
+
+    async def run(self) -> None:
+        """Publishes what has changed. For good."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._measure_load)
+            nursery.start_soon(self._pin_supported_levels)
+            seen = -1
+            while True:
+                seen = await self._said.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
+                self._publish()
+                self.tell_leader()
+                await trio.sleep(PUBLISH_SECONDS)
+
+    def tell_leader(self) -> None:
+        """Where this node leads itself its plans go by the record, which no gossip brings."""
+        if self._place.leading is not None:
+            self._place.leading.node_said(self._node, self.facts(), self._statuses(), is_heard=True)
+
+    def _publish(self) -> None:
+        mesh = self._place.mesh
+        if mesh is None:
+            return
+        record = self.now()
+        entries = entries_of(facts=record.facts, load=record.load, replicas=record.replicas.values())
+        # Against what gossip took, so that what was too large once is tried again.
+        changed = changes(mesh.gossip.record(self._node), entries)
+        if changed:
+            mesh.publish(changed)
+
+    async def _measure_load(self) -> None:
+        meter = LoadMeter(self._data_dir)
+        while True:
+            await next_look(LOAD_SECONDS)
+            self._load = meter.look()
+            free_mib = disk_free_mib(self._data_dir)
+            if free_mib is not None:
+                self._room.look(free_mib, sum(order.assignment.disk_mib for order in self._place.orders.values()))
+            await self.look_at_volumes()
+            # Also without news, which costs no traffic: so no change that went untold lasts longer than this.
+            self.say()
+
+    async def look_at_volumes(self) -> None:
+        """Which of them are there. A file system that hangs takes its own along, and nothing else."""
+        there = set()
+
+        async def look(name: str, path: str) -> None:
+            if await trio.to_thread.run_sync(os.path.isdir, path, abandon_on_cancel=True, limiter=self._looks):
+                there.add(name)
+
+        with trio.move_on_after(VOLUME_SECONDS_MAX):
+            async with trio.open_nursery() as nursery:
+                for name, path in self._config.volumes:
+                    nursery.start_soon(look, name, path)
+        self._volumes = tuple((name, path) for name, path in self._config.volumes if name in there)

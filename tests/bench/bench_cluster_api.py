@@ -1,0 +1,339 @@
+"""What agreeing costs several daemons, and for how long nobody can when the leader is gone.
+
+    python -m tests.bench.bench_cluster_api latency|throughput|kill|power|handover|hang|idle [--nodes 3] [--turns 20]
+
+As root: each daemon has a host of its own (network namespaces), all on one disk. The last line is JSON, in seconds
+unless its name says otherwise; beside what is written stands what the disk takes for a bare sync, measured in turns,
+and beside latency and idle what etcd takes on the same hosts, where it is installed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import socket
+import statistics
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from http.client import HTTPException
+from pathlib import Path
+
+from gpulayer.client.exchange import connectable
+from tests.bench import etcd
+from tests.bench.bench_log_commit import bare_fsync
+from tests.bench.etcd import read_answer
+from tests.hosts.chaos import wait_until_all_vote
+from tests.hosts.hosts import Cluster, Node
+from tests.integration.daemon import wait_for
+
+CLIENTS = 64
+# 200: it was done by the leader before, whose answer nobody has heard.
+DONE = (200, 201)
+JOB = b'{"kind": "batch", "command": ["true"], "cpus": 100000}'
+"""Accepted, and placed nowhere: what runs would be measured too."""
+
+
+@contextmanager
+def cluster_of(nodes: int) -> Iterator[Cluster]:
+    with tempfile.TemporaryDirectory(dir=os.environ.get("BENCH_DIRECTORY")) as directory:
+        cluster = Cluster(Path(directory), nodes)
+        try:
+            cluster.start()
+            wait_until_all_vote(cluster)
+            yield cluster
+        finally:
+            cluster.close()
+
+
+def leader_of(cluster: Cluster, *, but: Node | None = None) -> Node:
+    def found() -> Node | None:
+        for node in cluster.running():
+            if node is not but:
+                name = node.call("GET", "/v1/cluster")["leader"]
+                return next((each for each in cluster.nodes if each.name == name and each is not but), None)
+        return None
+
+    return wait_for(found, 20)
+
+
+class Caller:
+    """One connection that stays open, as a client's. It writes and reads bytes, and no more: it is the daemon that is
+    measured."""
+
+    def __init__(self, node: Node) -> None:
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._socket.settimeout(30)
+        with connectable(str(node.socket)) as path:
+            self._socket.connect(path)
+        self.last = ""
+
+    def submit(self, key: str = "") -> int:
+        status, answer = self._call("/v1/jobs", JOB, key)
+        if status == 201:
+            self.last = answer.partition(b'"id":')[2].split(b'"')[1].decode()
+        return status
+
+    def cancel_last(self) -> None:
+        """So that no queue grows, which the leader would look through with every job."""
+        self._call(f"/v1/jobs/{self.last}/cancel", b"{}", "")
+
+    def _call(self, path: str, body: bytes, key: str) -> tuple[int, bytes]:
+        more = f"Idempotency-Key: {key}\r\n" if key else ""
+        head = (
+            f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+            f"{more}Content-Length: {len(body)}\r\n\r\n"
+        )
+        self._socket.sendall(head.encode() + body)
+        return read_answer(self._socket)
+
+
+def spread(seconds: list[float]) -> dict[str, float]:
+    ordered = sorted(seconds)
+    return {
+        "n": len(ordered),
+        "p50": round(statistics.median(ordered), 5),
+        "p99": round(ordered[min(len(ordered) - 1, int(0.99 * len(ordered)))], 5),
+        "max": round(ordered[-1], 5),
+    }
+
+
+def yardstick_of(cluster: Cluster) -> etcd.Etcd | None:
+    return etcd.Etcd(cluster.directory, cluster.lan.hosts) if etcd.is_here() else None
+
+
+def latency(cluster: Cluster, turns: int) -> dict[str, object]:
+    """One client at the leader, at another node, and at etcd: one request after the other, then with a pause between
+    any two, after which every program has to find its way back into the processor's caches."""
+    leader = leader_of(cluster)
+    other = next(node for node in cluster.nodes if node is not leader)
+    callers = {"at_leader": Caller(leader), "at_another": Caller(other)}
+    fsync, yardstick, count = bare_fsync(cluster.directory), yardstick_of(cluster), 5 * turns
+    found: dict[str, list[float]] = {}
+
+    def measure(name: str, pause: float, act: Callable[[], object], after: Callable[[], object]) -> None:
+        for turn in range(count + 5):
+            began = time.perf_counter()
+            act()
+            if turn >= 5:
+                found.setdefault(name, []).append(time.perf_counter() - began)
+            after()
+            time.sleep(pause)
+
+    for _ in range(5):
+        for kind, pause in (("in_a_row", 0.0), ("paused", 0.02)):
+            measure(f"fsync_{kind}", pause, fsync, lambda: None)
+            for name, caller in callers.items():
+                measure(f"{name}_{kind}", pause, caller.submit, caller.cancel_last)
+            if yardstick is not None:
+                found.setdefault(f"etcd_{kind}", []).extend(yardstick.puts(count, pause))
+    if yardstick is not None:
+        yardstick.close()
+    return {name: spread(seconds) for name, seconds in found.items()}
+
+
+def throughput(cluster: Cluster, turns: int) -> dict[str, object]:
+    """So many clients at the leader, each submits a job and cancels it, again and again."""
+    leader, until = leader_of(cluster), time.perf_counter() + turns
+    counts = [0] * CLIENTS
+
+    def work(number: int) -> None:
+        caller = Caller(leader)
+        while time.perf_counter() < until:
+            assert caller.submit() == 201
+            caller.cancel_last()
+            counts[number] += 2
+
+    threads = [threading.Thread(target=work, args=(number,)) for number in range(CLIENTS)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return {"clients": CLIENTS, "seconds": turns, "writes_per_second": round(sum(counts) / turns)}
+
+
+def outages(cluster: Cluster, turns: int, end: Callable[[Node], None]) -> dict[str, object]:
+    """From the moment at which the leader is gone to the next acknowledged write, at another node, with a key."""
+    found, failed = [], 0
+    for turn in range(turns):
+        leader = leader_of(cluster)
+        other = next(node for node in cluster.nodes if node is not leader)
+        time.sleep(1.0)
+        ended = threading.Thread(target=end, args=(leader,))
+        began = time.perf_counter()
+        ended.start()
+        while True:
+            try:
+                if Caller(other).submit(f"turn-{turn}") in DONE:
+                    break
+            except (OSError, HTTPException):
+                pass
+            failed += 1
+            time.sleep(0.005)
+        found.append(time.perf_counter() - began)
+        print(f"turn {turn}: {found[-1]:.3f} s without {leader.name}", file=sys.stderr)
+        ended.join()
+        if leader.is_running:
+            leader.kill9()
+        if not leader.host.is_on:
+            leader.host.power_on()
+        leader.up()
+        leader.wait_until_ready()
+        cluster.wait_for_one_view()
+        wait_until_all_vote(cluster)
+        time.sleep(2.0)
+    return {"next_write": spread(found), "refused": failed}
+
+
+def kill(node: Node) -> None:
+    node.kill9()
+
+
+def power(node: Node) -> None:
+    node.host.power_off()
+    node.kill9()
+
+
+def handover(cluster: Cluster, turns: int) -> dict[str, object]:
+    """The leader's daemon is told to stop, while a client goes on writing at another node."""
+    slowest, failed, requests = [], 0, 0
+    for turn in range(turns):
+        leader = leader_of(cluster)
+        other = next(node for node in cluster.nodes if node is not leader)
+        caller, seconds = Caller(other), []
+        assert leader.process is not None
+        end = time.perf_counter() + 3.0
+        told = False
+        while time.perf_counter() < end:
+            if not told and time.perf_counter() > end - 2.0:
+                leader.process.terminate()
+                told = True
+            began = time.perf_counter()
+            failed += caller.submit(f"turn-{turn}-{requests}") not in DONE
+            seconds.append(time.perf_counter() - began)
+            requests += 1
+        slowest.append(max(seconds))
+        leader.process.wait(20)
+        leader.up()
+        leader.wait_until_ready()
+        cluster.wait_for_one_view()
+        time.sleep(2.0)
+    return {"slowest_write": spread(slowest), "requests": requests, "failed": failed}
+
+
+def hang(cluster: Cluster, turns: int) -> dict[str, object]:
+    """The leader's disk stops answering at its fortieth write."""
+    for node in cluster.nodes:
+        node.env["GPULAYER_FAILPOINTS"] = ""
+    found = []
+    for turn in range(turns):
+        leader = leader_of(cluster)
+        others = [node for node in cluster.nodes if node is not leader]
+        # Started anew, with a disk that will hang; and made the leader again by the others' restarts.
+        leader.kill9()
+        leader.env["GPULAYER_FAILPOINTS"] = "log.before_commit=hang:40"
+        leader.up()
+        leader.wait_until_ready()
+        leader.env["GPULAYER_FAILPOINTS"] = ""
+        time.sleep(1.0)
+        for _ in range(20):
+            led = leader_of(cluster)
+            if led is leader:
+                break
+            assert led.process is not None
+            led.stop()
+            led.up()
+            led.wait_until_ready()
+            cluster.wait_for_one_view()
+            time.sleep(0.5)
+        else:
+            raise SystemExit(f"{leader.name} was not elected")
+        last, count = time.perf_counter(), 0
+        while True:
+            try:
+                if Caller(others[0]).submit(f"turn-{turn}-{count}") in DONE:
+                    now = time.perf_counter()
+                    if now - last > 0.4:
+                        found.append(now - last)
+                        break
+                    last, count = now, count + 1
+            except (OSError, HTTPException):
+                time.sleep(0.01)
+        leader.kill9()
+        leader.up()
+        leader.wait_until_ready()
+        cluster.wait_for_one_view()
+        time.sleep(2.0)
+    return {"next_write": spread(found)}
+
+
+def idle(cluster: Cluster, turns: int) -> dict[str, object]:
+    """What each voter takes of a core with nothing to do, then its memory with 10,000 jobs of history."""
+    leader, yardstick = leader_of(cluster), yardstick_of(cluster)
+    time.sleep(10.0)
+    pids = {node.name: node.pid for node in cluster.nodes}
+    pids |= {f"etcd-{number}": each.pid for number, each in enumerate(yardstick.processes if yardstick else (), 1)}
+    before = {name: _cpu_seconds(pid) for name, pid in pids.items()}
+    time.sleep(3 * turns)
+    cpu = {name: round(100 * (_cpu_seconds(pid) - before[name]) / (3 * turns), 2) for name, pid in pids.items()}
+    if yardstick is not None:
+        yardstick.close()
+
+    def work() -> None:
+        caller = Caller(leader)
+        for _ in range(10_000 // 16):
+            assert caller.submit() == 201
+            caller.cancel_last()
+
+    threads = [threading.Thread(target=work) for _ in range(16)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    time.sleep(10.0)
+    return {
+        "leader": leader.name,
+        "cpu_percent": cpu,
+        "rss_mib": {node.name: round(_rss_mib(node.pid), 1) for node in cluster.nodes},
+    }
+
+
+def _cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def _rss_mib(pid: int) -> float:
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return next(int(line.split()[1]) / 1024 for line in lines if line.startswith("VmRSS"))
+
+
+MEASURES: dict[str, Callable[[Cluster, int], dict[str, object]]] = {
+    "latency": latency,
+    "throughput": throughput,
+    "kill": lambda cluster, turns: outages(cluster, turns, kill),
+    "power": lambda cluster, turns: outages(cluster, turns, power),
+    "handover": handover,
+    "hang": hang,
+    "idle": idle,
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=sorted(MEASURES))
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--turns", type=int, default=20)
+    given = parser.parse_args()
+    with cluster_of(given.nodes) as cluster:
+        found = MEASURES[given.what](cluster, given.turns)
+    print(json.dumps({"what": given.what, "nodes": given.nodes} | found))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

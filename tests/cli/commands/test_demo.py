@@ -1,0 +1,107 @@
+"""The demo shows a restart, leaves nothing behind, and cleans up after Ctrl-C too."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from gpulayer.cli.commands import demo
+from gpulayer.client.requests import service
+from tests.integration.daemon import living, read
+
+DEMO_SECONDS_MAX = 180.0
+"""It takes twenty; a machine that does much else takes longer."""
+
+
+def start(tmp_path: Path) -> subprocess.Popen[str]:
+    return subprocess.Popen(
+        [sys.executable, "-m", "gpulayer", "demo"],
+        env=dict(os.environ) | {"TMPDIR": str(tmp_path)},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    )
+
+
+def of_the_demo(tmp_path: Path) -> list[int]:
+    mark = str(tmp_path).encode()
+    return [pid for pid in living() if pid != os.getpid() and mark in read(f"/proc/{pid}/cmdline")]
+
+
+def test_the_demo_shows_a_restart_and_leaves_nothing(tmp_path: Path) -> None:
+    process = start(tmp_path)
+    stdout, stderr = process.communicate(timeout=DEMO_SECONDS_MAX)
+    assert process.returncode == 0, stdout + stderr
+    ports = re.findall(r"replica 0 is ready (?:again )?at 127\.0\.0\.1:(\d+)", stdout)
+    assert len(ports) == 2, stdout
+    assert ports[0] != ports[1]
+    assert "restarts=1" in stdout
+    assert "audit: 0 differences" in stdout
+    answered, failed = map(int, re.findall(r"requests: (\d+) answered, (\d+) failed", stdout)[0])
+    assert answered > 20
+    # One endpoint was gone for a second, and listed no longer than its next check.
+    assert failed < answered
+    assert not list(tmp_path.iterdir())
+    assert not of_the_demo(tmp_path)
+
+
+@pytest.mark.full
+def test_ctrl_c_in_the_demo_leaves_nothing_either(tmp_path: Path) -> None:
+    process = start(tmp_path)
+    assert process.stdout is not None
+    for line in process.stdout:
+        if "is ready at" in line:
+            break
+    os.killpg(process.pid, signal.SIGINT)
+    process.communicate(timeout=DEMO_SECONDS_MAX)
+    assert process.returncode == 130
+    assert not list(tmp_path.iterdir())
+    assert not of_the_demo(tmp_path)
+
+
+@pytest.mark.full
+def test_a_demo_that_fails_keeps_the_logs_of_its_daemons_and_nothing_else(tmp_path: Path) -> None:
+    process = start(tmp_path)
+    assert process.stdout is not None
+    for line in process.stdout:
+        if "are one cluster" in line:
+            break
+    for pid in of_the_demo(tmp_path):
+        if b" up " in read(f"/proc/{pid}/cmdline").replace(b"\0", b" "):
+            os.kill(pid, signal.SIGKILL)
+    stdout, stderr = process.communicate(timeout=DEMO_SECONDS_MAX)
+    assert process.returncode not in (0, 1), stderr
+    (directory,) = tmp_path.iterdir()
+    assert str(directory) in stdout
+    assert sorted(entry.name for entry in directory.iterdir()) == ["n1.log", "n2.log", "n3.log"]
+    assert not of_the_demo(tmp_path)
+
+
+@pytest.mark.full
+def test_requests_go_on_while_a_daemon_is_killed_wherever_the_replicas_are(tmp_path: Path) -> None:
+    """Two on n1 and n3: the daemon that is killed was the one that was asked for the endpoints, and half of all
+    requests were never sent."""
+    with demo._Cluster(tmp_path, time.monotonic()) as cluster:
+        script = tmp_path / "serve.py"
+        script.write_text(demo._SERVER)
+        client = cluster.nodes[-1].client
+        client.block("n2", lasts_seconds=600)
+        job = client.submit(service([sys.executable, str(script)], name="demo", replicas=2))
+        job.endpoints(wait=60)
+        assert {replica["node"] for replica in job.status()["replicas"]} == {"n1", "n3"}
+        doomed, asked = demo._parts(cluster, job)
+        job = asked.client.job(job.id)
+        with demo._Traffic(job) as traffic:
+            demo._kill_daemon(cluster, job, doomed, asked, traffic)
+        assert doomed.name == "n3"
+        assert traffic.answered > 20
+        assert traffic.failed < traffic.answered / 10

@@ -1,0 +1,124 @@
+"""Whoever has the log finds the plans in it again; one that is not what its inputs give is told."""
+
+from __future__ import annotations
+
+from functools import partial, reduce
+
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.apply import apply
+from gpulayer.core.cluster.commands import Command, CommitPlan, LogEntry, StopJob
+from gpulayer.core.consensus.log import Entry
+from gpulayer.core.leader.core import Leader, PlaceableChanged, StateAdvanced
+from gpulayer.core.leader.plan_check import can_be_checked, difference, when_placed
+from gpulayer.core.placement.plan import Planner
+from gpulayer.core.placement.refusal import explain
+from gpulayer.core.placement.score import read
+from gpulayer.core.replicated_state import PlanMade
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+from gpulayer.model.replica import Reason
+from gpulayer.model.units import Instant
+from gpulayer.wire.codec import decode, encode
+from tests.core.cluster.states import Act, Cluster, admit, gpu, histories, service, shuffled, submit
+
+NOW = Instant(0.0)
+
+
+def planned(state: ClusterState, placeable: dict[NodeId, str]) -> CommitPlan | None:
+    """What one that was elected just now would do."""
+    leader = Leader()
+    leader.step(PlaceableChanged(placeable=placeable), NOW)
+    found = [effect.command for effect in leader.step(StateAdvanced(state=state), NOW)]
+    return next((command for command in found if isinstance(command, CommitPlan)), None)
+
+
+@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@given(histories(), st.sets(st.sampled_from([NodeId("n-1"), NodeId("n-2"), NodeId("n-3")])), st.integers(0, 1000))
+def test_a_voter_that_followed_the_log_finds_the_plan_of_a_new_leader(
+    history: list[Act], closed: set[NodeId], seed: int
+) -> None:
+    cluster, planner = Cluster(), Planner()
+    for act in history:
+        cluster.do(act(cluster.state))
+        placeable = {node: "it is silent" if node in closed else "" for node in cluster.state.nodes}
+        command = planned(cluster.state, placeable)
+        if command is not None:
+            made = PlanMade(before=shuffled(cluster.state, seed), command=command)
+            assert can_be_checked(made)
+            assert difference(planner, made, placements_max=500) == ""
+            assert difference(planner, made, placements_max=1) == "", "its beginning is the beginning of a shorter one"
+
+
+def test_what_is_not_as_the_log_gives_it_is_told() -> None:
+    cluster = Cluster(admit("n1", gpu("g1")), admit("n2", gpu("g2")), submit(service("a", gpus=1)))
+    command = planned(cluster.state, {})
+    assert command is not None
+    (placement,) = command.placements
+    other = replace(placement, node=NodeId("n-n2"), devices=(replace(placement.devices[0], uuid="g2"),))
+    made = PlanMade(before=cluster.state, command=replace(command, placements=(other,)))
+    assert difference(Planner(), made, placements_max=9) == (
+        "at entry 3 the leader chose n2 g2:1000 for j-a.0, and n1 g1:1000 for j-a.0 is right"
+    )
+    made = PlanMade(before=cluster.state, command=replace(command, placements=()))
+    assert "chose nothing" in difference(Planner(), made, placements_max=9)
+    cluster.plan()
+    made = PlanMade(before=cluster.state, command=command)
+    assert "what is free and waits at entry 4 is " in difference(Planner(), made, placements_max=9)
+
+
+def test_a_plan_of_another_version_is_not_compared() -> None:
+    """While a cluster is upgraded node by node its planners may differ."""
+    cluster = Cluster(admit("n1"), submit(service()))
+    command = planned(cluster.state, {})
+    assert command is not None
+    for unlike in (replace(command, rules=0), replace(command, inputs="")):
+        assert not can_be_checked(PlanMade(before=cluster.state, command=unlike))
+
+
+def test_a_replica_keeps_what_was_weighed_when_it_was_placed() -> None:
+    cluster = Cluster(*(admit(f"n{number}", gpu(f"g{number}")) for number in range(8)), submit(service(gpus=1)))
+    cluster.plan()
+    score, next_best = read(cluster.job().replicas[0].weighed)
+    assert score.loss_milli == score.stranded_milli + score.parted_milli + score.sought_milli
+    assert [node for node, _ in next_best] == [f"n-n{number}" for number in range(1, 6)]
+
+
+def test_what_each_node_said_when_a_replica_was_placed_is_made_again_from_the_log() -> None:
+    """Two jobs of one plan: the second was told of what the first had taken, and that is gone by now."""
+    cluster, entries = Cluster(), list[Entry]()
+
+    def commit(command: Command) -> None:
+        entry = LogEntry(index=cluster.state.index + 1, term=1, at_utc=float(len(entries)), command=command)
+        entries.append(Entry(index=entry.index, term=1, kind="command", payload=encode(entry)))
+        cluster.state = apply(cluster.state, entry).state
+
+    for command in (admit("n1", gpu("g1", gib=24)), admit("n2", gpu("g2")), admit("n3", gpu("g3"))):
+        commit(command)
+    middle = cluster.state
+    commit(submit(service("a", gpus=1)))
+    commit(submit(service("b", gpus=1)))
+    plan = planned(cluster.state, {NodeId("n-n1"): "", NodeId("n-n2"): "", NodeId("n-n3"): "it is silent"})
+    assert plan is not None
+    commit(plan)
+    commit(StopJob(job=JobId("j-a"), reason=Reason(code="cancelled")))
+
+    def said(job: str, bases: list[ClusterState], attempt: int = 1) -> list[str] | None:
+        found = when_placed(
+            AttemptId(ReplicaId(JobId(job), 0), attempt),
+            bases,
+            entries,
+            read=partial(decode, LogEntry),
+            replay=lambda state, some: reduce(
+                lambda before, entry: apply(before, decode(LogEntry, entry.payload)).state, some, state
+            ),
+        )
+        return None if found is None else [explain(each.refusal) for each in found if each.refusal is not None]
+
+    for bases in ([ClusterState()], [ClusterState(), middle], [middle, cluster.state]):
+        assert said("j-a", bases) == ["nothing is placed on n3: it is silent"]
+        assert said("j-b", bases) == ["0 of 1 GPU free on n1", "nothing is placed on n3: it is silent"]
+    assert said("j-b", [cluster.state]) is None, "no state from before it is left"
+    assert said("j-b", [middle], attempt=2) is None, "it was not placed"

@@ -1,0 +1,117 @@
+"""Those that agree with one another, on hosts that lose power and the network: one leads, and what was agreed stays."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.hosts.chaos import DISK_MIB, play, wait_until_all_vote
+from tests.hosts.conftest import ClusterMaker
+from tests.hosts.hosts import Cluster, Node, stays_so
+from tests.integration.local_cluster import add, once_led, wait_for_copy
+from tests.suite import SEED
+
+pytestmark = pytest.mark.production_timing
+
+# Seeds of faults and clients, for so long in CI; by hand for half an hour (tests/hosts/chaos.py).
+CHAOS_SECONDS = float(os.environ.get("GPULAYER_TEST_CHAOS_SECONDS", "45"))
+# While two of three voters are the majority, half a second without a processor for either rightly brings an election
+# about. One that the cut itself brings about comes with every cut.
+CUTS_MAX = 3
+
+
+@pytest.fixture(scope="module")
+def whole(make_cluster: ClusterMaker) -> Cluster:
+    cluster = make_cluster(5, disk_mib=DISK_MIB).start()
+    wait_until_all_vote(cluster)
+    return cluster
+
+
+@pytest.fixture
+def cluster(whole: Cluster) -> Iterator[Cluster]:
+    yield whole
+    whole.mend()
+    wait_until_all_vote(whole)
+
+
+def leader_of(cluster: Cluster, *, by: Node | None = None, but: Node | None = None) -> Node:
+    def found() -> Node | None:
+        asked = by or next(node for node in cluster.running() if node is not but)
+        name = asked.call("GET", "/v1/cluster")["leader"]
+        return next((node for node in cluster.nodes if node.name == name and node is not but), None)
+
+    return cluster.wait_for(found, what="a leader")
+
+
+def test_when_the_leader_s_host_loses_power_the_others_go_on(cluster: Cluster) -> None:
+    led = leader_of(cluster)
+    before = add(led, "before")
+    other = next(node for node in cluster.nodes if node is not led)
+    led.host.power_off()
+    led.kill9()
+    after = add(other, "after")
+    assert leader_of(cluster, by=other, but=led) is not led
+    assert once_led(lambda: {other.job(before)["name"], other.job(after)["name"]}) == {"before", "after"}
+
+
+def test_who_leads_next_tells_that_the_daemon_of_the_one_before_is_gone(cluster: Cluster) -> None:
+    """Its death was seen by all before there was anybody to tell it: in the events it only ever came back."""
+    led = leader_of(cluster)
+    other = next(node for node in cluster.nodes if node is not led)
+    led.kill9()
+
+    def told() -> list[str]:
+        events = leader_of(cluster, by=other, but=led).call("GET", "/v1/events?limit=1000")
+        return [event["text"] for event in events if event["kind"] == "node.unsupervised" and event["node"] == led.name]
+
+    [text] = cluster.wait_for(told, what="its end in the events")
+    assert text.startswith(f"node {led.name} is unsupervised: dead, says n"), text
+    assert "says n-" not in text
+
+
+@pytest.mark.full
+def test_a_leader_that_is_cut_off_commits_nothing_and_follows_when_it_is_back(cluster: Cluster) -> None:
+    def comes_back_without_an_election(turn: int) -> bool:
+        wait_until_all_vote(cluster)
+        led = leader_of(cluster)
+        others = [node for node in cluster.nodes if node is not led]
+        cluster.lan.cut([led.host], [node.host for node in others])
+        status, _ = led.request("POST", "/v1/jobs", {"kind": "batch", "command": ["true"], "name": f"lost-{turn}"})
+        assert status == 503
+        job = add(others[0], f"kept-{turn}")
+        term = others[0].by_leader()["term"]
+        cluster.lan.heal()
+        wait_for_copy(led, {job})
+        return bool(led.by_leader()["term"] == term)
+
+    assert any(map(comes_back_without_an_election, range(CUTS_MAX)))
+
+
+@pytest.mark.full
+def test_two_voters_that_do_not_hear_each_other_change_no_leader(cluster: Cluster) -> None:
+    def leads_on(turn: int) -> bool:
+        cluster.lan.heal()
+        wait_until_all_vote(cluster)
+        found = cluster[1].by_leader()
+        led = next(node for node in cluster.nodes if node.name == found["leader"])
+        voter, third, *_ = (node for node in cluster.nodes if node is not led and node.name in found["voters"])
+        cluster.lan.cut([led.host], [voter.host])
+        if not stays_so(lambda: third.by_leader()["term"] == found["term"], 6.0):
+            return False
+        add(third, f"goes-on-{turn}")
+        return True
+
+    assert any(map(leads_on, range(CUTS_MAX)))
+
+
+@pytest.mark.full
+def test_what_clients_are_told_under_faults_is_true(cluster: Cluster, tmp_path: Path) -> None:
+    runs = tmp_path / "runs"
+    runs.mkdir()
+    print(f"GPULAYER_TEST_SEED={SEED}")
+    told = play(cluster, seconds=CHAOS_SECONDS, seed=SEED, runs=runs)
+    assert not told.problems, told
+    assert told.acknowledged > CHAOS_SECONDS / 5, told

@@ -1,0 +1,29 @@
+"""The planner of a node, which whoever leads, explains and compares has in common."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import trio
+
+from gpulayer.core.cluster.commands import AdmitNode, CreateCluster
+from gpulayer.model.ids import NodeId
+from gpulayer.model.node import Capabilities
+from gpulayer.node.leader.planning import Planning
+from tests.node.voters import sole_voter
+
+OWN = NodeId("n-0000000000000001")
+
+
+async def test_whoever_had_the_planner_before_it_was_warm_has_the_warm_one(tmp_path: Path) -> None:
+    """A node that leads within milliseconds of its start kept one of its own, and what others asked was cold again."""
+    async with sole_voter(tmp_path / "log.db", OWN) as voter:
+        planning = Planning(voter, tell=lambda text: None)
+        had = planning.planner
+        await voter.propose(CreateCluster(cluster_id="c-1"))
+        has = Capabilities(cpus_milli=1000, memory_mib=1024)
+        await voter.propose(AdmitNode(node=OWN, name="n1", advertise="127.0.0.1", capabilities=has))
+        with trio.fail_after(60):
+            await planning._warm_up()
+        assert had.index.state.nodes
+        assert planning.planner is had

@@ -1,0 +1,83 @@
+"""How a node stops being one: by its own will, by that of others, and after others have let it go."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import trio
+
+from gpulayer.model.ids import NodeId
+from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.node.leader.placeable import Placeable
+from gpulayer.node.node_context import Place
+from tests.node.nodes import running
+from tests.node.voters import sole_voter
+
+REMOVED = "this node is no member of its cluster any more"
+
+
+async def test_a_node_whose_host_is_up_without_its_daemon_is_not_removed(tmp_path: Path) -> None:
+    async with running(tmp_path, "ab") as (a, b), a.http() as client:
+        a.states[b.node_id] = "unsupervised"
+        a.hosts_up.add(b.node_id)
+        refused = await client.post("/v1/nodes/b/remove")
+        assert refused.status_code == 409
+        assert "the host of b is up" in refused.json()["message"]
+        assert "gpulayer leave there" in refused.json()["hint"]
+        assert b.node_id in a.state.nodes
+
+        a.hosts_up.clear()
+        assert (await client.post("/v1/nodes/b/remove")).status_code == 200
+        assert b.node_id not in a.state.nodes
+
+
+async def test_a_node_that_is_none_any_more_ends_what_it_runs_and_leaves_without_asking_anybody(tmp_path: Path) -> None:
+    async with running(tmp_path, "ab") as (_a, b), b.http() as client:
+        b.disowned, b.running_here = REMOVED, 2
+        lost = (await client.get("/v1/jobs")).json()
+        assert (lost["message"], "gpulayer leave --stop-all" in lost["hint"]) == (REMOVED, True)
+
+        refused = await client.post("/v1/leave")
+        assert refused.status_code == 409
+        assert "2 replicas not ended here" in refused.json()["message"]
+        assert "--stop-all" in refused.json()["hint"]
+        assert b.running_here == 2
+
+        left = await client.post("/v1/leave", json={"stop_all": True})
+        assert [json.loads(line)["state"] for line in left.text.splitlines()][-1] == "left"
+        assert b.running_here == 0
+
+
+async def test_who_leaves_with_replicas_is_told_to_drain_first(tmp_path: Path) -> None:
+    async with running(tmp_path, "ab") as (a, b), b.http() as client:
+        await a.place("web", a, b)
+        refused = (await client.post("/v1/leave")).json()
+        assert "web with 1 of its 2 replicas" in refused["message"]
+        assert refused["hint"].startswith("gpulayer node drain b --wait")
+
+
+async def test_a_node_that_is_away_is_not_said_to_leave_while_it_is_removed(tmp_path: Path) -> None:
+    own, away, there = NodeId("n-a"), NodeId("n-b"), NodeId("n-c")
+
+    def seen(node: NodeId, **more: object) -> NodeSeen:
+        known = {"state": "alive", "reason": "", "age_seconds": 0.0, "facts": None, "is_self": False}
+        return NodeSeen(id=node, name=node, is_voter=False, epoch=1, **known | more)  # type: ignore[arg-type]
+
+    nodes = {
+        own: seen(own, is_self=True),
+        away: seen(away, state="unsupervised", reason="its host is up, but its daemon is not"),
+        there: seen(there, is_self=True),
+    }
+    async with sole_voter(tmp_path / "log.db", own) as voter:
+        place = Place(own, voter, to_self=lambda _: None)
+        placeable = Placeable(own, place, table=lambda: Table(seen_by=own, nodes=nodes, leader=own))
+        placeable.keep_empty(away, 10.0)
+        placeable.keep_empty(there, 10.0)
+        assert placeable.now() == {
+            own: "",
+            away: "it is unsupervised",
+            there: "it is about to leave",
+        }
+        assert set(placeable.leaving()) == {away, there}
+        await trio.lowlevel.checkpoint()

@@ -1,0 +1,57 @@
+"""When a node without a vote throws its copy of the log away."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import NoReturn
+
+import trio
+import trio.testing
+
+from gpulayer.model.ids import NodeId
+from gpulayer.node.raft.peers import LOOKS_SECONDS, UNHEARD_SECONDS, LogLinks
+from gpulayer.node.raft.raft_server import Outside, Voter
+from tests.node.voters import nothing
+
+
+async def no_answer(node: NodeId) -> NoReturn:
+    await trio.sleep_forever()
+
+
+async def test_only_time_in_which_it_has_listened_counts_against_its_log(
+    nursery: trio.Nursery, tmp_path: Path, mock_clock: trio.testing.MockClock
+) -> None:
+    """A standby stood still while its leader died. It woke with a leader, as far as it knew, that had long sent it
+    nothing, and threw the last copy away."""
+    outside = Outside(now_utc=time.time, on_events=lambda events: None, before_snapshot=nothing)
+    voter = Voter(
+        tmp_path / "log.db",
+        own=NodeId("n-1"),
+        epoch=1,
+        cluster_id="",
+        outside=outside,
+        snapshot_every=100,
+        disk_free_min_mib=0,
+    )
+    await voter.open(founds=False)
+    links = LogLinks(
+        voter,
+        path=tmp_path / "voters.json",
+        open_stream=no_answer,
+        note=lambda has_log, copies: None,
+        has_leader=lambda: True,
+    )
+    await nursery.start(links.run)
+
+    async def passes(seconds: float) -> None:
+        mock_clock.jump(seconds)
+        await trio.testing.wait_all_tasks_blocked()
+
+    await passes(10 * UNHEARD_SECONDS)
+    assert voter.has_log
+    for _ in range(round(UNHEARD_SECONDS / LOOKS_SECONDS)):
+        await passes(LOOKS_SECONDS)
+    assert not voter.has_log
+    await voter.discard()  # returns when that is done
+    nursery.cancel_scope.cancel()

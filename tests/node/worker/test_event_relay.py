@@ -1,0 +1,73 @@
+"""What nodes tell the keeper of the feed, and what it takes of that."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+from msgspec.structs import replace
+
+from gpulayer.model.event import Event
+from gpulayer.model.ids import NodeId
+from gpulayer.node.worker.event_relay import BATCH_EVENTS, EventRelay, keep_events
+from gpulayer.runtime.storage.event_store import open_event_store
+from gpulayer.wire.peer.messages import EventsKept, EventsOffered, EventsTold
+
+GOOD = Event(source="n-1", epoch=1, seq=1, at_utc=1.0, kind="replica.ready", text="it is ready")
+
+
+async def test_what_a_node_tells_is_kept_once(tmp_path: Path) -> None:
+    store = await open_event_store(tmp_path / "events.db")
+    for _ in range(2):
+        assert keep_events(store, NodeId("n-1"), EventsTold(events=(GOOD,))) == EventsKept(epoch=1, seq=1)
+    assert [event for _, event in await store.read()] == [GOOD]
+    await store.close()
+
+
+@pytest.mark.parametrize(
+    ("node", "event"),
+    [
+        ("n-2", GOOD),
+        ("n.1", replace(GOOD, source="n.1")),
+        ("n-1", replace(GOOD, seq=-1)),
+        ("n-1", replace(GOOD, epoch=10**18)),
+    ],
+)
+async def test_what_the_store_does_not_take_is_passed_over(tmp_path: Path, node: str, event: Event) -> None:
+    """A node may say anything; that ends nobody's daemon."""
+    store = await open_event_store(tmp_path / "events.db")
+    assert keep_events(store, NodeId(node), EventsTold(events=(event,))) == EventsKept(epoch=0, seq=0)
+    assert await store.read() == []
+    await store.close()
+
+
+async def test_own_events_are_told_behind_any_number_of_others_and_to_a_new_keeper_at_once(
+    nursery: trio.Nursery, tmp_path: Path, mock_clock: trio.testing.MockClock
+) -> None:
+    """A node with the log told nothing more once that had made 200 events."""
+    store = await open_event_store(tmp_path / "events.db")
+    store.add([*(replace(GOOD, source="log", seq=seq) for seq in range(2 * BATCH_EVENTS)), GOOD])
+    await store.flush()
+    sent: list[EventsOffered | EventsTold] = []
+    relay = EventRelay(store, NodeId("n-1"), sent.append)
+    nursery.start_soon(relay.run)
+
+    async def told() -> list[EventsOffered | EventsTold]:
+        """Since the last time, while the clock stands still."""
+        await trio.testing.wait_all_tasks_blocked()
+        await store.flush()  # answered after what the relay has asked
+        await trio.testing.wait_all_tasks_blocked()
+        found, sent[:] = sent[:], []
+        return found
+
+    for _keeper in range(2):
+        relay.link(True)
+        assert await told() == [EventsOffered()]
+        relay.kept(EventsKept(epoch=0, seq=0))
+        assert await told() == [EventsTold(events=(GOOD,))]
+        relay.kept(EventsKept(epoch=1, seq=1))
+        assert await told() == []
+    nursery.cancel_scope.cancel()
+    await store.close()

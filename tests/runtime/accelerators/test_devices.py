@@ -1,0 +1,61 @@
+"""The devices of a node at work: a real child that asks a fake driver, real locks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from gpulayer.core.agent.gpu_health import Inventory
+from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.node import Accelerator
+from gpulayer.model.replica import DeviceShare
+from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Hold
+from gpulayer.runtime.accelerators.devices import Devices
+from tests.fakes.nvml import FakeNvml
+
+
+async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
+    nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Who waits for it hears what is known: that nobody can tell, and why."""
+    nvml = FakeNvml(tmp_path, gpus=1)
+    for name, value in nvml.env().items():
+        monkeypatch.setenv(name, value)
+    devices = Devices(inventory=Inventory(), locks=DeviceLocks(tmp_path, tmp_path), assigned=dict, changed=lambda: None)
+    await nursery.start(devices.run)
+    assert await devices.first_look()
+    nvml.fault(0, "lost")
+    told, hear = trio.open_memory_channel[str](8)
+    nursery.start_soon(devices.wait_clear, [DeviceShare(uuid=nvml.uuids[0], milli=1000)], told.send_nowait)
+    with trio.fail_after(60):
+        text = await hear.receive()
+    assert text.startswith(f"the driver does not tell who is on {nvml.uuids[0]}: ")
+    assert "lost" in text
+    nursery.cancel_scope.cancel()
+
+
+async def test_a_gpu_that_another_held_only_between_two_looks_is_told_to_be_free_again(
+    nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    """The refusal had told of its holder, and no look saw a change: the job waited beside a free GPU."""
+    gpu = Accelerator(uuid="GPU-a", kind="cuda", vendor="nvidia", model="H100", memory_mib=80 * 1024)
+    inventory, told = Inventory(declared=(gpu,)), []
+    devices = Devices(
+        inventory=inventory,
+        locks=DeviceLocks(tmp_path, tmp_path),
+        assigned=dict,
+        changed=lambda: told.append(inventory.device(gpu.uuid).foreign_milli),
+    )
+    await nursery.start(devices.run)
+    await devices.look_now()
+    anothers = DeviceLocks(tmp_path, tmp_path).acquire(gpu.uuid, 1000, is_declared=True)
+    assert isinstance(anothers, Hold)
+    attempt = AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), 0), 1)
+    assert await devices.take(attempt, [DeviceShare(uuid=gpu.uuid, milli=1000)]) is not None
+    assert told[-1] == 1000
+    anothers.close()
+    await devices.look_now()
+    assert told[-1] == 0
+    nursery.cancel_scope.cancel()

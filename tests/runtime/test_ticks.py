@@ -1,0 +1,24 @@
+"""Whoever looks again and again does so in one moment with the others."""
+
+from __future__ import annotations
+
+import trio
+import trio.testing
+
+from gpulayer.runtime.ticks import next_look
+
+
+async def test_looks_that_began_at_different_times_are_due_together(autojump_clock: trio.testing.MockClock) -> None:
+    seen: dict[str, list[float]] = {"each second": [], "twice": []}
+
+    async def look(name: str, began_at: float, every_seconds: float) -> None:
+        await trio.sleep(began_at)
+        for _ in range(4):
+            await next_look(every_seconds)
+            seen[name].append(round(trio.current_time(), 6))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(look, "each second", 0.3, 1.0)
+        nursery.start_soon(look, "twice", 0.7, 0.5)
+    assert len(set(seen["each second"])) == len(set(seen["twice"])) == 4
+    assert set(seen["each second"][:2]) <= set(seen["twice"])

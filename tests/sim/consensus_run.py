@@ -1,0 +1,389 @@
+"""Hosts that agree, under faults of all kinds: what clients are told is true, and nothing of it is lost.
+
+    python -m tests.sim.consensus_run --seed N [--seeds K]
+
+A seed draws a cluster, its clocks, and faults of some kinds; then all is calm, and has to be well within seconds. What
+must hold after each step is in consensus_invariants.py, how the hosts agree in raft_cluster.py.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import random
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, StopJob
+from gpulayer.core.consensus.configuration import Config
+from gpulayer.core.consensus.core import Consensus
+from gpulayer.core.consensus.log import Base, Log
+from gpulayer.core.consensus.messages import TransferWanted
+from gpulayer.core.replicated_state import Agreement, Decided
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.ids import JobId
+from gpulayer.model.units import Instant
+from gpulayer.wire.codec import encode
+from tests.sim.clients import CALL_SECONDS_MAX, GONE, Clients, command_wanted
+from tests.sim.cluster import Cluster
+from tests.sim.faults import BadCable, Fault, Firewall, Kill, Loss, NoRoute, Partition, Pause, PowerOff, Starve, Suspend
+from tests.sim.linearizability import JobOfAKey, Linearizable, check
+from tests.sim.log_disks import SYNC_SECONDS
+from tests.sim.raft_cluster import PROFILE, Together, read_entry
+from tests.sim.users import People
+from tests.sim.workload_run import Working
+
+Made = TypeVar("Made", bound=Together)
+
+SECONDS = 60.0
+# A voter that was taken for dead is replaced, and the next such step waits half a minute.
+CALM_SECONDS = 120.0
+# A link is tried again within a second, and an election may need a second try.
+LED_SECONDS = 5.0
+COMMITTED_SECONDS = 2.0
+WELL_SECONDS = 30.0
+
+
+# --- disks ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SlowDisk(Fault):
+    """Takes so long for each write."""
+
+    host: int
+    sync_seconds: float
+
+    def begin(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        cluster.disk_of(self.host).sync_seconds = self.sync_seconds
+
+    def end(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        cluster.disk_of(self.host).sync_seconds = SYNC_SECONDS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HungDisk(Fault):
+    """Answers no write until it is over; one that waits for ten seconds has failed."""
+
+    host: int
+
+    def begin(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        cluster.disk_of(self.host).is_hung = True
+
+    def end(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        cluster.disk_of(self.host).is_hung = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrokenDisk(Fault):
+    """The next write or sync fails. In the end the disk is mended, and nobody restarts the daemon before `calm`."""
+
+    host: int
+
+    def begin(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        cluster.disk_of(self.host).fails = True
+
+    def end(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        cluster.disk_of(self.host).fails = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FullDisk(Fault):
+    """It fills up: nothing new is begun. Where it `is_full` in the end, the next write fails."""
+
+    host: int
+    is_full: bool
+
+    def begin(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        cluster.note_room(self.host, is_low=True)
+        if self.is_full:
+            cluster.timeline.after(self.seconds / 2, partial(setattr, cluster.disk_of(self.host), "fails", True))
+
+    def end(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        cluster.note_room(self.host, is_low=False)
+        cluster.disk_of(self.host).fails = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rot(Kill):
+    """A bit turns while the daemon does not run: the next one finds a log that it cannot read."""
+
+    def begin(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        if cluster.can_spare(self.host):
+            cluster.kill(cluster.hosts[self.host])
+            cluster.disk_of(self.host).is_damaged = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BadGpu(Fault):
+    """One fails, and is well again in the end."""
+
+    host: int
+
+    def begin(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Working)
+        cluster.spoil_gpu(cluster.hosts[self.host], "lost")
+
+    def end(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Working)
+        cluster.spoil_gpu(cluster.hosts[self.host], "")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HandOver(Fault):
+    """Somebody else leads from here on, as when a daemon is told to stop."""
+
+    def begin(self, cluster: Cluster) -> None:
+        assert isinstance(cluster, Together)
+        led = cluster.leading()
+        if led is not None:
+            led.put(TransferWanted(id=cluster.next_id()))
+
+
+# --- a history ------------------------------------------------------------------------------------------------------
+
+
+def draw(seed: int) -> tuple[int, list[Fault]]:
+    """How many hosts, and what happens to them."""
+    chance = random.Random(f"{seed}/agreeing")
+    size = chance.choice((1, 2, 3, 3, 4, 5, 7))
+
+    def when() -> dict[str, float]:
+        return {"at": chance.uniform(5.0, SECONDS), "seconds": chance.choice((0.2, 1.0, 3.0, 8.0))}
+
+    def someone() -> int:
+        return chance.randrange(size)
+
+    def parts() -> frozenset[int]:
+        return frozenset(chance.sample(range(size), chance.randint(1, max(1, size - 1))))
+
+    kinds: dict[str, Callable[[], Fault]] = {
+        "kill": lambda: Kill(host=someone(), **when()),
+        "power": lambda: PowerOff(host=someone(), **when()),
+        "pause": lambda: Pause(host=someone(), **when()),
+        "suspend": lambda: Suspend(host=someone(), **when()),
+        "starve": lambda: Starve(host=someone(), **when()),
+        "partition": lambda: _partition(parts(), size, is_one_way=chance.random() < 0.3, **when()),
+        "loss": lambda: Loss(part=chance.uniform(0.02, 0.3), **when()),
+        "cable": lambda: BadCable(host=someone(), part=0.2, delay=0.02, **when()),
+        "firewall": lambda: Firewall(host=someone(), rejects=parts(), **when()),
+        "no route": lambda: NoRoute(host=someone(), **when()),
+        "slow disk": lambda: SlowDisk(host=someone(), sync_seconds=chance.choice((0.05, 0.4)), **when()),
+        "hung disk": lambda: HungDisk(host=someone(), **(when() | {"seconds": chance.choice((1.0, 3.0, 15.0))})),
+        "broken disk": lambda: BrokenDisk(host=someone(), **when()),
+        "full disk": lambda: FullDisk(host=someone(), is_full=chance.random() < 0.3, **when()),
+        "rot": lambda: Rot(host=someone(), **when()),
+        "hand over": lambda: HandOver(**when()),
+        "bad gpu": lambda: BadGpu(host=someone(), at=chance.uniform(5.0, 45.0), seconds=25.0),
+    }
+    chosen = chance.sample(sorted(kinds), chance.randint(3, 7))
+    faults = [kinds[chance.choice(chosen)]() for _ in range(chance.randint(5, 25))]
+    asleep: set[int] = set()
+    for fault in list(faults):
+        if isinstance(fault, Suspend):  # two at once would turn the host's clock back
+            if fault.host in asleep:
+                faults.remove(fault)
+            asleep.add(fault.host)
+    return size, sorted(faults, key=lambda fault: fault.at)
+
+
+def _partition(sources: frozenset[int], size: int, *, is_one_way: bool, **when: float) -> Partition:
+    return Partition(sources=sources, targets=frozenset(range(size)) - sources, is_one_way=is_one_way, **when)
+
+
+def founded(seed: int | str, size: int, clocks: float = 0.0, make: type[Made] = Working) -> Made:  # type: ignore[assignment]
+    """A cluster that knows its nodes. `clocks`: by how much they may be fast or slow, as a part of 1."""
+    together = make(seed, size, clock_rates=lambda chance: chance.uniform(1 - clocks, 1 + clocks))
+    together.start_all()
+    together.run(1.0)
+    first = together.log_on(together.hosts[0].disk.node)
+    assert first is not None
+    admitted = [
+        AdmitNode(
+            node=host.disk.node,
+            name=host.name,
+            advertise=host.address.host,
+            capabilities=together.capabilities(host),
+        )
+        for host in together.hosts
+    ]
+    for command in (CreateCluster(cluster_id=together.id), *admitted):
+        first.ask(partial(command_wanted, command), lambda answer: None)
+    return together
+
+
+@dataclass(frozen=True, slots=True)
+class Life:
+    together: Working
+    clients: Clients
+    people: People
+
+
+def life(seed: int, only: Sequence[int] | None = None, begun: Callable[[Life], None] = lambda _: None) -> Life:
+    """AssertionError where something does not hold. `begun`: is given the cluster before anything happens."""
+    size, faults = draw(seed)
+    # What is made in a minute of a cluster is let go at once in the end.
+    gc.disable()
+    try:
+        together = founded(seed, size, clocks=(0.0, 0.0, 0.05)[seed % 3])
+        lived = Life(together, Clients(together, 3), People(together))
+        begun(lived)
+        for number, fault in enumerate(faults):
+            if only is None or number in only:
+                together.timeline.at(fault.at, _begin, together, fault)
+        together.run(SECONDS + 16.0)
+        calm(lived)
+    finally:
+        gc.enable()
+    return lived
+
+
+def _begin(together: Together, fault: Fault) -> None:
+    together.say(str(fault))
+    fault.begin(together)
+    together.timeline.after(fault.seconds, fault.end, together)
+
+
+def calm(lived: Life) -> None:
+    """Whoever looks after the hosts starts what does not run. Then it has to be well by itself."""
+    together, clients = lived.together, lived.clients
+    together.say("all is calm")
+    for host in together.hosts:
+        log = together.log_on(host.disk.node)
+        if log is None:
+            together.start(host)
+        elif log.failed:
+            together.restart(host)
+    together.wait_for(lambda: together.leading() is not None, LED_SECONDS)
+    size = len(together.hosts)
+    wanted = 1 if size < 3 else 3 if size < 7 else 5
+
+    def is_settled() -> bool:
+        led = together.leading()
+        if led is None or led.machine is None or led.machine.consensus.config.is_joint:
+            return False
+        state = led.machine.state
+        having = {node for node in state.voters | state.standbys if together.has_log(node)}
+        return len(state.voters) == wanted and having == state.voters | state.standbys
+
+    together.wait_for(is_settled, CALM_SECONDS, 0.5)
+    clients.is_over = lived.people.is_over = True
+    _be_well(together)  # as far as that can be with the nodes that are drained
+    lived.people.end()
+    _be_well(together)
+    led, elections = together.leading(), together.promises.elections
+    together.run(CALL_SECONDS_MAX + 2.0)
+    assert together.leading() is led, f"another leads, and nothing has happened\n{together.tail()}"
+    assert together.promises.elections == elections, f"an election, and nothing has happened\n{together.tail()}"
+    _commit(together)
+    _judge(lived)
+
+
+def _be_well(together: Working) -> None:
+    """What was asked for runs, and nothing else does."""
+    try:
+        together.wait_for(lambda: not together.across.unwell(), WELL_SECONDS, 0.5)
+    except AssertionError as error:
+        raise AssertionError(f"{together.across.unwell()}: {error}") from error
+
+
+def _commit(together: Together) -> None:
+    """What is asked for now is done."""
+    answers: list[object] = []
+    led = together.leading()
+    assert led is not None
+    led.ask(partial(command_wanted, StopJob(job=JobId("j-none"), reason=GONE)), answers.append)
+    together.wait_for(lambda: bool(answers), COMMITTED_SECONDS)
+    assert isinstance(answers[0], Decided), answers
+    together.run(0.5)
+
+
+def _judge(lived: Life) -> None:
+    together, clients = lived.together, lived.clients
+    led = together.leading()
+    assert led is not None, f"nobody leads\n{together.tail()}"
+    assert led.machine is not None
+    state = led.machine.state
+    for key, id in clients.jobs.items():
+        assert id in state.jobs, f"{key} ({id}) was acknowledged, and is gone"
+    blob = encode(state)
+    for node in state.voters | state.standbys:
+        log = together.log_on(node)
+        assert log is not None
+        assert log.machine is not None
+        assert log.machine.state.index == state.index, f"{log.process} is at {log.machine.state.index} of {state.index}"
+    assert encode(_replayed(together, state)) == blob, "the whole log, applied anew, makes another state"
+    verdict = check(clients.history, JobOfAKey())
+    assert isinstance(verdict, Linearizable), verdict.told()
+
+
+def _replayed(together: Together, state: ClusterState) -> ClusterState:
+    """What a node would have that starts with all of the log and no snapshot."""
+    founder = together.hosts[0].disk.node
+    log = Log(Base(config=Config(voters=frozenset({founder}))), together.promises.whole_log(state))
+    consensus = Consensus(
+        founder,
+        log,
+        term=state.term,
+        voted_for=None,
+        is_vouched=False,
+        profile=PROFILE,
+        random=random.Random(0),
+        now=Instant(0.0),
+    )
+    agreement = Agreement(consensus, ClusterState(), write=encode, read=read_entry)
+    agreement.look_ahead(log.last)
+    return agreement.tip
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.sim.consensus_run", description=__doc__)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--only", help="numbers of the faults that happen, with commas")
+    parser.add_argument("--story", action="store_true")
+    given = parser.parse_args()
+    only = None if given.only is None else [int(word) for word in given.only.split(",") if word]
+    began, failed, node_seconds, operations, elections = time.process_time(), [], 0.0, 0, 0
+    counts = Counter[str]()
+    for seed in range(given.seed, given.seed + given.seeds):
+        made: list[Life] = []
+        try:
+            life(seed, only, begun=made.append)
+        except AssertionError as error:
+            failed.append(seed)
+            print(f"--seed {seed}: {error}", flush=True)
+            if given.seeds == 1:
+                print(made[0].together.tail(120))
+                raise
+        together, clients = made[0].together, made[0].clients
+        if given.story:
+            print(together.tail(1000))
+        node_seconds += len(together.hosts) * together.now
+        operations += len(clients.history)
+        elections += together.promises.elections
+        counts.update(together.across.counts)
+    print(
+        f"seeds {given.seed} to {given.seed + given.seeds - 1}: {len(failed)} failed {failed or ''}; {operations} "
+        f"operations, {elections} elections, {', '.join(f'{count} {what}' for what, count in sorted(counts.items()))}, "
+        f"{node_seconds:.0f} node-seconds in {time.process_time() - began:.1f} s"
+    )
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

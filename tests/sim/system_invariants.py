@@ -1,0 +1,211 @@
+"""What must hold between gossip, the log, orders and processes: looked at as each of them acts, against what is so.
+
+Listed in consensus_invariants.py with where each is looked at.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from gpulayer.core.cluster.commands import Command, CommitPlan, MarkLost
+from gpulayer.core.leader.node_loss import BRAKE_NODES, BRAKE_PERCENT, BRAKE_WINDOW, BRAKED_INTERVAL, SILENT_ROUNDS
+from gpulayer.core.leader.plan_check import can_be_checked, difference
+from gpulayer.core.leader.voter_selection import ChangeVoters
+from gpulayer.core.orders.changes import orders_of
+from gpulayer.core.orders.messages import OrderStamp
+from gpulayer.core.orders.subscriber import CURRENT_SECONDS, PAUSE_SECONDS_MAX
+from gpulayer.core.placement.plan import PLACEMENTS_MAX, Planner, plan
+from gpulayer.core.replica.messages import AttemptEffect, Order, StartRun, StopRun
+from gpulayer.core.replicated_state import PlanMade
+from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
+from gpulayer.model.job import LOST_AFTER_SECONDS
+from gpulayer.model.units import MILLI
+
+if TYPE_CHECKING:
+    from tests.sim.machines import Execution, Machine
+    from tests.sim.raft_cluster import LogOf
+    from tests.sim.workload_run import Leading, Obeying, Working
+
+# Clocks of two hosts may run apart by so much.
+CLOCKS = 1.1
+
+
+class Across:
+    """Of one history."""
+
+    def __init__(self, working: Working) -> None:
+        self._working = working
+        self.counts: Counter[str] = Counter()
+        self._planner = Planner()
+        self._planned: set[tuple[int, int, int]] = set()
+        self._followed: dict[NodeId, OrderStamp] = {}
+        self._told_to_stop: set[AttemptId] = set()
+        self._executed: dict[ReplicaId, list[tuple[Machine, Execution]]] = defaultdict(list)
+        self._tries: dict[NodeId, list[tuple[float, NodeId, bool]]] = defaultdict(list)
+        self._losses: dict[tuple[NodeId, int], list[tuple[float, NodeId]]] = defaultdict(list)
+
+    # --- processes ------------------------------------------------------------------------------------------------
+
+    def executed(self, machine: Machine, run: Execution) -> None:
+        """Just now."""
+        self.counts["runs"] += 1
+        spec, replica = run.order.spec, run.attempt.replica
+        held: Counter[str] = Counter()
+        for each in machine.running():
+            held.update({share.uuid: share.milli for share in each.order.assignment.devices})
+        assert all(milli <= MILLI for milli in held.values()), f"a GPU of {machine.name} is held twice: {held}"
+        earlier = self._executed[replica]
+        if spec.kind == "batch":
+            self._look_at_batch(machine, run, earlier)
+        if spec.stop_after_seconds is not None:
+            for where, other in earlier:
+                is_alive = other.is_alive and where.is_awake and other.attempt != run.attempt
+                assert not is_alive, f"{run.attempt} runs on {machine.name}, and {other.attempt} on {where.name} still"
+        earlier.append((machine, run))
+
+    def _look_at_batch(self, machine: Machine, run: Execution, earlier: Sequence[tuple[Machine, Execution]]) -> None:
+        """It is executed again only after the loss of its node was agreed on, or when it was told to stop there."""
+        assert all(other.attempt != run.attempt for _, other in earlier), f"{run.attempt} is executed a second time"
+        state = self._state_at(self._followed[self._working.hosts[machine.index].disk.node])
+        job = state.jobs.get(run.attempt.replica.job)
+        losses = job.replicas[run.attempt.replica.index].losses if job is not None else 0
+        again = [other for _, other in earlier if other.attempt not in self._told_to_stop or not other.is_gone]
+        assert len(again) <= losses, f"{run.attempt} runs, and so did {again[-1].attempt}, which nobody had given up"
+
+    # --- orders ---------------------------------------------------------------------------------------------------
+
+    def _state_at(self, stamp: OrderStamp):  # type: ignore[no-untyped-def]
+        return self._working.promises.state_at(stamp.generation, stamp.index)
+
+    def follows(self, obeying: Obeying, orders: Sequence[Order]) -> None:
+        """Orders that it takes for current."""
+        stamp = obeying.follower.core._durable.stamp
+        before = self._followed.get(obeying.node, stamp)
+        assert stamp >= before, f"{obeying.process} follows orders of {stamp}, after those of {before}"
+        self._followed[obeying.node] = stamp
+        agreed = {order.assignment.id: order for order in orders_of(self._state_at(stamp), obeying.node)}
+        own = {order.assignment.id: order for order in orders}
+        self._told_to_stop |= {attempt for attempt, order in own.items() if order.assignment.withdrawn is not None}
+        assert own == agreed, f"{obeying.process} follows what was not agreed at {stamp}"
+
+    def orders_say(self, obeying: Obeying, effect: AttemptEffect) -> None:
+        """What its agent wants done. What only orders can have caused needs a leader that has a majority."""
+        done, order = effect.effect, effect.order
+        is_order = (isinstance(done, StartRun) and done.run == 1) or (
+            isinstance(done, StopRun) and (order is None or order.assignment.withdrawn is not None)
+        )
+        if is_order:
+            waited = obeying.working.now - obeying.heard_at
+            most = CURRENT_SECONDS * CLOCKS + PAUSE_SECONDS_MAX
+            text = f"{obeying.process}: {type(done).__name__} of {effect.attempt}, and no leader for {waited:.1f} s"
+            assert waited <= most, text
+
+    # --- the leader -----------------------------------------------------------------------------------------------
+
+    def tried(self, obeying: Obeying, node: NodeId, *, has_answered: bool) -> None:
+        self._tries[node].append((self._working.now, obeying.node, has_answered))
+
+    def proposed(self, leading: Leading, command: Command) -> None:
+        match command:
+            case CommitPlan():
+                self.counts["plans"] += 1
+            case MarkLost():
+                self._look_at_loss(leading, command)
+            case _:
+                pass
+
+    def planned(self, log: LogOf, made: PlanMade) -> None:
+        """The first who hears of it makes it again, as each voter does."""
+        key = log.held.generation, made.before.index, made.command.based_on
+        if key not in self._planned and can_be_checked(made):
+            self._planned.add(key)
+            text = difference(self._planner, made, placements_max=PLACEMENTS_MAX)
+            assert not text, text
+
+    def _look_at_loss(self, leading: Leading, lost: MarkLost) -> None:
+        working, process = self._working, leading.obeying.process
+        self.counts["losses"] += 1
+        working.say(f"{process}: gives up {working.at[lost.node].name}: {lost.reason.text}")
+        member = process.gossip.member(lost.node)
+        assert member is None or member.state == "dead", f"{lost.node} is given up, and gossip calls it {member.state}"
+        quiet = process.local_now - max(member.heard_at, member.doubted_at) if member is not None else 0.0
+        specs = [leading.state.jobs[attempt.replica.job].spec for attempt in lost.attempts]
+        patience = min((spec.lost_after_seconds for spec in specs), default=LOST_AFTER_SECONDS)
+        tries = [has_answered for _, by, has_answered in self._tries[lost.node] if by == leading.obeying.node]
+        is_silent = len(tries) >= SILENT_ROUNDS and not any(tries[-SILENT_ROUNDS:])
+        if member is not None and quiet < patience:
+            name = working.at[lost.node].name
+            assert is_silent, f"{name} is given up after {quiet:.1f} s, and its host answers: {tries[-5:]}"
+            if leading.state.nodes[lost.node].lost_at_utc is None:
+                self._look_at_brake(leading, lost.node)
+
+    def _look_at_brake(self, leading: Leading, lost: NodeId) -> None:
+        now, known = self._working.now, self._losses[leading.obeying.node, leading.term]
+        known.append((now, lost))
+        most = max(BRAKE_NODES, len(leading.state.nodes) * BRAKE_PERCENT // 100)
+        recent = {node for at, node in known if at > now - BRAKE_WINDOW}
+        if len(recent) > most:
+            gap = now - known[-2][0]
+            text = f"{len(recent)} silent nodes are given up within {BRAKE_WINDOW:g} s, the last two in {gap:.1f} s"
+            assert gap * CLOCKS >= BRAKED_INTERVAL, text
+
+    def changes_voters(self, log: LogOf, change: ChangeVoters) -> None:
+        """As the leader wants it."""
+        assert log.machine is not None
+        consensus, members = log.machine.consensus, log.process.gossip.members()
+        assert change.voters <= log.machine.state.nodes.keys(), "who is not in the registry shall vote"
+
+        def alive(nodes: frozenset[NodeId]) -> int:
+            return sum(
+                node == log.node or ((seen := members.get(node)) is not None and seen.state != "dead") for node in nodes
+            )
+
+        before, after = consensus.config.voters, change.voters
+        had = 2 * alive(before) > len(before)
+        assert not had or 2 * alive(after) > len(after), f"{change.why}: then most voters are away"
+
+    # --- in the end -----------------------------------------------------------------------------------------------
+
+    def unwell(self) -> str:
+        """The first thing that is not as it was asked for, or that nobody has asked for; else empty."""
+        working = self._working
+        led = working.leading()
+        leading = working.obeying[led.process].leading if led is not None else None
+        if leading is None:
+            return "nobody leads"
+        state = leading.state
+        lost = [node.name for node in state.nodes.values() if node.lost_at_utc is not None]
+        if lost:
+            return f"{lost} are still given up"
+        said = {
+            attempt: status
+            for obeying in working.obeying.values()
+            for attempt, status in obeying.agent.core.statuses().items()
+        }
+        agreed = set[tuple[NodeId, AttemptId]]()
+        is_closed = any(node.closed for node in state.nodes.values())
+        for job in state.jobs.values():
+            is_updated = job.is_live and job.stopping is None and job.rollout is not None
+            if is_updated and not job.waiting_replicas() and not is_closed:
+                return f"{job.name} is on its way to revision {job.revision} still: {job.rollout}"
+            for replica in job.replicas if job.is_live else ():
+                agreed |= {(copy.node, copy.id) for copy in replica.copies}
+                if job.stopping is not None or replica.others:
+                    here = {str(copy.id): said.get(copy.id) for copy in replica.copies}
+                    return f"{job.name}.{replica.index} is to end, or has copies that are: {replica}, {here}"
+                own = replica.assignment
+                if own is not None and own.revision != job.revision and job.rollout is None:
+                    return f"{own.id} is of revision {own.revision}, and {job.name} of {job.revision}"
+                if own is not None:
+                    status = said.get(own.id)
+                    if status is None or status.state not in ("ready", "backing_off"):
+                        return f"{own.id} is {status}"
+        waiting = [(job.name, *job.waiting_replicas()) for job in state.jobs.values() if job.waiting_replicas()]
+        if waiting and plan(state, {}).placements:
+            return f"{waiting} wait, and there is room"
+        for machine, run in working.running():
+            if (working.hosts[machine.index].disk.node, run.attempt) not in agreed:
+                return f"{run.attempt} runs on {machine.name}, and nobody has asked for it"
+        return ""

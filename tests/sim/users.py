@@ -1,0 +1,164 @@
+"""Those who use simulated hosts: they submit jobs of all kinds, cancel some, and cordon and drain nodes."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.commands import (
+    BlockNode,
+    Command,
+    CordonNode,
+    DrainNode,
+    RestartReplicas,
+    ScaleJob,
+    StopJob,
+    StopReplica,
+    UnblockNode,
+    UncordonNode,
+    UpdateJob,
+)
+from gpulayer.model.check import HealthCheck
+from gpulayer.model.cluster import Job
+from gpulayer.model.ids import JobId
+from gpulayer.model.job import JobSpec
+from tests.core.cluster.states import batch, service, submit
+from tests.sim.clients import GONE, command_wanted
+from tests.sim.machines import command
+from tests.sim.workload_run import Working
+
+JOBS_FIRST = 5
+# Live ones: with more there is no room, and they would only wait.
+JOBS_MAX = 10
+PAUSE_SECONDS = 4.0
+DRAIN_SECONDS = 10.0
+BLOCK_SECONDS = (2.0, 30.0)
+ACTS = (
+    *("submit",) * 4,
+    "cancel",
+    "restart",
+    "scale",
+    "update",
+    "update",
+    "stop",
+    "cordon",
+    "drain",
+    "block",
+    "uncordon",
+)
+
+
+class People:
+    """Until `is_over`; what they have marked stays so until `end`."""
+
+    def __init__(self, working: Working) -> None:
+        self.working = working
+        self.is_over = False
+        self._chance = working.stream("people")
+        self._count = 0
+        for number in range(JOBS_FIRST):
+            working.timeline.after(2.0 + number * 0.3, self._submit)
+        working.timeline.after(8.0, self._act)
+
+    def end(self) -> None:
+        for host in self.working.hosts:
+            self._ask(UncordonNode(node=host.disk.node))
+            self._ask(UnblockNode(node=host.disk.node))
+
+    def _act(self) -> None:
+        if self.is_over:
+            return
+        chance, working = self._chance, self.working
+        led = working.leading()
+        live = [job.id for job in led.machine.state.jobs.values() if job.is_live] if led and led.machine else []
+        mine = [id for id in live if id.startswith("j-p")]
+        node = chance.choice(working.hosts).disk.node
+        match chance.choice(ACTS):
+            case "submit" if len(mine) < JOBS_MAX:
+                self._submit()
+            case "submit" | "cancel" if mine:
+                self._ask(StopJob(job=chance.choice(mine), reason=GONE))
+            case "restart" if mine:
+                self._ask(RestartReplicas(job=chance.choice(mine), replicas=()))
+            case "scale" if mine:
+                self._ask(ScaleJob(job=chance.choice(mine), replicas=chance.choice((1, 2, 3))))
+            case "update" if mine and led is not None:
+                self._update(led.machine.state.jobs[chance.choice(mine)])
+            case "stop" if mine:
+                self._ask(StopReplica(job=chance.choice(mine), replica=0, shrinks=chance.random() < 0.3))
+            case "cordon":
+                self._ask(CordonNode(node=node))
+            case "drain":
+                by_utc = chance.choice((None, working.now_utc + DRAIN_SECONDS))
+                self._ask(DrainNode(node=node, by_utc=by_utc))
+            case "block":
+                gpu = chance.choice(("", f"{working.at[node].name}-g0"))
+                until_utc = working.now_utc + chance.choice(BLOCK_SECONDS)
+                self._ask(BlockNode(node=node, gpu=gpu, until_utc=until_utc, reason="it is doubted"))
+            case _:
+                self._ask(UncordonNode(node=node))
+        working.timeline.after(chance.expovariate(1 / PAUSE_SECONDS), self._act)
+
+    def _submit(self) -> None:
+        self._count += 1
+        self._ask(submit(draw_job(self._chance, f"p{self._count}"), JobId(f"j-p{self._count}")))
+
+    def _update(self, job: Job) -> None:
+        """To another program, back to an earlier one, or to new processes of the same."""
+        chance = self._chance
+        likes = [job.spec, *(past.spec for past in job.past)]
+        spec = with_command(job.spec, **draw_program(chance)) if chance.random() < 0.6 else chance.choice(likes)
+        wanted = UpdateJob(
+            job=job.id,
+            spec=spec,
+            revision=job.revision,
+            max_unavailable=chance.choice((1, 1, 2)),
+            min_healthy_seconds=chance.choice((0.0, 2.0, 5.0)),
+            renews=chance.random() < 0.3,
+        )
+        self._ask(wanted)
+
+    def _ask(self, wanted: Command) -> None:
+        """Whoever leads; where nobody does, it comes to nothing."""
+        led = self.working.leading()
+        if led is not None:
+            led.ask(partial(command_wanted, wanted), lambda _: None)
+
+
+def draw_job(chance: random.Random, name: str) -> JobSpec:
+    more: dict[str, Any] = {
+        "gpus": chance.choice((0, 0, 0.5, 1)),
+        "replicas": chance.choice((1, 1, 2)),
+        "spread": chance.choice(("node", "any")),
+        "retry_max_attempts": chance.choice((0, 1, 10, 10)),
+        "stop_grace_seconds": chance.choice((1.0, 5.0)),
+    }
+    does = {"stops": chance.choice((0.05, 0.5, 8.0))}
+    if chance.random() < 0.3:
+        does |= {"lasts": chance.choice((0.3, 3.0, 15.0)), "code": chance.choice((0, 1))}
+        return with_command(batch(name, on_replica_end=chance.choice(("stop", "keep")), **more), **does)
+    does |= draw_program(chance)
+    more |= {
+        "port": chance.random() < 0.7,
+        "on_worker_loss": chance.choice(("replica", "replica", "service")),
+        "stop_after_seconds": chance.choice((None, None, 5.0, 10.0)),
+        "max_restarts": chance.choice((None, None, 2)),
+    }
+    if more["port"] and more["stop_grace_seconds"] == 1.0:
+        more["check"] = HealthCheck(path="/health", interval_seconds=1.0)
+        does |= {"loads": 2.0} | ({"sickens": 25.0} if more["spread"] == "any" else {})
+    return with_command(service(name, **more), **does)
+
+
+def draw_program(chance: random.Random) -> dict[str, float]:
+    """Of a service: most go on."""
+    if chance.random() < 0.2:
+        return {"ready": 0.1, "lasts": chance.choice((5.0, 20.0)), "code": 1}
+    return {"ready": chance.choice((0.1, 1.0, 4.0))}
+
+
+def with_command(spec: JobSpec, **does: float) -> JobSpec:
+    return replace(spec, argv=command(**does))
