@@ -60,9 +60,9 @@ class AsyncTransport:
         with understanding(self.address):
             return call.read(document)
 
-    async def follow(self, feed: Feed[T], seconds: float, absence: Absence | None) -> AsyncGenerator[T, None]:
-        """What the feed brings; WaitTimeout after `seconds`. The connection is closed with the generator."""
-        following = Following(feed, seconds, anyio.current_time(), absence)
+    async def follow(self, feed: Feed[T], absence: Absence | None) -> AsyncGenerator[T, None]:
+        """Yield the documents of a stream. The connection is closed with the generator."""
+        following = Following(feed, feed.seconds, anyio.current_time(), absence)
         while True:
             try:
                 async with self.open(feed, following.path(), following.patience(anyio.current_time())) as response:

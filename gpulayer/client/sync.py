@@ -1,23 +1,23 @@
-"""The synchronous client: what a program does with a cluster, one call each. The command line uses nothing else.
+"""The blocking client, which the CLI uses too.
 
     client = connect()
     job = client.submit(service(["python", "serve.py"], replicas=2))
     job.endpoints(wait=120)
 
-Answers are the API's own documents (docs/http-api.md), as dicts. Every call raises a GpulayerError: Unreachable where
-no daemon answers, NotFound, Refused, PermissionDenied, InvalidRequest, StorageFailed. What each call asks is in
-calls.py; aio.py has the same calls for async programs.
+Results are the API's JSON documents (docs/http-api.md), as dicts. Failures raise a subclass of GpulayerError. Methods
+that send one request are written once, in cluster_calls.py and job_calls.py, and shared with aio.py.
 """
 
 from __future__ import annotations
 
-import math
 import os
 import time
-from collections.abc import Generator, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from collections.abc import Callable, Generator
+from contextlib import closing
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar
 
-from gpulayer.client import calls
+from gpulayer.client import calls, cluster_calls, job_calls
 from gpulayer.client.address import find_address
 from gpulayer.client.calls import Call, Document, Feed
 from gpulayer.client.exchange import READY_SECONDS_MAX
@@ -27,40 +27,62 @@ from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_
 from gpulayer.model.errors import Unreachable, WaitTimeout
 
 if TYPE_CHECKING:
-    # Reading needs none of it, and it brings the whole model along: a tenth of the time that a command takes.
-    from gpulayer.client.logs import LogLine
     from gpulayer.client.requests import JobRequest
 
+__all__ = ["Client", "Job", "connect"]
+
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 def connect(url: str | None = None, token: str | None = None, data_dir: str | os.PathLike[str] | None = None) -> Client:
-    """A client of the daemon at `url`, else at $GPULAYER_URL, else of this user's own on this host (its unix socket),
-    else, where there is none, of the one cluster that this user is logged in to.
+    """Return a client of a daemon. Nothing is sent yet.
 
-    `url` is `unix:///path`, `http://127.0.0.1:7450`, or `https://HOST:7450` of a cluster that `gpulayer login` knows,
-    or whose CA $GPULAYER_CA_FILE has; `token` ($GPULAYER_TOKEN, or what the login kept, if left out) is needed for http
-    and https; `data_dir` ($GPULAYER_DATA_DIR) says which daemon of this host. Nothing is sent yet. Raises
-    InvalidRequest for a URL that is none, or of another host without TLS; PermissionDenied for a cluster that nobody
-    has logged in to.
+    The daemon is the one at `url`, else at $GPULAYER_URL, else this user's on this host (`data_dir` or
+    $GPULAYER_DATA_DIR selects among several), else one of the only cluster that this user is logged in to.
+
+    `url` is `unix:///path`, `http://127.0.0.1:7450`, or `https://HOST:7450` of a cluster that `gpulayer login` knows or
+    whose CA is in $GPULAYER_CA_FILE. http and https need a `token` (default: $GPULAYER_TOKEN, or the login's).
+
+    Raises InvalidRequest for an invalid URL or for http to another host, and PermissionDenied for an unknown cluster.
     """
     address = find_address(url, data_dir, os.environ)
     return Client(Transport(address, token or os.environ.get("GPULAYER_TOKEN")))
 
 
+def _method(build: Callable[Concatenate[Any, P], Call[T]]) -> Callable[Concatenate[Any, P], T]:
+    """Turn a function that builds a request into a method that sends it."""
+
+    @wraps(build)
+    def method(self: Client | Job, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._call(build(self, *args, **kwargs))
+
+    return method
+
+
+def _stream(build: Callable[Concatenate[Any, P], Feed[T]]) -> Callable[Concatenate[Any, P], Generator[T, None, None]]:
+    """Turn a function that builds a streaming request into a method that returns a generator."""
+
+    @wraps(build)
+    def method(self: Client | Job, /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+        return self._follow(build(self, *args, **kwargs))
+
+    return method
+
+
 class Client:
-    """What can be asked of a cluster. Made by `connect()`. Keeps no connection open; threads may share it."""
+    """A client of one cluster, from `connect()`. It keeps no connection open, and threads may share it."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self.absence: Absence | None = None
-        """Hears when no daemon answers while something is followed, and when one does again; for whoever watches."""
+        """Notified when a stream loses its daemon, and when the daemon is back."""
 
     def __repr__(self) -> str:
         return f"<Client {self.url}>"
 
     def __enter__(self) -> Client:
-        """For symmetry with the async one: nothing is kept open."""
+        """For symmetry with the async client; there is nothing to close."""
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -68,177 +90,74 @@ class Client:
 
     @property
     def url(self) -> str:
-        """The daemon that is asked, as `connect(url=…)` takes it."""
+        """The daemon's URL, in the form that `connect(url=…)` takes."""
         return str(self._transport.address)
 
     @property
     def is_local(self) -> bool:
-        """Whether paths mean the same here and there: true for the unix socket."""
+        """Whether the daemon sees the same files as this program: true for a Unix socket."""
         return self._transport.address.is_local
 
-    def submit(self, request: JobRequest, idempotency_key: str | None = None) -> Job:
-        """Hand in a job; returns once it is accepted durably.
+    dry_run = _method(cluster_calls.dry_run)
+    status = _method(cluster_calls.status)
+    resources = _method(cluster_calls.resources)
+    audit = _method(cluster_calls.audit)
+    events = _stream(cluster_calls.events)
+    nodes = _method(cluster_calls.nodes)
+    node = _method(cluster_calls.node)
+    cordon = _method(cluster_calls.cordon)
+    uncordon = _method(cluster_calls.uncordon)
+    block = _method(cluster_calls.block)
+    unblock = _method(cluster_calls.unblock)
+    drain = _method(cluster_calls.drain)
+    drained = _method(cluster_calls.drained)
+    remove_node = _method(cluster_calls.remove_node)
+    leave = _stream(cluster_calls.leave)
+    tokens = _method(cluster_calls.tokens)
+    create_token = _method(cluster_calls.create_token)
+    create_join_token = _method(cluster_calls.create_join_token)
+    revoke_token = _method(cluster_calls.revoke_token)
+    cluster = _method(cluster_calls.cluster)
+    recover = _method(cluster_calls.recover)
+    backup = _method(cluster_calls.backup)
+    rotate_keys = _method(cluster_calls.rotate_keys)
 
-        A submit that gets no answer is repeated with the same key for six seconds, so it happens once or not at all:
-        two submits with one `idempotency_key` (kept for 24 h) are one job. Left out, each call makes a key of its own.
-        Raises Refused where the name is in use, or the key was used for something else. Warns (gl.JobWaits)
-        of what will keep it waiting until a person does something: no node has such a GPU, say.
+    def submit(self, request: JobRequest, idempotency_key: str | None = None) -> Job:
+        """Submit a job, and return its handle once the cluster has committed it.
+
+        A submit that gets no response is retried for six seconds. Submits with the same `idempotency_key` within 24
+        hours create one job; by default each call has its own key. Raises Refused if the name is in use or the key was
+        used for another job. Warns with gl.JobWaits if the job cannot start without a person's action.
         """
-        answer = self.submit_document(request, idempotency_key)
-        calls.tell(answer)
-        return Job(self, answer["id"], answer["name"])
+        response = self.submit_document(request, idempotency_key)
+        calls.warn_if_blocked(response)
+        return Job(self, response["id"], response["name"])
 
     def submit_document(self, request: JobRequest, idempotency_key: str | None = None) -> Document:
-        """As `submit`, with the API's answer: `id`, `name`, `revision`, `replayed`, `warning`."""
-        call, repetition = calls.submit(request, idempotency_key), calls.Repetition()
+        """Submit as `submit` does, and return the API's response: `id`, `name`, `revision`, `replayed`, `warning`."""
+        call, retries = calls.submit(request, idempotency_key), calls.SubmitRetries()
         while True:
             try:
                 return self._call(call)
             except Unreachable as error:
-                pause_seconds = repetition.pause_after(error)
+                pause_seconds = retries.pause_after(error)
             time.sleep(pause_seconds)
 
-    def dry_run(self, request: JobRequest) -> Document:
-        """Where it would go now, replica by replica, and why not elsewhere: `fits`, `replicas`, `summary`. Changes
-        nothing.
-        """
-        return self._call(calls.dry_run(request))
-
     def jobs(self, state: Literal["live", "ended", "all"] = "live", stale: bool = False) -> list[Document]:
-        """A summary of each job, newest first. `stale`: by the asked node's own copy, also without a leader."""
-        found, cursor = self._call(calls.jobs(state, stale, None))
+        """Return a summary of each job, newest first. `stale` reads the node's own log, also without a leader."""
+        found, cursor = self._call(cluster_calls.jobs_page(state, stale, None))
         while cursor:
-            page, cursor = self._call(calls.jobs(state, stale, cursor))
+            page, cursor = self._call(cluster_calls.jobs_page(state, stale, cursor))
             found += page
         return found
 
     def job(self, name: str) -> Job:
-        """The job of that name, id, or unambiguous beginning of one. Raises NotFound, or InvalidRequest for a prefix
-        of several.
-        """
-        found = self._call(calls.job_status(name))
+        """Return a job by name, id or unique prefix. Raises NotFound, or InvalidRequest for an ambiguous prefix."""
+        found = self._call(calls.find_job(name))
         return Job(self, found["id"], found["name"])
 
-    def status(self) -> Document:
-        """The cluster at a glance: `leader`, `nodes`, `gpus` by model, `jobs` by state, `queued`, `unhealthy`,
-        `warnings`.
-        """
-        return self._call(calls.status())
-
-    def nodes(self) -> list[Document]:
-        """Each node with its devices and what is free on it."""
-        return self._call(calls.nodes())
-
-    def node(self, name: str) -> Document:
-        """One node by name, id, or unambiguous beginning of one: as in `nodes()`, with its `replicas` and `warnings`.
-        Raises NotFound, or InvalidRequest for a beginning of several.
-        """
-        return self._call(calls.node(name))
-
-    def cordon(self, name: str) -> Document:
-        """Place nothing new on that node; what is there stays. Needs the role admin, as the next four."""
-        return self._call(calls.cordon(name))
-
-    def uncordon(self, name: str) -> Document:
-        """Place on it again; ends a drain."""
-        return self._call(calls.uncordon(name))
-
-    def block(
-        self, name: str, *, gpu: str | None = None, lasts_seconds: float | None = None, reason: str = ""
-    ) -> Document:
-        """Place nothing new on a node for a time (24 h if left out, 30 days at most), or on one GPU of it, by UUID
-        or as `gpulayer node status` names it; what runs there stays. `name`: a node, or `web.0` for the one on
-        which that replica is, or was last."""
-        return self._call(calls.block(name, gpu, lasts_seconds, reason))
-
-    def unblock(self, name: str, *, gpu: str | None = None) -> Document:
-        """Place there again at once: on that GPU, or on the node and all GPUs of it."""
-        return self._call(calls.unblock(name, gpu))
-
-    def drain(self, name: str, *, deadline_seconds: float | None = None) -> Document:
-        """Start its services elsewhere before they are stopped there. `deadline_seconds`: then what is still there is
-        stopped and waits; left out, it stays."""
-        return self._call(calls.drain(name, deadline_seconds))
-
-    def drained(self, name: str) -> Document:
-        """What is `left` on that node, each with what it `waits_for`."""
-        return self._call(calls.drained(name))
-
-    def remove_node(self, name: str, *, abandon_replicas: bool = False) -> Document:
-        """Forget a node that is gone for good. Raises Refused while it is there, its host is up and may run replicas
-        of it, or its work is not elsewhere yet. `abandon_replicas`: nothing of it runs any more, and what it had counts
-        as lost; what runs there all the same is ended by nobody, and may run twice."""
-        return self._call(calls.remove_node(name, abandon_replicas=abandon_replicas))
-
-    def resources(self) -> Document:
-        """The stock over the cluster: `models` of GPUs (`idle`, `all`, `held`, `foreign`, `unhealthy`,
-        `largest_idle_on_one_node` and its `node`), and `nodes` (CPUs, memory, disk, drivers).
-        """
-        return self._call(calls.resources())
-
-    def audit(self) -> Document:
-        """What runs on the host against what should: `differences` is empty where all is well."""
-        return self._call(calls.audit())
-
-    def events(self, after: str | None = None, follow: bool = False) -> Generator[Document, None, None]:
-        """The cluster's event feed from behind the offset `after` on (from the oldest kept, if left out), each change
-        once.
-
-        With `follow` it goes on with what happens, also through a restart of the daemon.
-        """
-        return self._follow(calls.events(after, follow))
-
-    def tokens(self) -> list[Document]:
-        """Id, role (`join`: lets hosts join), label and time of each token, uses left and expiry of those that let
-        hosts join; never the secret."""
-        return self._call(calls.tokens())
-
-    def create_token(self, role: Literal["admin", "submit", "read"], label: str = "") -> Document:
-        """A new token: `id`, `role`, `label`, and `token`, the secret, which is never shown again."""
-        return self._call(calls.create_token(role, label))
-
-    def create_join_token(
-        self, *, uses: int = 1, lasts_seconds: float = 3600.0, advertise: str = "", node: str | None = None
-    ) -> Document:
-        """A token that lets `uses` hosts join: `id`, `token`, which is never shown again, `expires_at_utc`; `seed`, the
-        HOST:PORT to join by, and `bind`, what the host has to listen on (None: loopback). `advertise`: the host of the
-        seed, where it is not the one that the node advertises. `node`: name or id of a member that it lets in again,
-        once, and nobody else. Raises Refused where no other host reaches the node, NotFound for an unknown `node`."""
-        return self._call(calls.create_join_token(uses, lasts_seconds, advertise, node))
-
-    def revoke_token(self, token_id: str) -> None:
-        """From now on that token is refused. Raises NotFound."""
-        self._call(calls.revoke_token(token_id))
-
-    def cluster(self) -> Document:
-        """Who leads, votes and stands by (`members`), `term` and `index` of the log, and the gossip keys: `keys`, by id
-        and state. `log_unknown` says why it is not the leader's word."""
-        return self._call(calls.cluster())
-
-    def recover(self, confirmed: bool = False) -> Document:
-        """Let the node that is asked go on with its copy of the log, as the only voter: where most of the voters are
-        gone for good. Without `confirmed` only what would be lost: `missing`, `last_change_utc`. Raises Refused while
-        anybody leads, or a node that answers has more of the log."""
-        return self._call(calls.recover(confirmed))
-
-    def backup(self) -> Document:
-        """All that is agreed, the cluster's secrets too, as `gpulayer cluster restore` takes it."""
-        return self._call(calls.backup())
-
-    def rotate_keys(self) -> Document:
-        """Begin to replace the gossip key; the keys as `cluster` has them. Raises Refused while another rotation goes
-        on."""
-        return self._call(calls.rotate_keys())
-
-    def leave(self, stop_all: bool = False) -> Generator[Document, None, None]:
-        """Let the daemon leave and end; yields `{"state": "stopping", "left": N}` and at last `{"state": "left"}`.
-
-        Raises Refused while replicas run, unless `stop_all` stops them first.
-        """
-        return self._follow(calls.leave(stop_all))
-
     def ready(self) -> bool:
-        """Whether a daemon is there and serves. Never raises Unreachable."""
+        """Return whether a daemon is serving. Never raises Unreachable."""
         call = calls.ready()
         try:
             self._transport.open(call, call.path, READY_SECONDS_MAX).close()
@@ -247,18 +166,18 @@ class Client:
         return True
 
     def daemon_pid(self) -> int | None:
-        """The daemon's process on this host; None where it is asked over http."""
+        """Return the daemon's pid, or None if it is reached over TCP."""
         return self._transport.peer_pid()
 
     def _call(self, call: Call[T]) -> T:
         return self._transport.call(call)
 
-    def _follow(self, feed: Feed[T], seconds: float = math.inf) -> Generator[T, None, None]:
-        return self._transport.follow(feed, seconds, self.absence)
+    def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
+        return self._transport.follow(feed, self.absence)
 
 
 class Job:
-    """A handle on one job. Keeps its id, nothing else: every call asks."""
+    """A handle on one job. It caches nothing: every method sends a request."""
 
     def __init__(self, client: Client, job_id: str, name: str) -> None:
         self.id = job_id
@@ -268,145 +187,61 @@ class Job:
     def __repr__(self) -> str:
         return f"<Job {self.name} {self.id}>"
 
-    def status(self) -> Document:
-        """How it is: `state`, `reason`, `replicas` with `state`, `reason`, `node`, `endpoint`, `last_exit`, …"""
-        return self._client._call(calls.job_status(self.id))
-
-    def spec(self) -> Document:
-        """The specification in force, every key of it, and its `revision`."""
-        return self._client._call(calls.spec(self.id))
-
-    def watch(self, timeout: float | None = None) -> Generator[Document, None, None]:
-        """The status now and after every change, up to the one that says that it ended. WaitTimeout after `timeout`
-        seconds.
-        """
-        return self._client._follow(calls.watch(self.id), seconds_at_most(timeout))
+    status = _method(job_calls.status)
+    spec = _method(job_calls.spec)
+    explain = _method(job_calls.explain)
+    history = _method(job_calls.history)
+    endpoint_documents = _method(job_calls.endpoint_documents)
+    watch = _stream(job_calls.watch)
+    watch_endpoints = _stream(job_calls.watch_endpoints)
+    events = _stream(job_calls.events)
+    logs = _stream(job_calls.logs)
+    restart = _method(job_calls.restart)
+    scale = _method(job_calls.scale)
+    stop = _method(job_calls.stop)
+    update = _method(job_calls.update)
+    rollback = _method(job_calls.rollback)
 
     def endpoints(self, wait: float | bool | None = None) -> list[str]:
-        """`host:port` of each replica that is ready now, by index.
+        """Return `host:port` of each ready replica, by index.
 
-        With `wait` (seconds at most; True: however long it takes), returns once every replica is ready; raises
-        WaitTimeout after that time, JobEnded with the reason if the job ends meanwhile.
+        With `wait` (seconds, or True for no limit), return once every replica is ready. Raises WaitTimeout after that
+        time, and JobEnded if the job ends first.
         """
         seconds = seconds_to_wait(wait)
         if seconds is None:
-            return self._client._call(calls.endpoints(self.id))
+            return self._call(job_calls.endpoints(self))
         until = UntilReady(self.name, seconds)
-        try:
-            for status in self.watch(seconds):
-                found = until.endpoints(status)
-                if found is not None:
-                    return found
-        except WaitTimeout:
-            raise until.timeout() from None
-        raise forgotten(self.name)
-
-    def endpoint_documents(self) -> list[Document]:
-        """The ready ones with `endpoint`, `replica`, `node`, `verified`, `age_seconds`."""
-        return self._client._call(calls.endpoint_documents(self.id))
-
-    def watch_endpoints(self) -> Generator[list[Document], None, None]:
-        """All of the ready ones, now and after every change, until the job ends."""
-        return self._client._follow(calls.watch_endpoints(self.id))
-
-    def logs(
-        self,
-        follow: bool = False,
-        replica: int | None = None,
-        previous: bool = False,
-        since: float | None = None,
-        tail: int | None = None,
-        after: str | None = None,
-        run: int | None = None,
-    ) -> Generator[LogLine, None, None]:
-        """What was written, oldest first: everything kept, or what is chosen.
-
-        `previous`: of every run that has ended; `run`: of that one; `since`: UTC seconds; `tail`: the last so many
-        lines; `after`: behind the offset of a line. With `follow` it goes on until nothing more will be written, also
-        through a restart of the daemon.
-        """
-        feed = calls.logs(
-            self.id, follow=follow, replica=replica, previous=previous, since=since, tail=tail, after=after, run=run
-        )
-        return self._client._follow(feed)
+        return self._watch_until(until, until.endpoints, seconds)
 
     def wait(self, timeout: float | None = None) -> Document:
-        """Its last status, once it has ended, however it did. WaitTimeout after `timeout` seconds, with what it waits
-        for.
-        """
+        """Return the last status once the job has ended in any way. Raises WaitTimeout after `timeout` seconds."""
         until = UntilEnded(self.name, seconds_at_most(timeout))
+        return self._watch_until(until, lambda status: status if until.is_over(status) else None, timeout)
+
+    def cancel(self, wait: float | bool = False) -> Document:
+        """Stop every replica. Raises Refused if the job has already ended.
+
+        With `wait` (seconds, or True for no limit), return the job's last status once none of its processes is left.
+        """
+        seconds = seconds_to_wait(wait)
+        response = self._call(job_calls.cancel(self))
+        return response if seconds is None else self.wait(seconds)
+
+    def _watch_until(
+        self, until: UntilReady | UntilEnded, result_of: Callable[[Document], T | None], seconds: float | None
+    ) -> T:
         try:
-            for status in self.watch(timeout):
-                if until.is_over(status):
-                    return status
+            with closing(self.watch(seconds)) as statuses:
+                for status in statuses:
+                    if (result := result_of(status)) is not None:
+                        return result
         except WaitTimeout:
             raise until.timeout() from None
         raise forgotten(self.name)
 
-    def cancel(self, wait: float | bool = False) -> Document:
-        """Stop every replica. With `wait` (seconds at most; True: however long it takes) returns its last status once
-        no process of it is left.
+    def _call(self, call: Call[T]) -> T:
+        return self._client._call(call)
 
-        Raises Refused where it ended already.
-        """
-        seconds = seconds_to_wait(wait)
-        answer = self._client._call(calls.cancel(self.id))
-        return answer if seconds is None else self.wait(seconds)
-
-    def restart(self, replicas: Sequence[int] | None = None) -> Document:
-        """Replace the running process of each of `replicas` (all, if left out) by a new run on the same node."""
-        return self._client._call(calls.restart(self.id, replicas))
-
-    def scale(self, replicas: int) -> Document:
-        """A service has so many replicas from here on; returns which are `added` or `stopped`. The others go on as they
-        are. `endpoints(wait=…)` waits until all are ready.
-
-        Raises Refused for a batch, and where it has ended.
-        """
-        return self._client._call(calls.scale(self.id, replicas))
-
-    def update(
-        self,
-        request: JobRequest | None = None,
-        *,
-        max_unavailable: int = 1,
-        min_healthy: float = 5.0,
-        renew: bool = False,
-        revision: int | None = None,
-        **changes: Any,
-    ) -> Document:
-        """Change a service while it runs: its replicas are replaced one after the other, `max_unavailable` at a time,
-        each ready for `min_healthy` seconds before the next. Returns its new `revision` and what has `changed`.
-
-        `changes` are keys of `gl.service(…)`, and `command`; None takes one back to its default, and in `env` and
-        `labels` removes that name. Or it is given a whole `request`, beside which only `replicas` may be named. With
-        `renew` also what would run the same is replaced, as after a file that it reads has changed. If a replica of the
-        new revision fails, it goes back by itself.
-
-        Raises Refused where it is not at `revision` any more, for a batch, and where it has ended.
-        """
-        return self._client._call(
-            calls.update(self.id, request, changes, renew, revision, max_unavailable, min_healthy)
-        )
-
-    def rollback(self, to: int | None = None, *, max_unavailable: int = 1, min_healthy: float = 5.0) -> Document:
-        """As `update`, to what it was in revision `to`; left out: before the update that is under way, else in the last
-        one that all replicas were of."""
-        return self._client._call(calls.rollback(self.id, to, max_unavailable, min_healthy))
-
-    def history(self) -> list[Document]:
-        """Its revisions, the newest first: `revision`, `state`, `since_utc`, `changed`, `reason`, `specification`."""
-        return self._client._call(calls.history(self.id))
-
-    def stop(self, replica: int, shrink: bool = False) -> Document:
-        """Stop this replica of a service. Another one takes its place; with `shrink` it has one less."""
-        return self._client._call(calls.stop(self.id, replica, shrink))
-
-    def events(self, after: str | None = None, follow: bool = False) -> Generator[Document, None, None]:
-        """What happened to it; as `Client.events`."""
-        return self._client._follow(calls.events(after, follow, self.id))
-
-    def explain(self, then: bool = False) -> Document:
-        """Why each replica is where and how it is: where it could and could not run, node by node, and its history.
-        `then` adds what the nodes said when it was placed, as long as the log has that."""
-        return self._client._call(calls.explain(self.id, then))
+    def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
+        return self._client._follow(feed)

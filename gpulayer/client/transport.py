@@ -74,9 +74,9 @@ class Transport:
         with understanding(self.address):
             return call.read(document)
 
-    def follow(self, feed: Feed[T], seconds: float, absence: Absence | None) -> Generator[T, None, None]:
-        """What the feed brings; WaitTimeout after `seconds`. The connection is closed with the generator."""
-        following = Following(feed, seconds, time.monotonic(), absence)
+    def follow(self, feed: Feed[T], absence: Absence | None) -> Generator[T, None, None]:
+        """Yield the documents of a stream. The connection is closed with the generator."""
+        following = Following(feed, feed.seconds, time.monotonic(), absence)
         while True:
             try:
                 opened = self.open(feed, following.path(), following.patience(time.monotonic()))

@@ -66,13 +66,10 @@ def test_both_clients_have_the_same_calls_with_the_same_words(plain: type, await
             continue
         signature = inspect.signature(value)
         assert inspect.signature(found[name]).parameters == signature.parameters, name
-        answered = str(signature.return_annotation)
-        if answered.startswith("Generator["):
-            item = answered.removeprefix("Generator[").removesuffix(", None, None]")
-            assert inspect.signature(found[name]).return_annotation == f"AsyncGenerator[{item}, None]", name
-        else:
-            assert inspect.iscoroutinefunction(found[name]), name
-            assert inspect.signature(found[name]).return_annotation == answered, name
+        assert inspect.signature(found[name]).return_annotation == signature.return_annotation, name
+        is_stream = str(signature.return_annotation).startswith("Feed[")
+        assert inspect.iscoroutinefunction(found[name]) != is_stream, name
+        assert not inspect.iscoroutinefunction(value), name
 
 
 def test_both_connect_in_the_same_way() -> None:

@@ -8,7 +8,7 @@ import sys
 
 from gpulayer.cli.known_nodes import endpoints_of
 from gpulayer.cli.render import Row, fitted_table, note, say_json
-from gpulayer.client import calls, logins
+from gpulayer.client import cluster_calls, logins
 from gpulayer.client.address import Secure, Trust, https_url, parse_url
 from gpulayer.client.logins import Login, forget, read_logins, save
 from gpulayer.client.pinning import fetch_ca
@@ -196,10 +196,10 @@ def _tried(address: Secure, trust: Trust) -> Login:
             hint="gpulayer token create --role submit, on a node, makes one",
         )
     transport = Transport(Secure(address.endpoints, (trust,)), None)
-    status = transport.call(calls.status())
+    status = transport.call(cluster_calls.status(transport))
     cluster = status.get("cluster_id")
     if not isinstance(cluster, str):
         raise GpulayerError(f"what answers at {address} is not a gpulayer daemon", hint="check the URL")
-    nodes = transport.call(calls.nodes())
+    nodes = transport.call(cluster_calls.nodes(transport))
     endpoints = dict.fromkeys((*address.endpoints, *endpoints_of(nodes)))
     return Login(cluster=cluster, endpoints=tuple(endpoints), ca_pem=trust.ca_pem, token=trust.token)

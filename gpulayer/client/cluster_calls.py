@@ -1,0 +1,207 @@
+"""The methods of `Client`, written once: each function has the public signature and returns the request to send.
+
+Pure. sync.py and aio.py turn them into blocking and async methods, so their first parameter is the client.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+from gpulayer.client.calls import (
+    Call,
+    Document,
+    Feed,
+    array,
+    body_of,
+    document,
+    event_feed,
+    get,
+    path_of,
+    post,
+    segment,
+)
+
+if TYPE_CHECKING:
+    from gpulayer.client.requests import JobRequest
+
+_PAGE_JOBS = 1000
+
+
+def dry_run(self: object, request: JobRequest) -> Call[Document]:
+    """Return where the job would be placed now, and why not elsewhere: `fits`, `replicas`, `summary`."""
+    return post("/v1/jobs?dry_run=1", body_of(request))
+
+
+def jobs_page(state: str, stale: bool, cursor: str | None) -> Call[tuple[list[Document], str | None]]:
+    """Request one page of jobs and the cursor of the next."""
+    path = path_of("/v1/jobs", state=state, limit=_PAGE_JOBS, cursor=cursor, stale="ok" if stale else None)
+    return Call(path=path, read=lambda page: (array(page["jobs"]), page["next"]))
+
+
+def status(self: object) -> Call[Document]:
+    """Return a summary of the cluster: `leader`, `nodes`, `gpus`, `jobs`, `queued`, `unhealthy`, `warnings`."""
+    return get("/v1/status")
+
+
+def resources(self: object) -> Call[Document]:
+    """Return the cluster's capacity: GPU `models` (`idle`, `all`, `held`, `foreign`, `unhealthy`,
+    `largest_idle_on_one_node` and its `node`), and `nodes` (CPUs, memory, disk, drivers)."""
+    return get("/v1/resources")
+
+
+def audit(self: object) -> Call[Document]:
+    """Compare what runs on the hosts with what should run. `differences` is empty if they agree."""
+    return get("/v1/audit?all=1")
+
+
+def events(self: object, after: str | None = None, follow: bool = False) -> Feed[Document]:
+    """Yield each of the cluster's events once, after the offset `after` or from the oldest that is kept.
+
+    With `follow`, continue with new events, also across a daemon restart.
+    """
+    return event_feed("/v1/events", after, follow)
+
+
+# --- nodes ------------------------------------------------------------------------------------------------------------
+
+
+def _node_path(name: str) -> str:
+    return f"/v1/nodes/{segment(name, 'node')}"
+
+
+def nodes(self: object) -> Call[list[Document]]:
+    """Return each node with its devices and free capacity."""
+    return Call(path="/v1/nodes", read=array)
+
+
+def node(self: object, name: str) -> Call[Document]:
+    """Return one node, by name, id or unique prefix: as in `nodes()`, plus its `replicas` and `warnings`.
+
+    Raises NotFound, or InvalidRequest for an ambiguous prefix.
+    """
+    return get(_node_path(name))
+
+
+def cordon(self: object, name: str) -> Call[Document]:
+    """Place nothing new on the node; its replicas stay. Like all changes to a node, this needs the role admin."""
+    return post(f"{_node_path(name)}/cordon")
+
+
+def uncordon(self: object, name: str) -> Call[Document]:
+    """Allow placements on the node again, and end a drain."""
+    return post(f"{_node_path(name)}/uncordon")
+
+
+def block(
+    self: object, name: str, *, gpu: str | None = None, lasts_seconds: float | None = None, reason: str = ""
+) -> Call[Document]:
+    """Place nothing new on a node or on one of its GPUs for a time (default 24 hours, at most 30 days).
+
+    Running replicas stay. `name` is a node, or a replica such as `web.0` for the node where it runs or last ran. `gpu`
+    is a UUID or a name that `gpulayer node status` shows.
+    """
+    body = {"gpu": gpu, "reason": reason} | ({} if lasts_seconds is None else {"lasts_seconds": lasts_seconds})
+    return post(f"{_node_path(name)}/block", body)
+
+
+def unblock(self: object, name: str, *, gpu: str | None = None) -> Call[Document]:
+    """End the block of that GPU, or the blocks of the node and all its GPUs."""
+    return post(f"{_node_path(name)}/unblock", {"gpu": gpu})
+
+
+def drain(self: object, name: str, *, deadline_seconds: float | None = None) -> Call[Document]:
+    """Move the node's services elsewhere, starting each new instance before stopping the old one.
+
+    After `deadline_seconds`, the remaining replicas are stopped and queued. Without a deadline they stay.
+    """
+    return post(f"{_node_path(name)}/drain", {"deadline_seconds": deadline_seconds})
+
+
+def drained(self: object, name: str) -> Call[Document]:
+    """Return the replicas that are `left` on the node, each with what it `waits_for`."""
+    return get(f"{_node_path(name)}/drain")
+
+
+def remove_node(self: object, name: str, *, abandon_replicas: bool = False) -> Call[Document]:
+    """Remove a node that is permanently gone.
+
+    Raises Refused while the node is alive, its host is up and may run replicas, or its work has not moved yet.
+    `abandon_replicas` counts its replicas as lost. Any that still run are never stopped, and may run twice.
+    """
+    return post(f"{_node_path(name)}/remove", {"abandon_replicas": True} if abandon_replicas else {})
+
+
+def leave(self: object, stop_all: bool = False) -> Feed[Document]:
+    """Make the daemon leave the cluster and exit. Yields `{"state": "stopping", "left": N}`, then `{"state": "left"}`.
+
+    Raises Refused while replicas run, unless `stop_all` stops them first.
+    """
+    body = {"stop_all": stop_all}
+    return Feed(method="POST", path_after=lambda last: "/v1/leave", body=body, read=document, is_resumed=False)
+
+
+# --- tokens -----------------------------------------------------------------------------------------------------------
+
+
+def tokens(self: object) -> Call[list[Document]]:
+    """Return each token's id, role, label and creation time, but never its secret.
+
+    Tokens with the role `join` also have their remaining uses and expiry.
+    """
+    return Call(path="/v1/tokens", read=lambda response: array(response["tokens"]))
+
+
+def create_token(self: object, role: Literal["admin", "submit", "read"], label: str = "") -> Call[Document]:
+    """Create an API token. Returns `id`, `role`, `label` and the secret `token`, which is never shown again."""
+    return post("/v1/tokens", {"role": role, "label": label})
+
+
+def create_join_token(
+    self: object, *, uses: int = 1, lasts_seconds: float = 3600.0, advertise: str = "", node: str | None = None
+) -> Call[Document]:
+    """Create a token that admits `uses` hosts.
+
+    Returns `id`, `token` (never shown again), `expires_at_utc`, `seed` (the HOST:PORT to join) and `bind` (the address
+    that the new host must listen on; None: loopback). `advertise` overrides the seed's host. With `node`, a name or id,
+    the token readmits only that member, once. Raises Refused if no other host can reach this node, and NotFound for an
+    unknown `node`.
+    """
+    body = {"uses": uses, "lasts_seconds": lasts_seconds, **({"advertise": advertise} if advertise else {})}
+    if node is not None:  # an empty name must be sent and refused: omitting it would create a token for any host
+        body["node"] = node
+    return post("/v1/join-tokens", body)
+
+
+def revoke_token(self: object, token_id: str) -> Call[None]:
+    """Revoke a token. Raises NotFound."""
+    return Call(method="DELETE", path=f"/v1/tokens/{segment(token_id, 'token')}", read=lambda response: None)
+
+
+# --- consensus --------------------------------------------------------------------------------------------------------
+
+
+def cluster(self: object) -> Call[Document]:
+    """Return the leader, voters and standbys (`members`), the log's `term` and `index`, and the gossip `keys`.
+
+    If the response does not come from the leader, `log_unknown` says why.
+    """
+    return get("/v1/cluster")
+
+
+def recover(self: object, confirmed: bool = False) -> Call[Document]:
+    """After a permanent loss of quorum, continue with this node's log and make it the only voter.
+
+    Without `confirmed`, only report what would be lost: `missing`, `last_change_utc`. Raises Refused while there is a
+    leader, or if a reachable node has a longer log.
+    """
+    return post("/v1/cluster/recover", {"confirmed": confirmed})
+
+
+def backup(self: object) -> Call[Document]:
+    """Return the replicated state, including the cluster's secrets, as `gpulayer cluster restore` takes it."""
+    return post("/v1/cluster/backup")
+
+
+def rotate_keys(self: object) -> Call[Document]:
+    """Start replacing the gossip key, and return the keys as `cluster()` does. Raises Refused during a rotation."""
+    return post("/v1/cluster/rotate-keys")

@@ -1,0 +1,224 @@
+"""The methods of `Job`, written once: each function has the public signature and returns the request to send.
+
+Pure. sync.py and aio.py turn them into blocking and async methods, so their first parameter is the job's handle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+from gpulayer.client.calls import (
+    Call,
+    Document,
+    Feed,
+    array,
+    body_of,
+    document,
+    event_feed,
+    find_job,
+    get,
+    job_path,
+    path_of,
+    post,
+)
+from gpulayer.client.waits import ENDED_STATES, seconds_at_most
+from gpulayer.model.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
+    from gpulayer.client.logs import LogLine
+    from gpulayer.client.requests import JobRequest
+
+
+class Handle(Protocol):
+    id: str
+
+
+def status(self: Handle) -> Call[Document]:
+    """Return the job's `state`, `reason` and `replicas`, each with `state`, `reason`, `node`, `endpoint` and more."""
+    return find_job(self.id)
+
+
+def spec(self: Handle) -> Call[Document]:
+    """Return every key of the current specification, and its `revision`."""
+    return get(f"{job_path(self.id)}/spec")
+
+
+def explain(self: Handle, then: bool = False) -> Call[Document]:
+    """Explain each replica: its history, and where it can and cannot run, node by node.
+
+    `then` adds each node's verdict at the time of the placement, if the log still has it.
+    """
+    return get(f"{job_path(self.id)}/explain" + ("?then=1" if then else ""))
+
+
+def history(self: Handle) -> Call[list[Document]]:
+    """Return the revisions, newest first: `revision`, `state`, `since_utc`, `changed`, `reason`, `specification`."""
+    return Call(path=f"{job_path(self.id)}/history", read=array)
+
+
+def endpoint_documents(self: Handle) -> Call[list[Document]]:
+    """Return the ready replicas, each with `endpoint`, `replica`, `node`, `verified` and `age_seconds`."""
+    return Call(path=f"{job_path(self.id)}/endpoints", read=array)
+
+
+def endpoints(self: Handle) -> Call[list[str]]:
+    """Request `host:port` of each ready replica, by index."""
+
+    def read(response: Any) -> list[str]:
+        return [item["endpoint"] for item in sorted(array(response), key=lambda item: int(item["replica"]))]
+
+    return Call(path=f"{job_path(self.id)}/endpoints", read=read)
+
+
+# --- streams ----------------------------------------------------------------------------------------------------------
+
+
+def watch(self: Handle, timeout: float | None = None) -> Feed[Document]:
+    """Yield the status now and after every change, until the job ends. Raises WaitTimeout after `timeout` seconds."""
+    return Feed(
+        path_after=lambda last: f"{job_path(self.id)}/watch",
+        read=document,
+        is_last=lambda status: status["state"] in ENDED_STATES,
+        is_resumed=True,
+        seconds=seconds_at_most(timeout),
+    )
+
+
+def watch_endpoints(self: Handle) -> Feed[list[Document]]:
+    """Yield the list of `endpoint_documents()` now and after every change, until the job ends."""
+    return Feed(path_after=lambda last: f"{job_path(self.id)}/endpoints?watch=1", read=array, is_resumed=True)
+
+
+def events(self: Handle, after: str | None = None, follow: bool = False) -> Feed[Document]:
+    """Yield the job's events, as `Client.events` does."""
+    return event_feed(f"{job_path(self.id)}/events", after, follow)
+
+
+def logs(
+    self: Handle,
+    follow: bool = False,
+    replica: int | None = None,
+    previous: bool = False,
+    since: float | None = None,
+    tail: int | None = None,
+    after: str | None = None,
+    run: int | None = None,
+) -> Feed[LogLine]:
+    """Yield the log lines that are kept, oldest first.
+
+    `previous` selects the runs that have ended, and `run` one run. `since` is in UTC seconds, `tail` a number of lines,
+    and `after` a line's offset. With `follow`, continue until the job has ended, also across a daemon restart.
+    """
+    from gpulayer.client.logs import log_line
+
+    def path_after(last: Document | None) -> str:
+        return path_of(
+            f"{job_path(self.id)}/logs",
+            replica=replica,
+            previous=1 if previous else None,
+            run=run,
+            since=since,
+            tail=tail if last is None else None,
+            follow=1 if follow else None,
+            after=after if last is None else last["offset"],
+        )
+
+    return Feed(path_after=path_after, read=log_line, is_resumed=follow)
+
+
+# --- changes ----------------------------------------------------------------------------------------------------------
+
+
+def cancel(self: Handle) -> Call[Document]:
+    """Request that every replica is stopped."""
+    return post(f"{job_path(self.id)}/cancel")
+
+
+def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[Document]:
+    """Start a new run of each of `replicas` (default: all) on the same node."""
+    if replicas is not None and (isinstance(replicas, str | bytes) or not isinstance(replicas, Sequence)):
+        raise InvalidRequest(f"replicas: {replicas!r} is not a list of indexes", hint="write [0], or leave it out")
+    if replicas is not None and not replicas:
+        raise InvalidRequest("replicas: it is empty", hint="write [0], or leave it out for all of them")
+    return post(f"{job_path(self.id)}/restart", {} if replicas is None else {"replicas": list(replicas)})
+
+
+def scale(self: Handle, replicas: int) -> Call[Document]:
+    """Set a service's number of replicas, and return which are `added` or `stopped`. The others keep running.
+
+    `endpoints(wait=…)` waits until all are ready. Raises Refused for a batch or a job that has ended.
+    """
+    return post(f"{job_path(self.id)}/scale", {"replicas": _whole(replicas, "replicas")})
+
+
+def stop(self: Handle, replica: int, shrink: bool = False) -> Call[Document]:
+    """Stop one replica of a service. Another one replaces it, unless `shrink` is true."""
+    return post(f"{job_path(self.id)}/stop", {"replica": _whole(replica, "replica"), "shrink": shrink})
+
+
+def update(
+    self: Handle,
+    /,
+    request: JobRequest | None = None,
+    *,
+    max_unavailable: int = 1,
+    min_healthy: float = 5.0,
+    renew: bool = False,
+    revision: int | None = None,
+    **changes: Any,
+) -> Call[Document]:
+    """Start a rolling update of a service, and return its new `revision` and the keys that `changed`.
+
+    `max_unavailable` replicas are replaced at a time, and each must be ready for `min_healthy` seconds before the next.
+    If a replica of the new revision fails, the update is rolled back.
+
+    `changes` are arguments of `gl.service(…)`, including `command`. None resets a key to its default; inside `env` or
+    `labels` it removes that name. Alternatively pass a whole `request`, with no other change than `replicas`. `renew`
+    also replaces processes whose specification is unchanged, such as after a file that they read has changed.
+
+    Raises Refused if the job is no longer at `revision`, is a batch, or has ended.
+    """
+    from gpulayer.client.requests import changes_of
+
+    changed = changes_of(changes) if changes or request is None else {}
+    if request is None and not changed and not renew:
+        raise InvalidRequest(
+            "nothing was named that is to change",
+            hint='write job.update(env={"MODEL": "v2"}), or job.update(gl.service(["python", "serve.py"]))',
+        )
+    if request is not None and changed.keys() - {"replicas"}:
+        raise InvalidRequest(
+            f"{next(iter(changed.keys() - {'replicas'}))}: it is named beside a whole service",
+            hint="write it into the service; replicas alone may be named, else there are as many as before",
+        )
+    # A request's default of one replica must not scale the service down.
+    whole = {} if request is None else {key: each for key, each in body_of(request).items() if key != "replicas"}
+    body: Document = {"changes": changed} if request is None else {"spec": whole | changed}
+    if renew:
+        body["renew"] = True
+    if revision is not None:
+        body["revision"] = _whole(revision, "revision")
+    return post(f"{job_path(self.id)}/update", body | _pace(max_unavailable, min_healthy))
+
+
+def rollback(
+    self: Handle, to: int | None = None, *, max_unavailable: int = 1, min_healthy: float = 5.0
+) -> Call[Document]:
+    """Update the service to revision `to`, as `update` does.
+
+    The default is the revision before the update in progress, or else the last one that all replicas ran.
+    """
+    body = _pace(max_unavailable, min_healthy) | ({} if to is None else {"to": _whole(to, "to")})
+    return post(f"{job_path(self.id)}/rollback", body)
+
+
+def _pace(max_unavailable: int, min_healthy: float) -> Document:
+    return {"max_unavailable": _whole(max_unavailable, "max_unavailable"), "min_healthy_seconds": min_healthy}
+
+
+def _whole(value: int, what: str) -> int:
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise InvalidRequest(f"{what}: {value!r:.80} is not a whole number", hint=f"write it like {what}=2")
+    return value
