@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gpulayer.cli.command_tree import GROUPS
+
 GLOBALS = ("--url", "--token", "--data-dir")
-# As in app.py, which a test holds this against.
-GROUPS = ("job", "node", "resources", "cluster", "token")
 
 # Options of submit that take no value; all others take one. A test holds this against submit's own signature.
 SUBMIT_FLAGS = frozenset(

@@ -37,7 +37,8 @@ class Connection:
 
     def names_a_daemon(self) -> bool:
         """Whether one is named by a URL, or has made its socket where this user's daemon has it."""
-        from gpulayer.client.address import UnixSocket, find_address
+        from gpulayer.client.address import UnixSocket
+        from gpulayer.client.discovery import find_address
 
         address = find_address(self.url, self.data_dir, os.environ)
         if not isinstance(address, UnixSocket) or self.url or (os.environ.get("GPULAYER_URL") and not self.data_dir):
@@ -52,7 +53,8 @@ class Connection:
 
     def starting_daemon(self) -> int | None:
         """The process of a daemon that has this user's data directory; its socket comes a moment later."""
-        from gpulayer.client.address import UnixSocket, find_address
+        from gpulayer.client.address import UnixSocket
+        from gpulayer.client.discovery import find_address
 
         address = find_address(self.url, self.data_dir, os.environ)
         if not isinstance(address, UnixSocket) or self.url:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TextIO
 
 from gpulayer.cli.argv import is_attached_batch, with_globals_last
+from gpulayer.cli.command_tree import command_meant, command_names, instead_of_command
 from gpulayer.model.errors import (
     GpulayerError,
     InvalidRequest,
@@ -163,8 +164,6 @@ def _as_invalid(error: CycloptsError, words: Sequence[str]) -> InvalidRequest:
         return InvalidRequest(message.rstrip("."), hint=_OPTIONS_ELSEWHERE[option])
     nearest = nearest.strip(" ?.").strip(chr(34))
     if message.startswith("Unknown command"):
-        from gpulayer.cli.app import command_meant, command_names, instead_of_command
-
         typed = with_globals_last(words)
         if instead := instead_of_command(typed):
             return InvalidRequest(message.rstrip("."), hint=instead)

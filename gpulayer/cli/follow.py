@@ -10,9 +10,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from gpulayer.cli.commands.jobs import exit_text, log_text
 from gpulayer.cli.errors import NOT_THE_JOBS_OWN, Interrupted
-from gpulayer.cli.render import clean, note, reason_sentence, say, say_json
+from gpulayer.cli.render import clean, exit_text, log_text, note, reason_sentence, say, say_json
 from gpulayer.client.calls import Document
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job

@@ -27,7 +27,8 @@ def endpoints_of(nodes: Iterable[Mapping[str, Any]]) -> list[tuple[str, int]]:
 def refresh(connection: Connection, nodes: Iterable[Mapping[str, Any]]) -> None:
     """Keep where these nodes are, if they were asked by a login of this user. The endpoint that was logged in to stays
     the first: it may be a name that no node knows of."""
-    from gpulayer.client.address import Secure, find_address
+    from gpulayer.client.address import Secure
+    from gpulayer.client.discovery import find_address
     from gpulayer.client.logins import read_logins, save
 
     address = find_address(connection.url, connection.data_dir, os.environ)

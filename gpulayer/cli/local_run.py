@@ -21,11 +21,10 @@ from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any, Literal
 
-from gpulayer.cli.commands.jobs import log_text
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.follow import until_ended, until_ready, waiting_words
 from gpulayer.cli.preflight import forewarn
-from gpulayer.cli.render import clean, note, say
+from gpulayer.cli.render import clean, log_text, note, say
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.stream import Absence

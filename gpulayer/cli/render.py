@@ -7,9 +7,12 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.client.logs import LogLine
 
 _GAP = "  "
 # A column narrower than this says nothing; the line may wrap then.
@@ -185,3 +188,14 @@ def reason_text(reason: Mapping[str, Any] | None) -> str:
         return ""
     text = clean(reason["text"])
     return f"{reason['code']}: {text}" if text else str(reason["code"])
+
+
+def exit_text(last_exit: Mapping[str, Any]) -> str:
+    """How a run ended, on one line."""
+    return f"run {last_exit['run']}: {clean(last_exit['text'])}, {ago(last_exit['ended_at_utc'])} ago"
+
+
+def log_text(line: LogLine, prefixed: bool) -> str:
+    """A line of a log as it is shown: output as it was written, and what the supervisor says marked."""
+    marked = line.text if line.kind == "output" else f"--- {line.text}"
+    return f"[{line.replica}] {marked}" if prefixed else marked

@@ -23,9 +23,9 @@ from weakref import WeakSet
 import anyio
 
 from gpulayer.client import calls, cluster_calls, job_calls
-from gpulayer.client.address import find_address
 from gpulayer.client.aio_transport import AsyncTransport
 from gpulayer.client.calls import Call, Document, Feed
+from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import READY_SECONDS_MAX
 from gpulayer.client.stream import Absence
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait

@@ -18,8 +18,8 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar
 
 from gpulayer.client import calls, cluster_calls, job_calls
-from gpulayer.client.address import find_address
 from gpulayer.client.calls import Call, Document, Feed
+from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import READY_SECONDS_MAX
 from gpulayer.client.stream import Absence
 from gpulayer.client.transport import Transport

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 import gpulayer as gl
-from gpulayer.client.address import Loopback, Secure, UnixSocket, find_address, parse_url
+from gpulayer.client.address import Loopback, Secure, UnixSocket, parse_url
+from gpulayer.client.discovery import find_address
 from gpulayer.client.waits import UntilReady
 from gpulayer.wire.api.bodies import spec_to_json, submit_from_json
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import sys
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -137,3 +138,13 @@ def test_the_machines_of_the_core_do_not_know_one_another() -> None:
                 if other != own and other not in UNDER_THE_MACHINES:
                     wrong.append(f"{named(path)}:{line}: {own} may not import {other}")
     assert not wrong, "\n".join(wrong)
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    """Imports inside functions count too. The package itself only defines `__version__` for them."""
+    known = {named(path).removesuffix(".py").replace("/", "."): path for path in modules()}
+    graph = {
+        dotted: {each for _, module, name in imports(path) for each in (module, f"{module}.{name}") if each in known}
+        for dotted, path in known.items()
+    }
+    assert len(list(TopologicalSorter(graph).static_order())) == len(known)

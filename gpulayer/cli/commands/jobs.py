@@ -20,7 +20,9 @@ from gpulayer.cli.render import (
     ago,
     clean,
     counted,
+    exit_text,
     fitted_table,
+    log_text,
     note,
     pairs,
     reason_sentence,
@@ -219,11 +221,6 @@ def _say_reason(reason: Mapping[str, Any] | None, indent: str, told: Mapping[str
             say(f"{indent}hint: {clean(reason['hint'])}")
 
 
-def exit_text(last_exit: Mapping[str, Any]) -> str:
-    """How a run ended, on one line."""
-    return f"run {last_exit['run']}: {clean(last_exit['text'])}, {ago(last_exit['ended_at_utc'])} ago"
-
-
 def job_events(
     job: str,
     /,
@@ -387,12 +384,6 @@ def _whose(line: LogLine, before: LogLine) -> LogLine:
     is_told_by_revision = line.revision is not None and line.revision != before.revision
     whose = f"revision {line.revision}" if is_told_by_revision else f"attempt {line.attempt}"
     return replace(line, kind="supervisor", text=f"{whose}:")
-
-
-def log_text(line: LogLine, prefixed: bool) -> str:
-    """A line of a log as it is shown: output as it was written, and what the supervisor says marked."""
-    marked = line.text if line.kind == "output" else f"--- {line.text}"
-    return f"[{line.replica}] {marked}" if prefixed else marked
 
 
 def job_endpoints(

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.render import counted, note
-from gpulayer.client.address import Address, UnixSocket, find_address
+from gpulayer.client.address import Address, UnixSocket
+from gpulayer.client.discovery import find_address
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.locations import LEFT_NAME

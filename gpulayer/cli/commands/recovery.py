@@ -69,7 +69,8 @@ def ask_first(what: str) -> None:
 
 def _stopped(connection: Connection, error: Unreachable) -> Path:
     """The data directory of the daemon that would have answered, where it does not run."""
-    from gpulayer.client.address import UnixSocket, find_address
+    from gpulayer.client.address import UnixSocket
+    from gpulayer.client.discovery import find_address
 
     address = find_address(connection.url, connection.data_dir, os.environ)
     if error.code not in ("unreachable", "no_daemon") or not isinstance(address, UnixSocket) or connection.url:

@@ -1,0 +1,90 @@
+"""Find the daemon to talk to, from the caller's arguments, the environment, the local socket and saved logins."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from gpulayer.client.address import Address, Secure, Trust, UnixSocket, not_logged_in, parse_url
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.locations import SOCKET_NAME, default_data_dir
+
+_CA_CHARS_MAX = 64 * 1024
+
+
+def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, environ: Mapping[str, str]) -> Address:
+    """What is said wins over the environment, a URL over a data directory; else the socket where this user's daemon
+    has it; else, where there is none, the cluster that this user is logged in to.
+
+    Raises InvalidRequest for a URL that is none, or that would send a token over a network in clear text;
+    PermissionDenied for an https one of a cluster that nobody has logged in to.
+    """
+    if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
+        raise InvalidRequest(
+            f"data_dir: {data_dir!r:.80} is not a path", hint='write it like data_dir="/var/lib/gpulayer"'
+        )
+    if url:
+        return _trusted(url, "url", environ)
+    if not data_dir and environ.get("GPULAYER_URL"):
+        return _trusted(environ["GPULAYER_URL"], "$GPULAYER_URL", environ)
+    directory = data_dir or default_data_dir(environ, os.getuid())
+    found = UnixSocket(os.path.join(os.path.abspath(os.path.expanduser(directory)), SOCKET_NAME))
+    if data_dir or environ.get("GPULAYER_DATA_DIR") or not _is_absent(found.path):
+        return found
+    return _only_login(environ) or found
+
+
+def _is_absent(path: str) -> bool:
+    try:
+        os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return True
+    except OSError:
+        pass  # it is not for us to see: whoever asks there hears why
+    return False
+
+
+def _only_login(environ: Mapping[str, str]) -> Address | None:
+    from gpulayer.client.logins import read_logins
+
+    logins = read_logins(environ)
+    if len(logins) > 1:
+        raise InvalidRequest(
+            f"no daemon runs here, and you are logged in to {len(logins)} clusters",
+            hint="say which: " + " or ".join(f"--url {login.address}" for login in logins[:5]),
+        )
+    return logins[0].address if logins else None
+
+
+def _trusted(url: str, what: str, environ: Mapping[str, str]) -> Address:
+    """The address, with whom to believe there. A cluster's id stands for all of its nodes."""
+    if isinstance(url, str) and "://" not in url:
+        from gpulayer.client.logins import read_logins
+
+        named = next((login for login in read_logins(environ) if login.cluster == url), None)
+        if named is not None:
+            return named.address
+    address = parse_url(url, what)
+    if not isinstance(address, Secure):
+        return address
+    if environ.get("GPULAYER_CA_FILE"):
+        return replace(address, trusts=(Trust(cluster="", ca_pem=_ca_in(environ["GPULAYER_CA_FILE"])),))
+    from gpulayer.client.logins import read_logins
+
+    logins = read_logins(environ)
+    # Of a node that is not known, its certificate says whose it is.
+    known = [login for login in logins if address.endpoints[0] in login.endpoints] or logins
+    if not known:
+        raise not_logged_in(address)
+    return replace(address, trusts=tuple(login.trust for login in known))
+
+
+def _ca_in(path: str) -> str:
+    try:
+        with open(path, encoding="ascii") as file:
+            return file.read(_CA_CHARS_MAX)
+    except (OSError, ValueError) as error:
+        why = (error.strerror if isinstance(error, OSError) else None) or "it is not PEM"
+        raise InvalidRequest(f"$GPULAYER_CA_FILE: cannot read {path}: {why}", hint="name a file in PEM") from error
