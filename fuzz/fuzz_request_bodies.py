@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from gpulayer.api.http.application import OPERATIONS
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.job import JobSpec
-from gpulayer.wire.api.bodies import (
-    error_from_json,
-    parse_empty,
-    parse_json,
-    parse_leave,
-    parse_restart,
-    parse_submit,
-    parse_token,
-    spec_from_json,
-    spec_to_json,
-)
+from gpulayer.wire.api.errors import error_from_json
+from gpulayer.wire.api.fields import parse_json
+from gpulayer.wire.api.job_spec import parse_submit, spec_from_json, spec_to_json
+from gpulayer.wire.api.request_structs import parse_body
 from gpulayer.wire.codec import decode, encode
 
-PARSERS = (parse_submit, parse_empty, parse_restart, parse_token, parse_leave)
+BODIES = dict.fromkeys(each.types["body"] for each in OPERATIONS if each.types["body"] is not None)
+PARSERS = (parse_submit, *(partial(parse_body, struct) for struct in BODIES))
 
 
 def one(data: bytes) -> None:

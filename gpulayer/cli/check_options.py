@@ -12,6 +12,29 @@ from gpulayer.model.units import parse_duration
 
 # Option, with underscores -> JSON key.
 CHECK_OPTIONS: Mapping[str, str] = {option.replace("-", "_"): key for key, option in OPTIONS.items()}
+# Option -> its type, the placeholder for its value, its help and its default.
+CHECK_FLAGS: Mapping[str, tuple[Any, str, str, str]] = {
+    "check": (
+        str,
+        "PATH",
+        "HTTP path to request on the replica's endpoint, such as /health. The replica is listed only while it passes.",
+        "ready when the port accepts",
+    ),
+    "check_method": (str, "METHOD", "HTTP method of the check.", "GET, or POST with --check-body"),
+    "check_body": (str, "TEXT", "Request body of the check.", ""),
+    "check_header": (
+        tuple[str, ...],
+        "HEADER",
+        "Request header, as 'Name: value'. ${NAME} is expanded from the replica's environment. Repeatable.",
+        "",
+    ),
+    "check_status": (str, "LIST", "HTTP statuses that pass, such as 200 or 200-299,401.", "200-399"),
+    "check_command": (str, "CMD", "Shell command to run in the replica's environment instead. Exit code 0 passes.", ""),
+    "check_interval": (str, "DURATION", "Time between checks once the replica has been ready.", "5s"),
+    "check_timeout": (str, "DURATION", "A check that takes longer fails.", "10s"),
+    "unready_after": (int, "N", "Unlist a replica after this many consecutive failures, until it passes again.", "3"),
+    "restart_after": (int, "N", "Restart a replica after this many consecutive failures; 0 means never.", "6"),
+}
 # Key of the [check] table -> option. The table omits the options' prefix.
 _TABLE_KEYS = {option.removeprefix("check_"): option for option in CHECK_OPTIONS if option != "check"} | {
     "path": "check",
@@ -56,7 +79,7 @@ def options_of_table(table: Mapping[str, Any], path: str) -> dict[str, Any]:
     for written, value in table.items():
         option = _TABLE_KEYS.get(written.replace("-", "_"))
         if option is None:
-            from gpulayer.wire.api.bodies import nearest
+            from gpulayer.wire.api.fields import nearest
 
             hint = f"{nearest(written, _TABLE_KEYS)}; keys of the job itself belong above [check]"
             raise InvalidRequest(f"{path}: unknown key {written!r} in [check]", hint=hint.replace("?;", "?"))

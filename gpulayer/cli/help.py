@@ -17,20 +17,13 @@ _LABEL_WIDTH_MAX = 28
 
 # What stands for the value of an option, where "text" says too little.
 _VALUES = {
-    "DURATION": "--timeout --start-timeout --stop-grace --wait --for --lost-after --lost-after-silent "
-    "--stop-after --deadline --check-interval --check-timeout",
-    "SIZE": "--gpu-memory --memory --disk",
-    "N": "--gpus --cpus --replicas --replica --max-restarts --retry-max-attempts --priority --tail --run --api-port "
-    "--peer-port --uses --ports --unready-after --restart-after",
-    "PATH": "--check",
-    "CMD": "--check-command",
-    "FILE": "--file --env-file --config --token-file",
-    "DIR": "--workdir --data-dir",
-    "NAME": "--name --vendor --volume --stop-signal",
+    "DURATION": "--timeout --wait --for --deadline",
+    "N": "--replica --tail --run --api-port --peer-port --uses",
+    "FILE": "--file --config --token-file",
+    "DIR": "--data-dir",
+    "NAME": "--name",
     "ADDRESS": "--bind --advertise",
     "HOST[:PORT]": "--join",
-    "PATTERN": "--gpu-model",
-    "VERSION": "--compute-capability --driver --cuda --rocm",
     "URL": "--url",
     "TOKEN": "--token",
 }

@@ -118,7 +118,7 @@ class SubmitRetries:
 def _key(given: str | None) -> str:
     if given is None:
         return os.urandom(16).hex()
-    from gpulayer.wire.api.bodies import checked_idempotency_key
+    from gpulayer.wire.api.job_spec import checked_idempotency_key
 
     return checked_idempotency_key(_text(given, "idempotency_key"))
 

@@ -70,7 +70,7 @@ def _no_daemon(address: Address, why: str) -> GpulayerError:
 def error_in(content: bytes, status: int) -> GpulayerError:
     """What an answer of 400 and more says went wrong."""
     # Only here, so that what goes well does not pay for the model.
-    from gpulayer.wire.api.bodies import error_from_json
+    from gpulayer.wire.api.errors import error_from_json
 
     try:
         document = json.loads(content)

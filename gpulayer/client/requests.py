@@ -6,44 +6,43 @@ aio.py's.
 
 from __future__ import annotations
 
-import math
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, assert_never
 
 from msgspec import Struct
 
 from gpulayer.client.check import Check, definition_of, patch_of
 from gpulayer.client.validation import (
     flag,
-    in_python,
     path,
     quantity,
     seconds,
-    seconds_or_none,
     size_mib,
     text,
-    text_or_none,
     text_pairs,
     texts,
     whole,
     words_of,
     wrong,
 )
-from gpulayer.model.check import check_to_json
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import name_from_command
 from gpulayer.model.job import (
     LOST_AFTER_SECONDS,
+    OPTIONS,
     GpuIds,
+    JobKind,
     JobSpec,
-    Requirements,
     RestartWhen,
+    build_spec,
     checked_gpu_models,
     checked_volumes,
 )
-from gpulayer.model.units import MILLI, parse_gpus
+from gpulayer.model.options import InvalidOption, Option, Surface
+from gpulayer.model.units import parse_cpus, parse_gpus
 from gpulayer.model.versions import parse_capability, parse_range
+from gpulayer.wire.api.job_spec import request_json, spec_to_json
 
 if TYPE_CHECKING:
     from signal import Signals
@@ -64,8 +63,9 @@ class Retry(Struct, frozen=True, kw_only=True):
             )
 
 
-# What the model allows (model/job.py).
-_ATTEMPTS_MAX = 1_000_000
+_ATTEMPTS_MAX = int(OPTIONS["retry_max_attempts"].most)
+_BY_ARGUMENT = {each.python: each for each in OPTIONS.values()}
+_NONE_MEANS_DEFAULT = ("name", "size", "version", "capability", "labels", "env")
 RETRY_OF_SERVICE = Retry(max_attempts=10)
 RETRY_OF_BATCH = Retry(max_attempts=0)
 
@@ -82,79 +82,29 @@ class JobRequest(Struct, frozen=True, kw_only=True):
         return f"<JobRequest {self.spec.kind} {self.spec.name}: {' '.join(self.spec.argv):.60}>"
 
     def body(self) -> dict[str, Any]:
-        """The body of POST /v1/jobs: every key; no name where none was given."""
-        # wire/api/bodies.py's spec_to_json, again: importing what that module needs would take a tenth of the time that
-        # a submit may take. A test holds the two together.
-        spec, needs = self.spec, self.spec.requirements
-        return {
-            "kind": spec.kind,
-            **({"name": spec.name} if self.is_named else {}),
-            "command": list(spec.argv),
-            "replicas": spec.replicas,
-            "accelerator": needs.accelerator,
-            "gpus": needs.gpus_milli / MILLI,
-            "gpu_model": list(needs.gpu_models),
-            "gpu_memory_mib": needs.gpu_memory_mib,
-            "vendor": needs.vendor,
-            "compute_capability": needs.compute_capability or None,
-            "driver": needs.driver or None,
-            "cuda": needs.cuda or None,
-            "rocm": needs.rocm or None,
-            "cpus": needs.cpus_milli / MILLI,
-            "memory_mib": needs.memory_mib,
-            "disk_mib": needs.disk_mib,
-            "labels": dict(needs.labels),
-            "volumes": list(needs.volumes),
-            "env": dict(spec.env),
-            "workdir": spec.workdir,
-            "port": spec.port,
-            "restart": spec.restart,
-            "max_restarts": spec.max_restarts,
-            "retry_max_attempts": spec.retry_max_attempts,
-            "spread": spec.spread,
-            "priority": spec.priority,
-            "on_replica_end": spec.on_replica_end,
-            "on_worker_loss": spec.on_worker_loss,
-            "on_gpu_fault": spec.on_gpu_fault,
-            "lost_after_seconds": spec.lost_after_seconds,
-            "lost_after_silent_seconds": spec.lost_after_silent_seconds,
-            "stop_after_seconds": spec.stop_after_seconds,
-            "timeout_seconds": spec.timeout_seconds,
-            "start_timeout_seconds": spec.start_timeout_seconds,
-            "stop_signal": spec.stop_signal,
-            "stop_grace_seconds": spec.stop_grace_seconds,
-            # Omitted at their defaults, so that a 0.1.0 daemon accepts every job that it can run.
-            **({} if spec.check is None else {"check": check_to_json(spec.check)}),
-            **({} if spec.gpu_ids is None else {"gpu_ids": spec.gpu_ids}),
-            **({} if spec.ports == 1 else {"ports": spec.ports}),
-        }
+        """Return the body of POST /v1/jobs. It has no name if none was given."""
+        return {key: value for key, value in request_json(self.spec).items() if key != "name" or self.is_named}
 
 
-# What a key of service(…) is called in the API, where that differs.
-_API_NAMES = {
-    "gpu_memory": "gpu_memory_mib",
-    "memory": "memory_mib",
-    "disk": "disk_mib",
-    "retry": "retry_max_attempts",
-}
+def changes_of(keys: Mapping[str, Any], surface: Surface = "python") -> dict[str, Any]:
+    """Return some arguments of `service(…)` as a merge patch of a specification. None resets a key.
 
-
-def changes_of(keys: Mapping[str, Any]) -> dict[str, Any]:
-    """Some keys of service(…) as a merge patch of a specification; None: back to the default. Raises InvalidRequest."""
-    pairs = {key: dict(keys[key]) for key in ("env", "labels") if isinstance(keys.get(key), Mapping)}
-    given = {key: value for key, value in keys.items() if value is not None and key != "check"}
-    given |= {key: {name: value for name, value in each.items() if value is not None} for key, each in pairs.items()}
-    # What goes with what is for whoever has the rest of them to judge.
-    needs_gpus = given.get("accelerator") != "cpu" and given.get("gpus") is None
-    assumed: dict[str, Any] = {"command": ["command"], "port": "ports" in given, **({"gpus": 1} if needs_gpus else {})}
-    request = service(**assumed | given)
-    body = request.body()
-    changes: dict[str, Any] = {_API_NAMES.get(key, key): None for key in keys}
-    changes |= {name: body[name] for key in given if (name := _API_NAMES.get(key, key)) in body}
-    for key, each in pairs.items():
-        changes[key] |= {name: None for name, value in each.items() if value is None}
-    if "check" in keys:
-        changes["check"] = patch_of(keys["check"])
+    Each value is validated by itself. The daemon validates the combination, because only it has the other keys.
+    """
+    changes: dict[str, Any] = {}
+    for key, value in keys.items():
+        option = _BY_ARGUMENT.get(key)
+        if option is None:
+            raise TypeError(f"update() got an unexpected keyword argument {key!r}")
+        if value is None or option.kind == "check":
+            changes[option.json] = patch_of(value)
+            continue
+        removed = {name: None for name, text in value.items() if text is None} if isinstance(value, Mapping) else {}
+        kept = {name: text for name, text in value.items() if name not in removed} if removed else value
+        needs_gpus = option.part and option.kind != "gpus" and value != "cpu"
+        assumed = {"command": ["command"], "port": key == "ports", "gpus": 1 if needs_gpus else 0}
+        written = spec_to_json(request_of("service", assumed | {key: kept}, surface).spec)[option.json]
+        changes[option.json] = written | removed if removed else written
     return changes
 
 
@@ -210,49 +160,7 @@ def service(
     `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs. A relative `workdir` counts from the current directory.
     Raises InvalidRequest, naming the key.
     """
-    return _request(
-        "service",
-        command,
-        name=name,
-        replicas=whole("replicas", replicas),
-        requirements=_requirements(
-            accelerator=accelerator,
-            gpus=gpus,
-            gpu_model=gpu_model,
-            gpu_memory=gpu_memory,
-            vendor=vendor,
-            compute_capability=compute_capability,
-            driver=driver,
-            cuda=cuda,
-            rocm=rocm,
-            cpus=cpus,
-            memory=memory,
-            disk=disk,
-            labels=labels,
-            volumes=volumes,
-        ),
-        env=text_pairs("env", env),
-        workdir=_absolute(workdir),
-        port=flag("port", port, "the node picks a free port and sets $PORT for the command"),
-        restart=restart,
-        max_restarts=None if max_restarts is None else whole("max_restarts", max_restarts),
-        retry_max_attempts=_retry(retry),
-        spread=spread,
-        priority=whole("priority", priority),
-        on_replica_end=on_replica_end,
-        on_worker_loss=on_worker_loss,
-        on_gpu_fault=on_gpu_fault,
-        lost_after_seconds=seconds("lost_after_seconds", lost_after_seconds),
-        lost_after_silent_seconds=seconds_or_none("lost_after_silent_seconds", lost_after_silent_seconds),
-        stop_after_seconds=seconds_or_none("stop_after_seconds", stop_after_seconds),
-        timeout_seconds=seconds_or_none("timeout_seconds", timeout_seconds),
-        start_timeout_seconds=seconds_or_none("start_timeout_seconds", start_timeout_seconds),
-        stop_signal=_signal(stop_signal),
-        stop_grace_seconds=seconds("stop_grace_seconds", stop_grace_seconds),
-        check=definition_of(check),
-        gpu_ids=gpu_ids,
-        ports=whole("ports", ports),
-    )
+    return request_of("service", locals())
 
 
 def batch(
@@ -294,107 +202,63 @@ def batch(
     The keys are those of `gpulayer submit`, as in `service(…)`; a batch has no port and is not restarted.
     Raises InvalidRequest, naming the key.
     """
-    return _request(
-        "batch",
-        command,
-        name=name,
-        replicas=whole("replicas", replicas),
-        requirements=_requirements(
-            accelerator=accelerator,
-            gpus=gpus,
-            gpu_model=gpu_model,
-            gpu_memory=gpu_memory,
-            vendor=vendor,
-            compute_capability=compute_capability,
-            driver=driver,
-            cuda=cuda,
-            rocm=rocm,
-            cpus=cpus,
-            memory=memory,
-            disk=disk,
-            labels=labels,
-            volumes=volumes,
-        ),
-        env=text_pairs("env", env),
-        workdir=_absolute(workdir),
-        port=False,
-        restart="never",
-        retry_max_attempts=_retry(retry),
-        spread=spread,
-        priority=whole("priority", priority),
-        on_replica_end=on_replica_end,
-        on_gpu_fault=on_gpu_fault,
-        lost_after_seconds=seconds("lost_after_seconds", lost_after_seconds),
-        lost_after_silent_seconds=seconds_or_none("lost_after_silent_seconds", lost_after_silent_seconds),
-        stop_after_seconds=seconds_or_none("stop_after_seconds", stop_after_seconds),
-        timeout_seconds=seconds_or_none("timeout_seconds", timeout_seconds),
-        stop_signal=_signal(stop_signal),
-        stop_grace_seconds=seconds("stop_grace_seconds", stop_grace_seconds),
-        gpu_ids=gpu_ids,
-    )
+    return request_of("batch", locals())
 
 
-def _request(
-    kind: Literal["service", "batch"], command: Sequence[str | os.PathLike[str]], *, name: str | None, **keys: Any
-) -> JobRequest:
-    argv = words_of(command)
-    chosen = name_from_command(argv) if name is None else text("name", name)
-    with in_python():
-        spec = JobSpec(kind=kind, name=chosen, argv=argv, **keys)
-    return JobRequest(spec=spec, is_named=name is not None)
-
-
-def _requirements(
-    *,
-    accelerator: str | None,
-    gpus: int | float | str,
-    gpu_model: str | Iterable[str],
-    gpu_memory: str | None,
-    vendor: str | None,
-    compute_capability: str | None,
-    driver: str | None,
-    cuda: str | None,
-    rocm: str | None,
-    cpus: int | float | str,
-    memory: str | None,
-    disk: str | None,
-    labels: Mapping[str, str] | None,
-    volumes: str | Iterable[str],
-) -> Requirements:
-    with in_python():
-        return Requirements(
-            accelerator=text_or_none("accelerator", accelerator),
-            gpus_milli=parse_gpus(quantity("gpus", gpus)),
-            gpu_models=checked_gpu_models("gpu-model", texts("gpu_model", gpu_model, "a pattern", '"*A100*"')),
-            gpu_memory_mib=size_mib("gpu_memory", gpu_memory),
-            vendor=text_or_none("vendor", vendor),
-            compute_capability=_range("compute_capability", compute_capability, parse_capability),
-            driver=_range("driver", driver),
-            cuda=_range("cuda", cuda),
-            rocm=_range("rocm", rocm),
-            cpus_milli=_cpus_milli(quantity("cpus", cpus)),
-            memory_mib=size_mib("memory", memory),
-            disk_mib=size_mib("disk", disk),
-            labels=text_pairs("labels", labels),
-            volumes=checked_volumes("volume", texts("volumes", volumes, "a name", '"models"')),
-        )
-
-
-def _range(key: str, value: str | None, parse: Callable[[str, str], str] = parse_range) -> str:
-    return "" if value is None else parse(text(key, value), key.replace("_", "-"))
-
-
-def _cpus_milli(value: int | float | str) -> int:
+def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "python") -> JobRequest:
+    """Build a request from arguments of `service(…)` or `batch(…)`. Errors name the options as `surface` does."""
+    values = {}
+    for key, value in arguments.items():
+        option = _BY_ARGUMENT[key]
+        if value is not None or (option.kind not in _NONE_MEANS_DEFAULT and option.default is not None):
+            values[option.attribute] = _read(option, option.spelled(surface), value)
+    is_named = "name" in values
     try:
-        number = float(value)
-    except (ValueError, OverflowError):
-        raise InvalidRequest(f"cpus: {value!r:.80} is not a number", hint="write 4 or 0.5") from None
-    if not math.isfinite(number) or not 0 <= number <= 100_000:
-        raise InvalidRequest(f"cpus: {value} is not between 0 and 100000", hint="write 4 or 0.5")
-    milli = round(number * MILLI)
-    if abs(milli - number * MILLI) > 1e-6 or (milli == 0 and number > 0):
-        raise InvalidRequest(f"cpus: {value} is finer than a thousandth", hint="write 4 or 0.5")
-    return milli
+        spec = build_spec(kind, values if is_named else values | {"name": name_from_command(values["argv"])})
+    except InvalidOption as error:
+        raise error.shown_on(surface) from None
+    return JobRequest(spec=spec, is_named=is_named)
+
+
+def _read(option: Option, key: str, value: Any) -> Any:
+    """Return an argument as the model stores it. The model validates choices and bounds."""
+    match option.kind:
+        case "text" | "name" | "choice":
+            return text(key, value)
+        case "flag":
+            return flag(key, value, option.help)
+        case "count":
+            return whole(key, value)
+        case "seconds":
+            return seconds(key, value)
+        case "size":
+            return size_mib(key, value)
+        case "gpus":
+            return parse_gpus(quantity(key, value), key)
+        case "cpus":
+            return parse_cpus(quantity(key, value), key)
+        case "version":
+            return parse_range(text(key, value), key)
+        case "capability":
+            return parse_capability(text(key, value), key)
+        case "command":
+            return words_of(value)
+        case "directory":
+            return _absolute(value)
+        case "signal":
+            return _signal(value)
+        case "patterns":
+            return checked_gpu_models(key, texts(key, value, "a pattern", '"*A100*"'))
+        case "names":
+            return checked_volumes(key, texts(key, value, "a name", '"models"'))
+        case "labels" | "env":
+            return text_pairs(key, value)
+        case "retry":
+            return _retry(value)
+        case "check":
+            return definition_of(value)
+        case _:
+            assert_never(option.kind)
 
 
 def _retry(value: Retry) -> int:
@@ -403,9 +267,7 @@ def _retry(value: Retry) -> int:
     return value.max_attempts
 
 
-def _absolute(workdir: str | os.PathLike[str] | None) -> str | None:
-    if workdir is None:
-        return None
+def _absolute(workdir: str | os.PathLike[str]) -> str:
     given = path("workdir", workdir)
     if not given:
         raise InvalidRequest("workdir: it is empty", hint="leave it out for a sandbox")

@@ -1,14 +1,9 @@
-"""A value of the right type for each key of a request, or InvalidRequest that names the key as a program writes it.
-
-Pure. The model judges values, and speaks of them as the command line writes them; `in_python` translates what it says.
-"""
+"""Check the type of each Python argument of a request. Pure; the model validates the values."""
 
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gpulayer.model.errors import InvalidRequest
@@ -43,14 +38,8 @@ def text(key: str, value: Any) -> str:
     return value
 
 
-def text_or_none(key: str, value: Any) -> str | None:
-    return None if value is None else text(key, value)
-
-
 def text_pairs(key: str, mapping: Any) -> tuple[tuple[str, str], ...]:
     """Sorted by name."""
-    if mapping is None:
-        return ()
     if not isinstance(mapping, Mapping):
         raise wrong(key, mapping, "a dict of text", f'write it like {key}={{"NAME": "value"}}')
     for name, value in mapping.items():
@@ -95,13 +84,7 @@ def seconds(key: str, value: Any) -> float:
     return value
 
 
-def seconds_or_none(key: str, value: Any) -> float | None:
-    return None if value is None else seconds(key, value)
-
-
 def size_mib(key: str, value: Any) -> int:
-    if value is None:
-        return 0
     if not isinstance(value, str):
         raise wrong(key, value, "a size", f'write it with its unit, like {key}="24GiB"')
     return parse_size(value, key)
@@ -115,35 +98,3 @@ def wrong(key: str, value: Any, wanted: str, hint: str) -> InvalidRequest:
 
 def _quoted(value: Any) -> str:
     return f'write "{value}"' if isinstance(value, int | float) else "give a str"
-
-
-# --- the command line's words, as Python writes them ------------------------------------------------------------------
-
-
-def _underscored(found: re.Match[str]) -> str:
-    return found[0].replace("-", "_")
-
-
-_IN_PYTHON: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
-    (r"^(timeout|start-timeout|stop-grace): ", r"\1-seconds: "),
-    (r"^the command is empty", "command: there is no program in it"),
-    (r"write it after --, .*", 'write it like ["python", "train.py"]'),
-    (r"write it like 90s, 15m or 24h", "write seconds, like 90"),
-    (r"--env NAME=VALUE", 'env={"NAME": "value"}'),
-    (r"takes --no-port", "takes port=False"),
-    (r"--([a-z-]+) ([^ ,;)]+)", r"\1=\2"),
-    # Last, since it is for what the others have left: the name of a key, with hyphens.
-    (r"\b(compute|gpu|max|on|start|stop|timeout)-[a-z]+(-[a-z]+)?\b", _underscored),
-)
-
-
-@contextmanager
-def in_python() -> Iterator[None]:
-    """What the model says within, translated; its own words are the cause of the error."""
-    try:
-        yield
-    except InvalidRequest as error:
-        message, hint = error.message, error.hint
-        for pattern, written in _IN_PYTHON:
-            message, hint = re.sub(pattern, written, message), re.sub(pattern, written, hint)
-        raise InvalidRequest(message, hint=hint, code=error.code) from error

@@ -57,7 +57,9 @@ class InvalidCheck(ValueError):
         def named(text: str) -> str:
             return re.sub(r"\{(" + "|".join(OPTIONS) + r")\}", lambda found: name_of(found[1]), text)
 
-        return InvalidRequest(f"{name_of(self.key)}: {named(self.problem)}", hint=named(self.hint))
+        return InvalidRequest(
+            f"{name_of(self.key)}: {named(self.problem)}", hint=named(self.hint), field=name_of(self.key)
+        )
 
 
 class HealthCheck(Struct, frozen=True, kw_only=True):

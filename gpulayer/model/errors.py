@@ -7,22 +7,33 @@ nowhere else. Expected refusals (a plan that found no place) are values, not err
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import ClassVar
+from typing import Any, ClassVar
 
 
 class GpulayerError(Exception):
-    """Every error that people see.
+    """The base class of every error that users see.
 
-    `code` is stable and made for programs; `message` says what happened, to what, with numbers; `hint` what to do now.
+    `code` is stable and meant for programs. `field` names the invalid option or key, if there is one, and `parameters`
+    holds values that the message mentions. `message` says what happened and `hint` what to do; both may be reworded.
     """
 
     default_code: ClassVar[str] = "failed"
 
-    def __init__(self, message: str, *, hint: str = "", code: str | None = None) -> None:
+    def __init__(
+        self,
+        message: str,
+        *,
+        hint: str = "",
+        code: str | None = None,
+        field: str | None = None,
+        parameters: Mapping[str, Any] | None = None,
+    ) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
         self.code = code or self.default_code
+        self.field = field
+        self.parameters = parameters or {}
 
     def __str__(self) -> str:
         return f"{self.message} ({self.hint})" if self.hint else self.message
@@ -87,8 +98,9 @@ class JobEnded(GpulayerError):
         code: str | None = None,
         state: str = "",
         reason: Mapping[str, str] | None = None,
+        **details: Any,
     ) -> None:
-        super().__init__(message, hint=hint, code=code)
+        super().__init__(message, hint=hint, code=code, **details)
         self.state = state
         self.reason = reason
 

@@ -1,9 +1,11 @@
-"""What a user submits: a service that is kept running, or a batch that runs to its end."""
+"""What a user submits: a service that is kept running, or a batch that runs to its end.
 
-from __future__ import annotations
+Each field that a user sets declares its option here (options.py), and every surface derives from OPTIONS.
+"""
 
+# No `from __future__ import annotations`: every submit reads the annotations, and evaluating them as text is slow.
 from collections.abc import Iterable, Mapping
-from typing import Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Struct
@@ -13,17 +15,14 @@ from gpulayer.model.check import HealthCheck
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import checked_name
 from gpulayer.model.node import ACCELERATOR_KINDS
-from gpulayer.model.units import DURATION_MAX, MIB_MAX, MILLI, format_size
+from gpulayer.model.options import InvalidOption, Option, Setting, option, options_of
+from gpulayer.model.units import MILLI
 from gpulayer.model.versions import parse_range
 
+JobKind = Literal["service", "batch"]
 RestartWhen = Literal["always", "on_failure", "never"]
 GpuIds = Literal["auto", "uuid", "index"]
 GPU_IDS: tuple[str, ...] = ("auto", "uuid", "index")
-RESTART_WHEN: tuple[str, ...] = ("always", "on_failure", "never")
-SPREADS: tuple[str, ...] = ("node", "any")
-ON_REPLICA_END: tuple[str, ...] = ("stop", "keep")
-ON_WORKER_LOSS: tuple[str, ...] = ("replica", "service")
-ON_GPU_FAULT: tuple[str, ...] = ("move", "keep")
 # Patience with a daemon that is gone while its host is up, and with a host of which nothing answers.
 LOST_AFTER_SECONDS = 60.0
 LOST_AFTER_SILENT_SECONDS = 10.0
@@ -52,203 +51,363 @@ SIGNALS: tuple[str, ...] = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL"
 
 
 class Requirements(Struct, frozen=True, kw_only=True):
-    """What one replica needs of a node."""
+    """The resources that one replica needs."""
 
-    accelerator: str | None = None
-    """cuda, rocm, mps, cpu; None: any kind if `gpus_milli`, else none."""
-    gpus_milli: int = 0
-    gpu_models: tuple[str, ...] = ()
-    """Patterns (fnmatch, any case); one must match."""
-    gpu_memory_mib: int = 0
-    """Per device; a share tests share x total."""
-    vendor: str | None = None
-    compute_capability: str = ""
-    """This and the next three: ranges, as parse_range() gives them; empty: any, also one that is not known."""
-    driver: str = ""
-    cuda: str = ""
-    """The newest that the driver can serve."""
-    rocm: str = ""
-    cpus_milli: int = 0
-    memory_mib: int = 0
-    disk_mib: int = 0
-    """Where its sandbox is."""
-    labels: tuple[tuple[str, str], ...] = ()
-    volumes: tuple[str, ...] = ()
-    """Names of directories that the node has; sorted, each once."""
+    accelerator: Annotated[
+        str | None,
+        option(
+            "choice",
+            "Kind of device.",
+            group="needs",
+            choices=ACCELERATOR_KINDS,
+            default_text="any if GPUs are requested, else none",
+        ),
+    ] = None
+    gpus_milli: Annotated[
+        int, option("gpus", "GPUs per replica, such as 2, or 0.5 for a share of one.", group="needs", default_text="0")
+    ] = 0
+    gpu_models: Annotated[
+        tuple[str, ...],
+        option(
+            "patterns",
+            "GPU model, as a pattern such as '*A100*' in any case. One of several must match.",
+            group="needs",
+            json="gpu_model",
+            nullable=True,
+        ),
+    ] = ()
+    gpu_memory_mib: Annotated[
+        int,
+        option(
+            "size", "Least memory of each GPU. For a share, the memory of that share.", group="needs", nullable=True
+        ),
+    ] = 0
+    vendor: Annotated[str | None, option("text", "Maker of the device: nvidia, amd or apple.", group="needs")] = None
+    compute_capability: Annotated[
+        str,
+        option(
+            "capability",
+            "Compute capability of each GPU: 8.9 means that or newer, and >=8,<10 is a range.",
+            group="needs",
+            nullable=True,
+        ),
+    ] = ""
+    driver: Annotated[
+        str,
+        option(
+            "version",
+            "Version of the GPU driver: 550 means that or newer, and >=550,<570 is a range.",
+            group="needs",
+            nullable=True,
+        ),
+    ] = ""
+    cuda: Annotated[
+        str,
+        option(
+            "version",
+            "Newest CUDA version that the driver supports, such as 12.4, or a range.",
+            group="needs",
+            nullable=True,
+        ),
+    ] = ""
+    rocm: Annotated[
+        str, option("version", "Installed ROCm version, such as 6.2, or a range.", group="needs", nullable=True)
+    ] = ""
+    cpus_milli: Annotated[int, option("cpus", "CPUs per replica, such as 4 or 0.5.", group="needs")] = 0
+    memory_mib: Annotated[int, option("size", "Memory per replica.", group="needs")] = 0
+    disk_mib: Annotated[int, option("size", "Disk space for the sandbox of each replica.", group="needs")] = 0
+    labels: Annotated[
+        tuple[tuple[str, str], ...], option("labels", "Label that the node must have.", group="needs", cli="label")
+    ] = ()
+    volumes: Annotated[
+        tuple[str, ...],
+        option(
+            "names",
+            "Name of a directory that the node must have. The job finds it in $GPULAYER_VOLUME_NAME.",
+            group="needs",
+            cli="volume",
+        ),
+    ] = ()
+    """Sorted, without duplicates."""
 
     def __post_init__(self) -> None:
-        if self.accelerator is not None and self.accelerator not in ACCELERATOR_KINDS:
-            raise InvalidRequest(
-                f"accelerator: {self.accelerator!r} is unknown", hint="use one of " + ", ".join(ACCELERATOR_KINDS)
-            )
-        if (
-            self.gpus_milli < 0
-            or self.gpus_milli > 1024 * MILLI
-            or (self.gpus_milli > MILLI and self.gpus_milli % MILLI)
-        ):
-            raise InvalidRequest(
-                f"gpus: {self.gpus_milli / MILLI:g} is not a share or a whole number", hint="write 1, 2, or 0.5"
-            )
-        if self.gpus_milli == 0 and self.which_gpus:
-            raise InvalidRequest(
-                f"{self.which_gpus[0]} says which GPUs, but gpus is 0", hint="add --gpus 1 (or a share such as 0.5)"
-            )
+        _validate_declared(self, _OF_REQUIREMENTS)
+        gpus, gpus_milli = OPTIONS["gpus_milli"], self.gpus_milli
+        if not 0 <= gpus_milli <= 1024 * MILLI or (gpus_milli > MILLI and gpus_milli % MILLI):
+            problem = ": {value:g} is not a share or a whole number"
+            raise InvalidOption(gpus, problem, hint="write 1, 2, or 0.5", value=gpus_milli / MILLI)
+        if not gpus_milli and (which := next((each for each in _WHICH_GPUS if getattr(self, each)), None)):
+            hint = "add {one} (or a share such as 0.5)"
+            raise InvalidOption(OPTIONS[which], " says which GPUs, but gpus is 0", hint=hint, one=Setting(gpus, 1))
         for what, wanted in self.versions:
             if parse_range(wanted, what) != wanted:
-                raise InvalidRequest(f"{what}: {wanted!r} is not written as it is kept", hint="use parse_range()")
-        if self.accelerator not in (None, "cpu") and self.gpus_milli == 0:
-            raise InvalidRequest(f"accelerator {self.accelerator} is asked for, but gpus is 0", hint="add --gpus 1")
-        if self.accelerator == "cpu" and self.gpus_milli:
-            raise InvalidRequest("accelerator cpu and gpus exclude each other", hint="leave out one of them")
-        if not 0 <= self.cpus_milli <= 100_000 * MILLI:
-            raise InvalidRequest(
-                f"cpus: {self.cpus_milli / MILLI:g} is not between 0 and 100000", hint="write 4 or 0.5"
+                raise InvalidRequest(f"{what}: {wanted!r} is not in its stored form", hint="use parse_range()")
+        if self.accelerator not in (None, "cpu") and not gpus_milli:
+            problem, one = " {value} is asked for, but gpus is 0", Setting(gpus, 1)
+            raise InvalidOption(OPTIONS["accelerator"], problem, hint="add {one}", value=self.accelerator, one=one)
+        if self.accelerator == "cpu" and gpus_milli:
+            raise InvalidOption(
+                OPTIONS["accelerator"], " cpu and gpus exclude each other", hint="leave out one of them"
             )
-        for what, mib in (("memory", self.memory_mib), ("gpu-memory", self.gpu_memory_mib), ("disk", self.disk_mib)):
-            if not 0 <= mib <= MIB_MAX:
-                raise InvalidRequest(f"{what}: {format_size(mib)} is out of range", hint="write it like 24GiB")
+        if not 0 <= self.cpus_milli <= 100_000 * MILLI:
+            problem = ": {value:g} is not between 0 and 100000"
+            raise InvalidOption(OPTIONS["cpus_milli"], problem, hint="write 4 or 0.5", value=self.cpus_milli / MILLI)
 
     @property
     def versions(self) -> list[tuple[str, str]]:
-        """The ranges that are asked for, each with what it is of."""
-        asked = (
-            ("compute-capability", self.compute_capability),
-            ("driver", self.driver),
-            ("cuda", self.cuda),
-            ("rocm", self.rocm),
-        )
-        return [(what, wanted) for what, wanted in asked if wanted]
+        """The requested version ranges, each with the name of its option."""
+        return [(OPTIONS[each].cli, getattr(self, each)) for each in _VERSIONS if getattr(self, each)]
 
     @property
     def which_gpus(self) -> list[str]:
-        """What is asked for that only a GPU can have, beside its kind."""
-        asked = (("gpu-model", self.gpu_models), ("gpu-memory", self.gpu_memory_mib), ("vendor", self.vendor))
-        return [what for what, value in asked if value] + [what for what, _ in self.versions]
+        """The options that are set and that only a GPU can satisfy, other than its kind."""
+        return [OPTIONS[each].cli for each in _WHICH_GPUS if getattr(self, each)]
 
 
 class JobSpec(Struct, frozen=True, kw_only=True):
-    """One revision of a job: everything that decides what is run and how. Refuses nonsense when it is made."""
+    """One revision of a job: everything that decides what runs and how. An invalid one cannot be built."""
 
-    kind: Literal["service", "batch"]
-    name: str
-    argv: tuple[str, ...]
-    env: tuple[tuple[str, str], ...] = ()
-    """Sorted by name."""
-    workdir: str | None = None
-    """Absolute; None: the sandbox."""
-    replicas: int = 1
+    kind: JobKind
+    name: Annotated[
+        str,
+        option(
+            "name", "Unique among live jobs.", nullable=True, updatable=False, default_text="derived from the command"
+        ),
+    ]
+    argv: Annotated[
+        tuple[str, ...], option("command", "The program and its arguments. No shell interprets them.", json="command")
+    ]
+    replicas: Annotated[
+        int,
+        option(
+            "count",
+            "Number of replicas, each on its own node unless spread is any.",
+            least=1,
+            most=REPLICAS_MAX,
+            in_place=True,
+        ),
+    ] = 1
     requirements: Requirements = msgspec.field(default_factory=Requirements)
-    port: bool = True
-    restart: RestartWhen = "always"
-    max_restarts: int | None = None
-    retry_max_attempts: int = 10
-    spread: Literal["node", "any"] = "node"
-    priority: int = 50
-    on_replica_end: Literal["stop", "keep"] = "stop"
-    timeout_seconds: float | None = None
-    start_timeout_seconds: float | None = None
-    stop_signal: str = "TERM"
-    stop_grace_seconds: float = 10.0
-    on_worker_loss: Literal["replica", "service"] = "replica"
-    """What is placed again when a node is lost: what was on it, or the whole service."""
-    lost_after_seconds: float = LOST_AFTER_SECONDS
-    """Since the last word of its daemon, while its host answers."""
-    lost_after_silent_seconds: float | None = None
-    """Since its host is silent; None: a service with a port at once, anything else after LOST_AFTER_SILENT_SECONDS."""
-
-    stop_after_seconds: float | None = None
-    """A lease: without current orders for so long it stops itself, whatever its daemon does."""
-    on_gpu_fault: Literal["move", "keep"] = "move"
-    """When a device under a replica turns bad: a service is started elsewhere, a batch that cannot go on is lost; or it
-    is left as it is."""
-    check: HealthCheck | None = None
-    """None: a service is ready as soon as its port accepts."""
-    gpu_ids: GpuIds | None = None
-    """How CUDA_VISIBLE_DEVICES names the GPUs; None: the node's default."""
-    ports: int = 1
-    """The number of consecutive ports that are reserved, starting at $PORT."""
+    env: Annotated[tuple[tuple[str, str], ...], option("env", "Environment variable.", group="process")] = ()
+    """Sorted by name."""
+    workdir: Annotated[
+        str | None,
+        option("directory", "Working directory on the node.", group="process", default_text="the replica's sandbox"),
+    ] = None
+    port: Annotated[
+        bool,
+        option(
+            "flag",
+            "Whether the node picks a port and sets $PORT, on which the service must listen.",
+            group="process",
+            cli="no-port",
+            cli_help="The service listens on no port. Without this option it must listen on $PORT.",
+            batch_default=False,
+            service_only=True,
+            nullable=True,
+        ),
+    ] = True
+    restart: Annotated[
+        RestartWhen,
+        option(
+            "choice",
+            "When to start a new run after a service's run has ended.",
+            group="policy",
+            batch_default="never",
+            service_only=True,
+            nullable=True,
+        ),
+    ] = "always"
+    max_restarts: Annotated[
+        int | None,
+        option(
+            "count",
+            "Restarts per replica before it ends permanently.",
+            group="policy",
+            most=1_000_000,
+            service_only=True,
+            default_text="no limit",
+        ),
+    ] = None
+    retry_max_attempts: Annotated[
+        int,
+        option(
+            "retry",
+            "How often a replica is placed again after its node was lost.",
+            group="policy",
+            most=1_000_000,
+            python="retry",
+            batch_default=0,
+            nullable=True,
+            in_place=True,
+            default_text="10, or 0 for a batch",
+        ),
+    ] = 10
+    spread: Annotated[
+        Literal["node", "any"],
+        option("choice", "node puts each replica on a different node; any only prefers that.", group="policy"),
+    ] = "node"
+    priority: Annotated[
+        int, option("count", "0 to 100. Higher priorities are placed first.", group="policy", most=100, in_place=True)
+    ] = 50
+    on_replica_end: Annotated[
+        Literal["stop", "keep"],
+        option(
+            "choice",
+            "Whether to stop or keep the other replicas when one ends permanently.",
+            group="policy",
+            in_place=True,
+        ),
+    ] = "stop"
+    on_worker_loss: Annotated[
+        Literal["replica", "service"],
+        option(
+            "choice",
+            "What to place again when a node is lost: its replicas, or the whole service, which then starts "
+            "together or not at all.",
+            group="policy",
+            service_only=True,
+            updatable=False,
+        ),
+    ] = "replica"
+    on_gpu_fault: Annotated[
+        Literal["move", "keep"],
+        option(
+            "choice",
+            "Whether to move a replica whose GPU fails. A batch that cannot continue counts as lost.",
+            group="policy",
+            in_place=True,
+        ),
+    ] = "move"
+    lost_after_seconds: Annotated[
+        float,
+        option(
+            "seconds",
+            "How long a daemon may be down, while its host is up, before its replicas are placed again.",
+            group="policy",
+            in_place=True,
+        ),
+    ] = LOST_AFTER_SECONDS
+    lost_after_silent_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "How long a host may be unreachable before its replicas are placed again.",
+            group="policy",
+            in_place=True,
+            default_text="0s for a service with a port, else 10s",
+        ),
+    ] = None
+    stop_after_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "Stop a replica whose node has not reached the leader for this long, and place it again only "
+            "after that, so that it never runs twice.",
+            group="policy",
+            least=STOP_AFTER_SECONDS_MIN,
+            default_text="it keeps running",
+        ),
+    ] = None
+    timeout_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "End a replica this long after its first start.",
+            group="policy",
+            least=0.001,
+            default_text="no limit",
+        ),
+    ] = None
+    start_timeout_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "End a run that is not ready after this long, and apply the restart policy.",
+            group="policy",
+            least=0.001,
+            service_only=True,
+            default_text="no limit",
+        ),
+    ] = None
+    stop_signal: Annotated[
+        str, option("signal", "Signal that asks a run to stop.", group="process", choices=SIGNALS)
+    ] = "TERM"
+    stop_grace_seconds: Annotated[
+        float, option("seconds", "Time between the stop signal and KILL.", group="process")
+    ] = 10.0
+    check: Annotated[
+        HealthCheck | None,
+        option(
+            "check",
+            "Health check. A replica is listed only while it passes.",
+            group="check",
+            service_only=True,
+            in_place=True,
+            added=True,
+        ),
+    ] = None
+    gpu_ids: Annotated[
+        GpuIds | None,
+        option(
+            "choice",
+            "How CUDA_VISIBLE_DEVICES names the GPUs. auto uses indices for programs that need them.",
+            group="process",
+            added=True,
+            default_text="the node's setting, normally auto",
+        ),
+    ] = None
+    ports: Annotated[
+        int,
+        option(
+            "count",
+            "Number of consecutive ports to reserve, starting at $PORT.",
+            group="process",
+            least=1,
+            most=PORTS_MAX,
+            service_only=True,
+            added=True,
+        ),
+    ] = 1
 
     def __post_init__(self) -> None:
         checked_name(self.name)
-        _check_command(self.argv, self.env)
-        _check_reserved(self.env, has_port=self.port)
+        if self.kind not in ("service", "batch"):
+            raise InvalidRequest(f"kind: {self.kind!r} is unknown", hint="use one of service, batch")
+        _validate_command(self.argv, self.env)
+        _validate_reserved(self.env, has_port=self.port)
+        _validate_declared(self, _OF_THE_SPEC)
         if self.workdir is not None:
+            workdir = OPTIONS["workdir"]
             if not self.workdir.startswith("/"):
-                raise InvalidRequest(f"workdir: {self.workdir!r} is not an absolute path", hint="write it from / on")
-            _check_string("workdir", self.workdir)
-        if not 1 <= self.replicas <= REPLICAS_MAX:
-            raise InvalidRequest(
-                f"replicas: {self.replicas} is not between 1 and {REPLICAS_MAX}", hint="write --replicas 2"
-            )
+                hint = "use an absolute path, such as /srv/app"
+                raise InvalidOption(workdir, ": {value!r:.80} is not an absolute path", hint=hint, value=self.workdir)
+            _validate_string("workdir", self.workdir)
         if self.on_worker_loss == "service" and self.replicas > TOGETHER_MAX:
-            raise InvalidRequest(
-                f"replicas: {self.replicas} are more than can start together, {TOGETHER_MAX}",
-                hint="leave out on-worker-loss service, and each is placed by itself",
+            raise InvalidOption(
+                OPTIONS["replicas"],
+                ": {value} are more than can start together, {most}",
+                hint="leave out {together}, and each is placed by itself",
+                value=self.replicas,
+                most=TOGETHER_MAX,
+                together=Setting(OPTIONS["on_worker_loss"], "service"),
             )
-        if self.kind == "batch" and self.restart != "never":
-            raise InvalidRequest(
-                f"restart: {self.restart} is for services; a batch runs once",
-                hint="add --service, or leave out --restart",
-            )
-        if self.kind == "batch" and self.max_restarts is not None:
-            raise InvalidRequest(
-                "max-restarts is for services; a batch runs once", hint="add --service, or leave it out"
-            )
-        if self.kind == "batch" and self.on_worker_loss != "replica":
-            raise InvalidRequest(
-                "on-worker-loss is for services; the replicas of a batch run once each", hint="leave it out"
-            )
-        if self.kind == "batch" and self.start_timeout_seconds is not None:
-            raise InvalidRequest(
-                "start-timeout is for services; a batch is never awaited to be ready", hint="use --timeout"
-            )
-        self._validate_check_and_ports()
-        for what, value, allowed in (
-            ("kind", self.kind, ("service", "batch")),
-            ("restart", self.restart, RESTART_WHEN),
-            ("spread", self.spread, SPREADS),
-            ("on-replica-end", self.on_replica_end, ON_REPLICA_END),
-            ("on-worker-loss", self.on_worker_loss, ON_WORKER_LOSS),
-            ("on-gpu-fault", self.on_gpu_fault, ON_GPU_FAULT),
-            ("stop-signal", self.stop_signal, SIGNALS),
-            ("gpu-ids", "auto" if self.gpu_ids is None else self.gpu_ids, GPU_IDS),
-        ):
-            if value not in allowed:
-                raise InvalidRequest(f"{what}: {value!r} is unknown", hint="use one of " + ", ".join(allowed))
-        for what, number, most in (
-            ("max-restarts", self.max_restarts, 1_000_000),
-            ("retry-max-attempts", self.retry_max_attempts, 1_000_000),
-            ("priority", self.priority, 100),
-        ):
-            if number is not None and not 0 <= number <= most:
-                raise InvalidRequest(
-                    f"{what}: {number} is not between 0 and {most}", hint=f"write a number from 0 to {most}"
-                )
-        for what, seconds, least in (
-            ("timeout", self.timeout_seconds, 0.001),
-            ("start-timeout", self.start_timeout_seconds, 0.001),
-            ("stop-grace", self.stop_grace_seconds, 0.0),
-            ("lost-after", self.lost_after_seconds, 0.0),
-            ("stop-after", self.stop_after_seconds, STOP_AFTER_SECONDS_MIN),
-            ("lost-after-silent", self.lost_after_silent_seconds, 0.0),
-        ):
-            if seconds is not None and not least <= seconds <= DURATION_MAX:
-                raise InvalidRequest(f"{what}: {seconds:g} s is out of range", hint="write it like 90s, 15m or 24h")
-
-    def _validate_check_and_ports(self) -> None:
-        if self.check is not None and self.kind == "batch":
-            raise InvalidRequest("check is for services; a batch runs once", hint="add --service, or leave it out")
+        if self.kind == "batch":
+            # Stored batches may have `port` set; nothing reads it.
+            for each in _SERVICE_ONLY:
+                if each.kind != "flag" and getattr(self, each.attribute) != each.default_for("batch"):
+                    raise for_services_only(each)
         if self.check is not None and self.check.path is not None and not self.port:
-            raise InvalidRequest(
-                "check: an HTTP check needs a port, and this service has none",
+            raise InvalidOption(
+                OPTIONS["check"],
+                ": an HTTP check needs a port, and this service has none",
                 hint="give the service a port, or use a check command",
             )
-        if not 1 <= self.ports <= PORTS_MAX:
-            raise InvalidRequest(f"ports: {self.ports} is out of range", hint=f"use 1 to {PORTS_MAX}")
-        if self.ports > 1 and not (self.kind == "service" and self.port):
-            raise InvalidRequest("ports: only a service with a port can reserve ports", hint="leave out ports")
+        if self.ports > 1 and not self.port:
+            problem = ": only a service with a port can reserve ports"
+            raise InvalidOption(OPTIONS["ports"], problem, hint="leave out {field}")
 
-    def named(self, name: str) -> JobSpec:
+    def named(self, name: str) -> "JobSpec":
         return replace(self, name=name)
 
     @property
@@ -264,18 +423,61 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         return 0.0 if self.kind == "service" and self.port else LOST_AFTER_SILENT_SECONDS
 
 
-def _check_command(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
+OPTIONS: Mapping[str, Option] = {each.attribute: each for each in options_of(JobSpec)}
+"""Every job option, by the name of its field."""
+
+_VERSIONS = tuple(name for name, each in OPTIONS.items() if each.kind in ("version", "capability"))
+_WHICH_GPUS = ("gpu_models", "gpu_memory_mib", "vendor", *_VERSIONS)
+_BOUNDED = [each for each in OPTIONS.values() if each.choices or each.most]
+_OF_REQUIREMENTS = tuple(each for each in _BOUNDED if each.part)
+_OF_THE_SPEC = tuple(each for each in _BOUNDED if not each.part)
+_SERVICE_ONLY = tuple(each for each in OPTIONS.values() if each.service_only)
+
+
+def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
+    """Build a specification from option values by field name. Missing options get the default of this kind of job."""
+    given = {name: each.default_for(kind) for name, each in OPTIONS.items()} | dict(values)
+    if kind == "batch" and given["port"]:
+        raise for_services_only(OPTIONS["port"])
+    needs = {name: given.pop(name) for name, each in OPTIONS.items() if each.part}
+    return JobSpec(kind=kind, requirements=Requirements(**needs), **given)
+
+
+def for_services_only(declared: Option) -> InvalidOption:
+    hint = "submit a service, or leave out {field}"
+    return InvalidOption(declared, " is for services; a batch runs once", hint=hint)
+
+
+def _validate_declared(struct: Struct, options: Iterable[Option]) -> None:
+    """Validate the choices and bounds that the options declare."""
+    for each in options:
+        value = getattr(struct, each.attribute)
+        if value is each.default:
+            continue
+        if each.choices and value not in each.choices:
+            choices = ", ".join(each.choices)
+            raise InvalidOption(each, ": {value!r:.80} is unknown", hint="use one of " + choices, value=value)
+        if not each.choices and not each.least <= value <= each.most:
+            unit = {"seconds": " seconds", "size": " MiB"}.get(each.kind, "")
+            bounds = f"{each.least:.10g} and {each.most:.10g}{unit}"
+            hint = f"write a number from {each.least:.10g} to {each.most:.10g}{unit}"
+            raise InvalidOption(each, ": {value!s:.40} is not between " + bounds, hint=hint, value=value)
+
+
+def _validate_command(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
     if not argv or not argv[0]:
-        raise InvalidRequest("the command is empty", hint="write it after --, like: gpulayer submit -- python train.py")
+        raise InvalidOption(OPTIONS["argv"], ": there is no program in it", hint='write it like ["python", "train.py"]')
     total = 0
     for word in argv:
-        _check_string("the command", word)
+        _validate_string("the command", word)
         total += len(word.encode("utf-8", "surrogateescape")) + 1
     for key, value in env:
         if not key or "=" in key or any(char.isspace() for char in key):
-            raise InvalidRequest(f"env: {key[:80]!r} is not a variable's name", hint="write --env NAME=VALUE")
-        _check_string(f"env {key[:80]}", key)
-        _check_string(f"env {key[:80]}", value)
+            example = Setting(OPTIONS["env"], {"NAME": "VALUE"})
+            problem = ": {key!r} is not a variable's name"
+            raise InvalidOption(OPTIONS["env"], problem, hint="write {example}", key=key[:80], example=example)
+        _validate_string(f"env {key[:80]}", key)
+        _validate_string(f"env {key[:80]}", value)
         total += len(key.encode("utf-8", "surrogateescape")) + len(value.encode("utf-8", "surrogateescape")) + 2
     if total > COMMAND_BYTES_MAX:
         raise InvalidRequest(
@@ -284,12 +486,15 @@ def _check_command(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> N
         )
 
 
-def _check_reserved(env: tuple[tuple[str, str], ...], *, has_port: bool) -> None:
+def _validate_reserved(env: tuple[tuple[str, str], ...], *, has_port: bool) -> None:
     for key, _ in env:
         if has_port and key in RESERVED_WITH_PORT:
-            raise InvalidRequest(
-                f"env: {key} is set by gpulayer, anew for every run",
-                hint="listen on $HOST:$PORT; a service that listens nowhere takes --no-port",
+            raise InvalidOption(
+                OPTIONS["env"],
+                ": {key} is set by gpulayer for every run",
+                hint="listen on $HOST:$PORT; a service that listens nowhere takes {no_port}",
+                key=key,
+                no_port=Setting(OPTIONS["port"], False),
             )
         if key.startswith(RESERVED_PREFIX) or key in RESERVED_ALWAYS:
             raise InvalidRequest(
@@ -297,7 +502,7 @@ def _check_reserved(env: tuple[tuple[str, str], ...], *, has_port: bool) -> None
             )
 
 
-def _check_string(what: str, text: str) -> None:
+def _validate_string(what: str, text: str) -> None:
     if "\0" in text:
         raise InvalidRequest(f"{what} contains a NUL byte", hint="no program can be given one; remove it")
     if any(0xD800 <= ord(char) <= 0xDFFF for char in text):

@@ -140,6 +140,20 @@ def parse_gpus(value: str | int | float, what: str = "gpus") -> int:
     return milli
 
 
+def parse_cpus(value: str | int | float, what: str = "cpus") -> int:
+    """Return a number of CPUs in thousandths."""
+    try:
+        number = float(value)
+    except (ValueError, OverflowError):
+        raise InvalidRequest(f"{what}: {value!r:.80} is not a number", hint="write 4 or 0.5") from None
+    if not 0 <= number <= 100_000:
+        raise InvalidRequest(f"{what}: {value} is not between 0 and 100000", hint="write 4 or 0.5")
+    milli = round(number * MILLI)
+    if abs(milli - number * MILLI) > 1e-6 or (milli == 0 and number > 0):
+        raise InvalidRequest(f"{what}: {value} is finer than a thousandth", hint="write 4 or 0.5")
+    return milli
+
+
 def format_gpus(milli: int) -> str:
     return str(milli // MILLI) if milli % MILLI == 0 else f"{milli / MILLI:g}"
 

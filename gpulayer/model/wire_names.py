@@ -11,6 +11,7 @@ A wire name defaults to the Python name. To rename a class or a field without ch
 from __future__ import annotations
 
 from functools import cache
+from typing import Annotated, get_origin
 
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import fields
@@ -36,7 +37,7 @@ def wire_fields(kind: type[Struct]) -> tuple[WireField, ...]:
         WireField(
             attribute=field.name,
             name=field.encode_name,
-            hint=field.type,
+            hint=field.type.__origin__ if get_origin(field.type) is Annotated else field.type,
             default=field.default if field.default_factory is NODEFAULT else field.default_factory(),
         )
         for field in fields(kind)

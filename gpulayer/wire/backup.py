@@ -8,13 +8,14 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+from typing import Annotated, TypedDict
 
 from msgspec import Struct
 
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.features import SUPPORTED_LEVEL
-from gpulayer.wire.api.bodies import Json
+from gpulayer.wire.api.schema import Count, Utc, doc
 from gpulayer.wire.codec import DecodeError, decode, encode_large
 
 # Indexed by feature level. Every release refuses a format that it does not know, so none restores a newer state.
@@ -27,7 +28,19 @@ class Backup(Struct, frozen=True, kw_only=True):
     state: ClusterState
 
 
-def backup_of(state: ClusterState, *, made_at_utc: float, version: str) -> Json:
+class BackupJson(TypedDict):
+    format: str
+    cluster_id: str
+    made_at_utc: Utc
+    gpulayer_version: str
+    index: Count
+    nodes: Count
+    jobs: Count
+    sha256: Annotated[str, doc("The checksum of the state.")]
+    state: Annotated[str, doc("CBOR in base64, including the secrets of the cluster and its jobs.")]
+
+
+def backup_of(state: ClusterState, *, made_at_utc: float, version: str) -> BackupJson:
     """The document. It has the key of the cluster's authority, and what jobs have in their environment."""
     blob = encode_large(state)
     return {

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from gpulayer.api.http.openapi import OPERATIONS
-from gpulayer.wire.api.bodies import SPEC_KEYS
+from gpulayer.api.http.application import CLIENT_OPERATIONS as OPERATIONS
+from gpulayer.wire.api.job_spec import SPEC_KEYS
 
 if TYPE_CHECKING:
     from tests.api.conftest import Daemon
@@ -87,5 +87,5 @@ def test_every_request_is_in_the_document() -> None:
     for operation in OPERATIONS:
         path = operation.path.replace("{job}", "JOB").replace("{node}", "NODE").replace("{token_id}", "ID")
         assert f"`{operation.method.upper()} {path}" in text, operation.id
-        for name in operation.query:
+        for name in operation.types["query"].__struct_fields__:
             assert re.search(rf"[?&]{name}=|\[\?{name}=", text), (operation.id, name)

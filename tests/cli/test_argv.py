@@ -21,7 +21,7 @@ from gpulayer.cli.argv import (
     with_globals_last,
 )
 from gpulayer.cli.commands.node_maintenance import why_left
-from gpulayer.cli.commands.submit import request_from_keys
+from gpulayer.cli.job_options import request_from_keys
 from gpulayer.model.errors import InvalidRequest
 
 DOCUMENT = Path(__file__).parents[2] / "docs" / "cli.md"

@@ -16,7 +16,7 @@ import gpulayer as gl
 from gpulayer.client.address import Loopback, Secure, UnixSocket, parse_url
 from gpulayer.client.discovery import find_address
 from gpulayer.client.waits import UntilReady
-from gpulayer.wire.api.bodies import spec_to_json, submit_from_json
+from gpulayer.wire.api.job_spec import spec_to_json, submit_from_json
 
 
 def test_importing_the_client_brings_nothing_heavy_along() -> None:

@@ -15,7 +15,7 @@ from msgspec import NODEFAULT, Struct
 from msgspec.structs import asdict
 
 import gpulayer
-from gpulayer.api.http import openapi
+from gpulayer.api.http.application import CLIENT_OPERATIONS, openapi_document
 from gpulayer.client.logs import LogLine
 from gpulayer.core.cluster.commands import LogEntry
 from gpulayer.core.consensus.rollback_guard import Mark
@@ -241,11 +241,11 @@ def _error_codes(kind: type[GpulayerError]) -> Iterator[str]:
 
 
 def _api() -> Iterator[Entry]:
-    document = openapi.document()
-    for operation in openapi.OPERATIONS:
-        key = f"{operation.method.upper()} {operation.path}"
-        described = document["paths"][operation.path][operation.method]
-        yield Entry(key, f"{operation.id}, role {operation.role}")
+    document = openapi_document()
+    for operation in CLIENT_OPERATIONS:
+        key = f"{operation.method} {operation.path}"
+        described = document["paths"][operation.path][operation.method.lower()]
+        yield Entry(key, f"{operation.id}, role {None if operation.role == 'public' else operation.role}")
         for parameter in described.get("parameters", ()):
             name = f"{key} {parameter['in']} {parameter['name']}"
             yield from _schema(name, parameter["schema"], key, "required" if parameter.get("required") else "")
@@ -283,5 +283,6 @@ def _schema(key: str, schema: Mapping[str, Any], parent: str = "", presence: str
             yield from _schema(f"{key}<{word}>", keywords.pop(word), key)
     kind = keywords.pop("type", None) or keywords.pop("$ref", "any").rpartition("/")[2]
     words = [kind if isinstance(kind, str) else "|".join(sorted(kind)), presence]
-    words += [f"{word}={json.dumps(value)}" for word, value in sorted(keywords.items())]
+    # JSON has one number type, so 10.0 and 10 are the same bound or default.
+    words += [f"{word}={json.dumps(value).removesuffix('.0')}" for word, value in sorted(keywords.items())]
     yield Entry(key, " ".join(filter(None, words)), parent, presence == "required")

@@ -7,42 +7,38 @@ BaseHTTPMiddleware costs more than a whole handler). Handlers raise GpulayerErro
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from collections.abc import Awaitable, Callable
+from functools import cache, partial
 from ipaddress import ip_address
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import trio
-from starlette.applications import Starlette
 from starlette.datastructures import Headers
-from starlette.middleware import Middleware
+from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from gpulayer.api.http import openapi
 from gpulayer.api.http.auth import ADMIN, NODE, Caller, Tokens, caller_of, check_role, digest_in
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.feature_gate import require_leader_support
+from gpulayer.api.http.openapi import describe
+from gpulayer.api.http.operations import Operation, operation, operations_in
 from gpulayer.api.http.problems import MethodNotAllowed, answer_for, answer_for_bug, no_such_path
 from gpulayer.api.http.request_context import (
     ASKED_BY_PEER,
     BODY,
     MOMENTS,
     REFUSED_LATER,
-    KnownRoute,
-    LocalRoute,
     Moments,
-    ReadRoute,
-    StatusRoute,
 )
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, LOOKS_SECONDS, NoLeader, may_elect, pass_on
-from gpulayer.api.remote.replica_owner import LOCAL_PREFIX
 from gpulayer.api.routes import (
     audit,
     ca,
+    cluster,
     endpoints,
     events,
+    explain,
     internal,
     jobs,
     leave,
@@ -51,63 +47,73 @@ from gpulayer.api.routes import (
     metrics,
     nodes,
     recovery,
-    resources,
     status,
     tokens,
     updates,
 )
-from gpulayer.api.routes import cluster as agreement
 from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
-from gpulayer.wire.api.bodies import BODY_BYTES_MAX, shown
+from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json, invalid, shown
 from gpulayer.wire.peer.messages import RequestHead
 
 # A megabyte at 35 kB/s; a client that is slower than that is not one of ours.
 BODY_SECONDS_MAX = 30.0
 # How much of a refused body is read away, so that the client, still sending, gets to read why.
 DISCARDED_BYTES_MAX = 256 * 1024 * 1024
-# Asked before there is any trust: whether it serves, and whose certificate to expect of it.
-OPEN_PATHS = frozenset({"/healthz", "/readyz", ca.PATH})
-ROUTES: tuple[Route, ...] = (
-    *liveness.ROUTES,
-    *ca.ROUTES,
-    *jobs.ROUTES,
-    *updates.ROUTES,
-    *endpoints.ROUTES,
-    *logs.ROUTES,
-    *events.ROUTES,
-    *audit.ROUTES,
-    *status.ROUTES,
-    *agreement.ROUTES,
-    *recovery.ROUTES,
-    *leave.ROUTES,
-    *nodes.ROUTES,
-    *resources.ROUTES,
-    *tokens.ROUTES,
-    *metrics.ROUTES,
-    *openapi.ROUTES,
+OPERATIONS = operations_in(
+    liveness,
+    ca,
+    jobs,
+    explain,
+    updates,
+    endpoints,
+    logs,
+    events,
+    audit,
+    status,
+    cluster,
+    recovery,
+    leave,
+    nodes,
+    tokens,
+    metrics,
+    internal,
 )
+_PUBLIC_PATHS = frozenset(each.path for each in OPERATIONS if each.role == "public")
 
-Gate: TypeAlias = Callable[[Scope, Headers], Awaitable[Caller | None]]
-"""Says who asks, or raises; None for whoever needs not say it."""
-
-
-def make_app(node: NodeFacade, *, trusted: bool, over_tls: bool = False) -> Starlette:
-    """`trusted`: for the unix socket, where whoever can connect is the admin. `over_tls`: a browser gets there only
-    under a name that its user trusts the cluster's authority for."""
-    gate: Gate = _at_socket if trusted else _AtTcp(node, over_tls=over_tls)
-    return _guarded(node, gate, ROUTES)
+Authenticate: TypeAlias = Callable[[Scope, Headers], Awaitable[Caller | None]]
+"""Returns the caller or raises. Returns None on a public path."""
 
 
-def make_peer_app(node: NodeFacade) -> Starlette:
-    """For what other nodes of the cluster pass on, and ask of their own."""
-    return _guarded(node, partial(_of_peer, node), (*ROUTES, *internal.ROUTES, *leave.PEER_ROUTES))
+@operation("GET", "/v1/openapi.json", role="read", served_by="any_node")
+async def openapi(request: Request) -> Json:
+    """Describe this API as an OpenAPI 3.1 document."""
+    return openapi_document()
 
 
-def _guarded(node: NodeFacade, gate: Gate, routes: tuple[Route, ...]) -> Starlette:
-    return Starlette(routes=routes, middleware=[Middleware(_Guard, node=node, gate=gate, routes=routes)])
+OPERATIONS += (openapi,)
+CLIENT_OPERATIONS = tuple(each for each in OPERATIONS if each.role != "peer")
 
 
-# --- who asks -------------------------------------------------------------------------------------------------------
+@cache
+def openapi_document() -> Json:
+    return describe(CLIENT_OPERATIONS)
+
+
+def make_app(node: NodeFacade, *, trusted: bool, over_tls: bool = False) -> ASGIApp:
+    """Return the application for clients.
+
+    `trusted` is for the unix socket, where every caller is an admin. `over_tls` skips the Host header check, because
+    a browser then verifies the name against the certificate.
+    """
+    return _Application(node, _at_socket if trusted else _AtTcp(node, over_tls=over_tls), CLIENT_OPERATIONS)
+
+
+def make_peer_app(node: NodeFacade) -> ASGIApp:
+    """Return the application for requests that other nodes send or forward."""
+    return _Application(node, partial(_of_peer, node), OPERATIONS)
+
+
+# --- authentication ---------------------------------------------------------------------------------------------------
 
 
 async def _at_socket(scope: Scope, headers: Headers) -> Caller:
@@ -122,13 +128,11 @@ class _AtTcp:
         self._over_tls = over_tls
 
     async def __call__(self, scope: Scope, headers: Headers) -> Caller | None:
-        path = scope["path"]
         if not self._over_tls:
             _check_host(headers.get("host", ""))
-        if path in OPEN_PATHS:
+        if scope["path"] in _PUBLIC_PATHS:
             return None
         caller = await self._tokens.judge(digest_in(headers))
-        check_role(caller.role, scope["method"], path)
         scope[REFUSED_LATER] = partial(self._tokens.wait_until_refused, caller)
         return caller
 
@@ -138,27 +142,24 @@ async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
     head: RequestHead = scope[ASKED_BY_PEER]
     if head.role == "node":
         return NODE
-    if scope["path"].startswith(LOCAL_PREFIX):
-        raise no_such_path(scope["path"])
     if head.role == "admin":
         return ADMIN
     caller = caller_of(head.token_digest, node.state)
-    check_role(caller.role, scope["method"], scope["path"])
     scope[REFUSED_LATER] = partial(Tokens(node).wait_until_refused, caller)
     return caller
 
 
-# --- the guard ------------------------------------------------------------------------------------------------------
+# --- routing --------------------------------------------------------------------------------------------------------
 
 
-class _Guard:
+class _Application:
     """Every request comes through here; what it lets through goes straight to its route."""
 
-    def __init__(self, app: ASGIApp, *, node: NodeFacade, gate: Gate, routes: tuple[Route, ...]) -> None:
+    def __init__(self, node: NodeFacade, authenticate: Authenticate, operations: tuple[Operation, ...]) -> None:
         self._node = node
-        self._gate = gate
+        self._authenticate = authenticate
         self._moments = Moments(node)
-        self._routes = routes
+        self._operations = operations
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -189,24 +190,28 @@ class _Guard:
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send, has_started: Callable[[], bool]) -> None:
         """Returns without a word where the daemon stops, or the client goes, meanwhile."""
-        caller, route, matched = await self._judge(scope)
+        headers = Headers(scope=scope)
+        caller = await self._authenticate(scope, headers)
+        operation, scope["path_params"] = self._route(scope)
+        check_role(caller, operation)
+        if int(length := headers.get("content-length", "0")) > BODY_BYTES_MAX:
+            raise _too_large(length)
         body = await _read_body(scope, receive)
-        scope.update(matched)
         scope[MOMENTS], scope[BODY] = self._moments, body
-        if isinstance(route, LocalRoute):
-            await route.handle(scope, receive, send)
+        if operation.served_by == "any_node":
+            await _respond(operation, scope, receive, send)
             return
-        if isinstance(route, ReadRoute) and _takes_stale(scope) and self._node.has_log:
-            await route.handle(scope, receive, _with_age(self._node.age_seconds, send))
+        if operation.allows_stale and _takes_stale(scope) and self._node.has_log:
+            await _respond(operation, scope, receive, _with_age(self._node.age_seconds, send))
             return
         assert caller is not None
         until = trio.current_time() + ELECTION_SECONDS
         while True:
             try:
-                if await self._may_answer(route, scope):
-                    await route.handle(scope, receive, send)
+                if await self._may_answer(operation, scope):
+                    await _respond(operation, scope, receive, send)
                 else:
-                    require_leader_support(self._node, route, body)
+                    require_leader_support(self._node, operation.id, body)
                     await self._pass_on(caller, scope, receive, send)
                 return
             except Unreachable as error:
@@ -214,18 +219,17 @@ class _Guard:
                 if has_started() or error.code != "no_leader" or ASKED_BY_PEER in scope:
                     raise
                 if trio.current_time() > until or not may_elect(self._node.table()):
-                    if not isinstance(route, KnownRoute):
+                    if operation.served_by != "leader_if_any":
                         raise
-                    await route.handle(scope, receive, send)
+                    await _respond(operation, scope, receive, send)
                     return
                 await trio.sleep(LOOKS_SECONDS)
 
-    async def _may_answer(self, route: Route, scope: Scope) -> bool:
+    async def _may_answer(self, operation: Operation, scope: Scope) -> bool:
         """Whether this node's copy of the log will do. A read waits until it is current, also where this node leads: it
         may have been replaced and not know it yet."""
         node, is_read = self._node, scope["method"] in ("GET", "HEAD")
-        needs_only_the_log = isinstance(route, ReadRoute) and not isinstance(route, StatusRoute)
-        if not node.leads and not (node.has_log and needs_only_the_log):
+        if not node.leads and not (node.has_log and operation.served_by == "log_replica"):
             return False
         if is_read:
             try:
@@ -235,15 +239,6 @@ class _Guard:
                     raise
                 return False
         return True
-
-    async def _judge(self, scope: Scope) -> tuple[Caller | None, Route, Mapping[str, Any]]:
-        headers = Headers(scope=scope)
-        caller = await self._gate(scope, headers)
-        route, matched = self._find_route(scope)
-        length = headers.get("content-length", "0")
-        if int(length) > BODY_BYTES_MAX:
-            raise _too_large(length)
-        return caller, route, matched
 
     async def _pass_on(self, caller: Caller, scope: Scope, receive: Receive, send: Send) -> None:
         if ASKED_BY_PEER in scope:
@@ -255,24 +250,30 @@ class _Guard:
         role = "token" if caller.digest else "admin"
         await pass_on(self._node, scope, scope[BODY], receive, send, role=role, token_digest=caller.digest)
 
-    def _find_route(self, scope: Scope) -> tuple[Route, Mapping[str, Any]]:
-        allowed: set[str] = set()
-        for route in self._routes:
-            match, matched = route.matches(scope)
-            if match is Match.FULL:
-                return route, matched
-            if match is Match.PARTIAL:
-                allowed |= (route.methods or set()) - {"HEAD"}
+    def _route(self, scope: Scope) -> tuple[Operation, dict[str, str]]:
+        """Return the request's operation and its path parameters."""
+        method = "GET" if scope["method"] == "HEAD" else scope["method"]
+        allowed: list[str] = []
+        for each in self._operations:
+            if (parameters := each.match(scope["path"])) is not None:
+                if each.method == method:
+                    return each, parameters
+                allowed.append(each.method)
         if allowed:
-            raise MethodNotAllowed(scope["method"][:20], scope["path"][:200], sorted(allowed))
+            raise MethodNotAllowed(method[:20], scope["path"][:200], sorted(allowed))
         raise no_such_path(scope["path"])
+
+
+async def _respond(operation: Operation, scope: Scope, receive: Receive, send: Send) -> None:
+    response = await operation.respond(Request(scope, receive, send))
+    await response(scope, receive, send)
 
 
 def _takes_stale(scope: Scope) -> bool:
     """Whether `stale=ok` is among the parameters."""
     given = [word for word in scope["query_string"].split(b"&") if word.partition(b"=")[0] == b"stale"]
     if given not in ([], [b"stale=ok"]):
-        raise InvalidRequest("stale: it is not ok", hint="write stale=ok, or leave it out for what is certain")
+        raise invalid("stale", "the only accepted value is ok", "use stale=ok, or omit it for a linearizable read")
     return bool(given)
 
 

@@ -16,7 +16,8 @@ from msgspec import Struct
 from starlette.datastructures import Headers
 
 from gpulayer.api.http.backend import NodeFacade
-from gpulayer.api.http.problems import NotAuthenticated
+from gpulayer.api.http.operations import Operation
+from gpulayer.api.http.problems import NotAuthenticated, no_such_path
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.model.cluster import ROLES, ClusterState, Role, Token
 from gpulayer.model.errors import PermissionDenied, Unreachable
@@ -36,11 +37,12 @@ class Caller(Struct, frozen=True, kw_only=True):
     """None: it needed none."""
     digest: str = ""
     """Of the token's secret."""
+    is_node: bool = False
 
 
 ADMIN = Caller(role="admin")
 """Whoever can open the unix socket, here or at the node that passed the request on."""
-NODE = Caller(role="admin")
+NODE = Caller(role="admin", is_node=True)
 """Another daemon of the cluster, with a question of its own."""
 
 
@@ -139,17 +141,18 @@ def caller_of(digest: str, state: ClusterState) -> Caller:
     return Caller(role=found.role, token=found.id, digest=digest)
 
 
-def check_role(role: Role, method: str, path: str) -> None:
-    needed = _role_needed(method, path)
-    if ROLES.index(role) > ROLES.index(needed):
+def check_role(caller: Caller | None, operation: Operation) -> None:
+    """Raise unless the caller may use the operation. This is the only place where a role is checked."""
+    needed = operation.role
+    if needed == "public":
+        return
+    assert caller is not None
+    if needed == "peer":
+        if not caller.is_node:
+            raise no_such_path(operation.path)
+    elif ROLES.index(caller.role) > ROLES.index(needed):
         raise PermissionDenied(
-            f"{method[:20]} {path[:200]} needs the role {needed}, this token has {role}",
+            f"{operation.method} {operation.path} needs the role {needed}, but this token has {caller.role}",
             hint=f"ask an admin for a token: gpulayer token create --role {needed}",
+            parameters={"role": caller.role, "needed": needed},
         )
-
-
-def _role_needed(method: str, path: str) -> Role:
-    if method in ("GET", "HEAD"):
-        # A specification has the job's environment, and so its secrets.
-        return "submit" if path.startswith("/v1/jobs/") and path.rstrip("/").endswith(("/spec", "/history")) else "read"
-    return "submit" if path == "/v1/jobs" or path.startswith("/v1/jobs/") else "admin"

@@ -1,6 +1,6 @@
-"""What a handler may ask of its node. node/api_backend.py is the only one that fulfils it.
+"""The interface between HTTP handlers and their node, implemented by node/api_backend.py.
 
-Reads are of one moment: take `state` once and go on with that value.
+For a consistent view, read `state` once and keep using that value.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from gpulayer.wire.peer.messages import RequestHead
 
 
 class Difference(Struct, frozen=True, kw_only=True):
-    """Something on the host that is not as the log says."""
+    """A difference between the host and its assignments."""
 
     kind: str
     text: str
@@ -41,48 +41,48 @@ class AuditReport(Struct, frozen=True, kw_only=True):
 
 
 class LogMember(Struct, frozen=True, kw_only=True):
-    """Another node that has the log, as its leader sees it."""
+    """The replication progress of a follower, as the leader sees it."""
 
     match: int
-    """Up to this entry its log is known to be the leader's."""
+    """The highest index up to which its log is known to match the leader's."""
     answered_seconds_ago: float | None
-    """None: not since this leader was elected."""
+    """None if it has not responded to this leader."""
 
 
 class LogStatus(Struct, frozen=True, kw_only=True):
-    """This node's copy of the log."""
+    """The state of this node's log replica."""
 
     role: str
-    """leader, follower, candidate; `failed` after a failed write."""
+    """leader, follower or candidate; `failed` after a failed write."""
     last_index: int
-    """Of the last entry, also where it is not agreed yet."""
+    """The last entry, committed or not."""
     last_term: int
     members: Mapping[NodeId, LogMember]
-    """Of a leader: all others."""
+    """The followers; empty unless this node is the leader."""
     remarks: Mapping[NodeId, str]
-    """Of a leader: why a node does not vote, or should not."""
+    """Why a node is not a voter, or should not be one; empty unless this node is the leader."""
     first_index: int
-    """Of the entries that are kept; 0: none is."""
+    """The oldest retained entry; 0 if there is none."""
     snapshot_index: int
     last_write_seconds: float
     waiting_write_seconds: float
-    """How long the oldest write has been on its way: a disk that hangs shows here."""
+    """The age of the oldest pending write, which reveals a hung disk."""
 
 
 class PeerAnswer(Protocol):
-    """What another node answers, while it still comes."""
+    """A streamed response from another node."""
 
     @property
     def status(self) -> int: ...
     @property
     def headers(self) -> tuple[tuple[str, str], ...]: ...
     def parts(self) -> AsyncIterator[bytes]:
-        """The body, as it comes. Raises Unreachable where it breaks off."""
+        """Yield the body as it arrives. Raises Unreachable if it is cut off."""
         ...
 
 
 class NodeFacade(Protocol):
-    """The daemon, as the HTTP handlers see it. All of it is called in the daemon's trio thread."""
+    """The daemon as the HTTP handlers see it. Call it only from the daemon's trio thread."""
 
     @property
     def node_id(self) -> NodeId: ...
@@ -90,88 +90,89 @@ class NodeFacade(Protocol):
     def node_name(self) -> str: ...
     @property
     def leads(self) -> bool:
-        """Whether this node decides: `state` is what was agreed, and `propose` commits."""
+        """Whether this node is the leader."""
         ...
 
     @property
     def has_log(self) -> bool:
-        """Whether `state` is a copy of what was agreed; after `read` it is a current one. Elsewhere it holds nothing to
-        answer from, and requests that need it are passed on to the leader (to_leader.py)."""
+        """Whether this node has a log replica. Otherwise `state` is empty, and requests that need it are forwarded."""
         ...
 
     async def read(self) -> None:
-        """Until `state` is at least as new as this call. Unreachable where that cannot be known."""
+        """Wait until `state` includes everything committed before this call. Raises Unreachable without a quorum."""
         ...
 
     @property
     def age_seconds(self) -> float:
-        """How old `state` is at most, as a copy of what was agreed."""
+        """An upper bound on how stale `state` is."""
         ...
 
     def log_status(self) -> LogStatus | None:
-        """None: this node has no log."""
+        """Return None if this node has no log."""
         ...
 
     @property
     def disowned(self) -> str:
-        """Why this node is none of its cluster any more, by a member's word; empty: it is, or nobody says otherwise."""
+        """Why a member reports that this node was removed from the cluster; empty if none does."""
         ...
 
     @property
     def running_here(self) -> int:
-        """How many replicas are not ended on this host, whoever has ordered them."""
+        """The number of replicas on this host that have not ended."""
         ...
 
     def end_all_here(self) -> None:
-        """Begins to stop whatever runs on this host. Only for a node that is disowned: nobody else can, any more."""
+        """Start stopping all local replicas. Only for a removed node, which no leader manages any more."""
         ...
 
     async def host_answers(self, node: NodeId) -> bool:
-        """Whether anything on the host of another node does, tried now: a refusal is an answer, too."""
+        """Probe another node's host now. A refused connection counts as a response."""
         ...
 
     def has_vote(self, node: NodeId) -> bool:
-        """Whether that node is one of those that agree, by this one's copy."""
+        """Return whether a node is a voter according to this node's log."""
         ...
 
     async def hand_over(self) -> None:
-        """Until another node leads. Refused where none can."""
+        """Transfer leadership and wait for the new leader. Raises Refused if no node can take over."""
         ...
 
     async def recover(self) -> None:
-        """Goes on with this node's copy of the log, as its only voter. api/routes/recovery.py says when that may be."""
+        """Continue with this node's log as the only voter. api/routes/recovery.py checks the preconditions."""
         ...
 
     @property
     def leader(self) -> NodeId | None:
-        """Who leads, as far as it is known here; it may be gone."""
+        """The last known leader, which may be down."""
         ...
 
     @property
     def leader_name(self) -> str:
-        """Who can commit now; empty where none is known, or none that is there."""
+        """The name of the leader; empty if none is known to be up."""
         ...
 
     @property
     def ca_pem(self) -> str:
-        """The certificate of the cluster's authority, which is public; empty where it has none yet."""
+        """The cluster's CA certificate; empty if it has none yet."""
         ...
 
     def table(self) -> Table:
-        """Every node as it is seen from here, without asking anybody."""
+        """Return this node's view of all nodes, without any network request."""
         ...
 
     def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:
-        """Ask another node, over a bulk link; the block is entered once its answer has begun, and leaving it early
-        ends the other side's work. Raises Unreachable, with code `no_answer` where it was asked already and may have
-        done it. node/rpc/peer_http.py does it."""
+        """Send a request to another node over a bulk link.
+
+        The block is entered when the response starts, and leaving it early cancels the remote handler. Raises
+        Unreachable, with the code `no_answer` if the request was sent and may have taken effect.
+        """
         ...
 
     @property
     def state(self) -> ClusterState: ...
     @property
     def observed_state(self) -> ClusterState:
-        """`state`, with this node as it is seen now; what is seen is committed a little later."""
+        """`state`, with this node's latest observations, which are committed a little later."""
         ...
 
     @property
@@ -180,51 +181,51 @@ class NodeFacade(Protocol):
     def warnings(self) -> tuple[str, ...]: ...
     @property
     def not_ready(self) -> str:
-        """Empty when the node serves; else why not."""
+        """Why the node is not ready; empty if it is."""
         ...
 
     @property
     def events(self) -> Any:
-        """runtime.event_store.EventStore."""
+        """The node's EventStore."""
         ...
 
     @property
     def version_of_view(self) -> int:
-        """Rises with every change of state or statuses."""
+        """A counter that increases with every change of the state or the statuses."""
         ...
 
     async def wait_for_change(self, seen: int) -> int:
-        """Return the version_of_view once it is above `seen`."""
+        """Wait until `version_of_view` exceeds `seen`, and return it."""
         ...
 
     def now_utc(self) -> float:
-        """By this host's clock."""
+        """Return the time by this host's clock."""
         ...
 
     def cluster_time_utc(self) -> float:
-        """By which what was agreed on ends; it never goes back."""
+        """Return the cluster time, which never decreases and decides when committed deadlines expire."""
         ...
 
     def new_job_id(self) -> JobId: ...
     def new_token(self) -> tuple[str, str, str]:
-        """(token id, secret `gpl_…`, sha256 hex digest of the secret)."""
+        """Return a token id, its secret, and the secret's SHA-256 digest in hex."""
         ...
 
     def new_secret(self) -> bytes:
-        """32 bytes of chance."""
+        """Return 32 random bytes."""
         ...
 
     def leaving(self) -> Collection[NodeId]:
-        """Whom this node, which leads, keeps empty now, as they are about to leave the cluster."""
+        """Return the nodes that the leader keeps empty because they are about to leave."""
         ...
 
     def keep_empty(self, node: NodeId, seconds: float) -> None:
-        """Plans leave this node out for so long, for it is about to leave."""
+        """Exclude a node that is about to leave from placement for `seconds`."""
         ...
 
     def statuses(self) -> Mapping[AttemptId, ReplicaStatus]: ...
     def history(self, attempt: AttemptId) -> tuple[tuple[float, str], ...]:
-        """(seconds ago, text) of what the attempt's life cycle remembers, oldest first."""
+        """Return an attempt's recent lifecycle events as (seconds ago, text), oldest first."""
         ...
 
     def check_status(self, attempt: AttemptId) -> CheckStatus | None:
@@ -232,47 +233,48 @@ class NodeFacade(Protocol):
         ...
 
     def placeable(self) -> Mapping[NodeId, str]:
-        """Per node why nothing may be placed there now; empty text: it may."""
+        """Return, for each node, why nothing may be placed there now; empty if there is no obstacle."""
         ...
 
     async def when_placed(self, attempt: AttemptId) -> tuple[Verdict, ...] | None:
-        """What each node said to it then; None: the log has forgotten it."""
+        """Return each node's verdict at the time the attempt was placed; None if the log has been compacted."""
         ...
 
     @property
     def planner(self) -> Planner:
-        """That of the whole node, which knows most of what is free already."""
+        """The node's shared planner, which caches free capacity."""
         ...
 
     def verified_seconds_ago(self) -> float:
-        """Age of the newest look at the listening sockets."""
+        """Return the age of the latest check of the listening sockets."""
         ...
 
     async def propose(self, command: Command) -> Any:
-        """Commit; returns core.cluster.apply.Accepted. Raises the error that fits a Rejected, or StorageFailed."""
+        """Commit a command and return its Accepted. Raises the error that matches a rejection, or StorageFailed."""
         ...
 
     def store_stats(self) -> Any:
-        """runtime.log_file.LogStats: numbers for /metrics; None where the log is not here."""
+        """Return the log store's statistics, or None if this node has no log."""
         ...
 
     def counters(self) -> Mapping[str, int]:
-        """Of gossip, its socket and links, by name."""
+        """Return the gossip and peer link counters by name."""
         ...
 
     def loop_lag_seconds(self, part: float) -> float:
-        """How late the event loop was in the last minute, at this quantile (0 to 1)."""
+        """Return this quantile (0 to 1) of the event loop's lag over the last minute."""
         ...
 
     def sandbox(self, attempt: AttemptId) -> Path: ...
     def log_dir(self, attempt: AttemptId) -> Path: ...
     async def audit(self) -> AuditReport: ...
     def note_left(self) -> str:
-        """Before anybody is told that it has: a node that the others have let go is of no cluster at its next start.
-        Returns a warning for a person where the disk refuses that, else an empty string."""
+        """Record on disk that this node has left, before that is reported to anyone.
+
+        Returns a warning for the user if the write fails, and otherwise an empty string.
+        """
         ...
 
     async def leave(self) -> None:
-        """Nothing of this node's work is left, and the log, unless there is no other node, knows it no more: announce
-        that, and let the daemon stop after this answer was sent."""
+        """Announce the departure and stop the daemon. Call this once the node is empty and has been removed."""
         ...

@@ -5,14 +5,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from starlette.routing import Route
-
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.core.cluster.feature_levels import rejection
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.job import JobSpec
-from gpulayer.wire.api.bodies import merged, parse_submit, parse_update, spec_from_json
+from gpulayer.wire.api.fields import merged
+from gpulayer.wire.api.job_spec import parse_submit, spec_from_json
+from gpulayer.wire.api.request_structs import parse_body
+from gpulayer.wire.api.updates import UpdateBody
 
 
 def require_level(node: NodeFacade, spec: JobSpec, level: int) -> None:
@@ -22,9 +23,9 @@ def require_level(node: NodeFacade, spec: JobSpec, level: int) -> None:
         raise Refused(rejected.message, hint=rejected.hint, code=rejected.code)
 
 
-def require_leader_support(node: NodeFacade, route: Route, body: bytes) -> None:
+def require_leader_support(node: NodeFacade, operation_id: str, body: bytes) -> None:
     """Raise Refused if the request needs more than the leader supports. The leader would report an unknown key."""
-    parse = _SPEC_PARSERS.get(route.path)
+    parse = _SPEC_PARSERS.get(operation_id)
     if parse is None or not body or node.leader is None:
         return
     leader = node.table().nodes.get(node.leader)
@@ -39,12 +40,12 @@ def require_leader_support(node: NodeFacade, route: Route, body: bytes) -> None:
 
 def _updated_spec(body: bytes) -> JobSpec:
     """Apply an update to a minimal service, because this node may not have the job's own spec."""
-    request = parse_update(body)
+    request = parse_body(UpdateBody, body)
     minimal = {"name": "service", "kind": "service", "command": ["true"]}
     return spec_from_json(merged(minimal, request.spec or request.changes or {}))
 
 
 _SPEC_PARSERS: dict[str, Callable[[bytes], JobSpec]] = {
-    "/v1/jobs": lambda body: parse_submit(body).spec,
-    "/v1/jobs/{job}/update": _updated_spec,
+    "submit": lambda body: parse_submit(body).spec,
+    "update": _updated_spec,
 }

@@ -1,8 +1,7 @@
-"""Answers without an end known beforehand: NDJSON, or the same as SSE, one document at a time.
+"""Stream responses as NDJSON or server-sent events.
 
-Nothing is kept for a client that does not read: the send waits, and with it the one task of that client, until it reads
-on or goes away. A client tells a stream that ended from one that was cut (the daemon stops, or failed) by the last
-chunk, which only the first has.
+Nothing is buffered for a stalled client: its task waits until it reads or disconnects. Only a complete stream ends with
+the final HTTP chunk, so clients can detect one that was cut.
 """
 
 from __future__ import annotations
@@ -10,10 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
+from typing import Annotated
 
 import structlog
 import trio
-from msgspec import Struct
+from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -21,23 +21,23 @@ from starlette.types import Receive, Scope, Send
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.request_context import REFUSED_LATER, node_of
 from gpulayer.model.errors import GpulayerError
-from gpulayer.wire.api.bodies import dump
+from gpulayer.wire.api.fields import Json, dump
 
 log = structlog.get_logger()
 
 NDJSON = "application/x-ndjson"
 SSE = "text/event-stream"
-# Shorter than any proxy's or firewall's patience with a silent connection, and how soon a dead peer is noticed.
+# Shorter than the idle timeouts of proxies and firewalls. It also bounds the time to notice a dead client.
 KEEPALIVE_SECONDS = 15.0
-# As much as goes out with one send: large enough to be fast, small enough that 512 clients take 32 MiB together.
+# Large enough to be fast, and small enough that 512 clients need 32 MiB.
 CHUNK_BYTES = 64 * 1024
 
 
 class Item(Struct, frozen=True):
     encoded: bytes
-    """One document as JSON. Made by whoever has it, because logs are read, and made JSON of, in threads."""
+    """One JSON document. The producer encodes it, so that log lines can be encoded in worker threads."""
     offset: str = ""
-    """Where to go on after this one (`after=`, and SSE's Last-Event-ID)."""
+    """The position from which to resume after this item (`after=` or Last-Event-ID)."""
 
     @classmethod
     def of(cls, document: object, offset: str = "") -> Item:
@@ -45,13 +45,14 @@ class Item(Struct, frozen=True):
 
 
 KEEPALIVE: Sequence[Item] = ()
-"""Yielded by a source that has nothing to say for a while."""
+"""Yielded by an idle source."""
 
 Source = AsyncIterator[Sequence[Item]]
+Follow = Annotated[bool, Meta(description="Keep the stream open and send new items.")]
 
 
 class Silence:
-    """Of a source, since it last yielded: also one that is woken all the time may have nothing to say."""
+    """Tracks the time since a source last yielded. A source may be woken often and still have nothing to send."""
 
     def __init__(self) -> None:
         self.broken()
@@ -60,7 +61,7 @@ class Silence:
         self._until = trio.current_time() + KEEPALIVE_SECONDS
 
     async def outlasts(self, wait: Callable[[], Awaitable[object]], seconds_max: float = math.inf) -> bool:
-        """Waits for that, but not beyond the time for a KEEPALIVE. True: one is to be yielded now."""
+        """Await `wait`, at most until a keepalive is due, and return whether one is."""
         with trio.move_on_at(min(self._until, trio.current_time() + seconds_max)):
             await wait()
         if trio.current_time() < self._until:
@@ -74,12 +75,23 @@ def wants_sse(request: Request) -> bool:
 
 
 def last_event_id(request: Request) -> str:
-    """The offset with which a browser's EventSource reconnects, of what it has seen; else empty."""
+    """Return the offset that a browser's EventSource sends when it reconnects, or an empty string."""
     return request.headers.get("last-event-id", "")
 
 
+def resume_offset(pattern: str) -> Meta:
+    """Document the `after` parameter of a resumable stream."""
+    description = "Resume after this offset. If it is empty, start with the oldest item."
+    return Meta(description=description, extra_json_schema={"pattern": pattern})
+
+
+def resume_headers(pattern: str) -> dict[str, Json]:
+    description = "Used if `after` is omitted. Browsers send it when they reconnect."
+    return {"Last-Event-ID": {"type": "string", "pattern": pattern, "description": description}}
+
+
 class Stream(Response):
-    """Sends what a source yields. What can be refused is refused before this is made."""
+    """Sends what a source yields. Validate the request before creating a stream."""
 
     def __init__(
         self,
@@ -89,8 +101,10 @@ class Stream(Response):
         afterwards: Callable[[], Awaitable[None]] | None = None,
         of_leader: bool = False,
     ) -> None:
-        """`afterwards` is done once the client was told all, or has gone, or the source has failed.
-        `of_leader`: it is cut when another node leads, so that its client goes on where the news are."""
+        """`afterwards` runs when the stream has ended for any reason.
+
+        With `of_leader`, the stream is cut when another node becomes leader, so that the client reconnects to it.
+        """
         self.status_code = 200
         self.background = None
         self._sse = wants_sse(request)
@@ -101,7 +115,7 @@ class Stream(Response):
             {
                 "content-type": SSE if self._sse else NDJSON,
                 "cache-control": "no-store",
-                # nginx would keep lines back until a buffer is full.
+                # Otherwise nginx holds lines back until its buffer is full.
                 "x-accel-buffering": "no",
             }
         )
@@ -122,17 +136,17 @@ class Stream(Response):
                 has_ended = True
                 nursery.cancel_scope.cancel()
         except* GpulayerError as group:
-            # Too late for an answer: the stream is cut, and whoever asks again is told.
+            # The status has been sent, so cut the stream. The client gets the error when it retries.
             log.warning("api.stream_cut", path=scope["path"], reason=str(group.exceptions[0]))
         if has_ended:
-            # Not within the nursery: the server makes a disconnect of it, and if that cancelled the sending, a
-            # connection that is to be closed would stay open.
+            # Send this outside the nursery. The server turns it into a disconnect, which would cancel the send and
+            # leave the connection open.
             await send({"type": "http.response.body", "body": b"", "more_body": False})
         if self._afterwards is not None:
             await self._afterwards()
 
     async def _send_all(self, send: Send) -> None:
-        # aclosing: a generator that holds files is closed here and now, not by the garbage collector.
+        # Close the generator at once, because it may hold files.
         async with aclosing(self._source) as source:  # type: ignore[type-var]
             async for items in source:
                 for chunk in _chunks(items, self._sse):
@@ -158,7 +172,7 @@ def _chunks(items: Sequence[Item], sse: bool) -> list[bytes]:
 
 
 def _as_sse(item: Item) -> bytes:
-    # A JSON document has no newline in it, so that one data line is enough.
+    # Compact JSON contains no newline, so one data line suffices.
     offset = f"id: {item.offset}\n".encode() if item.offset else b""
     return offset + b"data: " + item.encoded + b"\n\n"
 
@@ -170,7 +184,7 @@ async def _cancel_when_gone(receive: Receive, scope: trio.CancelScope) -> None:
 
 
 async def _cancel_when_revoked(refused: Callable[[], Awaitable[None]], cancel_scope: trio.CancelScope) -> None:
-    """A token that is refused from now on gets nothing more out of what it began before."""
+    """End the stream when its token is revoked."""
     await refused()
     cancel_scope.cancel()
 

@@ -10,7 +10,8 @@ import structlog
 from starlette.responses import Response
 
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied
-from gpulayer.wire.api.bodies import dump, error_to_json, status_of
+from gpulayer.wire.api.errors import error_to_json, status_of
+from gpulayer.wire.api.fields import dump
 
 log = structlog.get_logger()
 

@@ -10,7 +10,6 @@ from typing import cast
 import trio
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.problems import JSON
@@ -22,7 +21,8 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.model.replica import Reason, ReplicaStatus
-from gpulayer.wire.api.bodies import Json, dump
+from gpulayer.wire.api.fields import dump
+from gpulayer.wire.api.node_types import NodeJson
 from gpulayer.wire.api.nodes import node_to_json
 
 # Keys of the ASGI scope, set by application.py once a request may be served.
@@ -37,25 +37,6 @@ REFUSED_LATER = "gpulayer.refused_later"
 # What is said of all nodes takes long to put together: of 200 with eight GPUs each, 25 ms. Whoever asks meanwhile
 # gets the same.
 LATELY_SECONDS = 0.05
-
-
-class LocalRoute(Route):
-    """Answered by whichever node is asked, from what it knows itself (facade.table(), its host). Any other route needs
-    the log: a node that does not have it passes the request on."""
-
-
-class ReadRoute(Route):
-    """Reads the log and nothing that only the leader has: any node with a copy answers, once that is current; with
-    `?stale=ok` as it is, and the header Age says how old that may be."""
-
-
-class StatusRoute(ReadRoute):
-    """Also reads how replicas are, which nodes tell the leader before all others. So the leader answers, unless
-    `?stale=ok`: another node would take back what a watch has just said (docs/decisions/0028)."""
-
-
-class KnownRoute(Route):
-    """As any other, while somebody leads. Where nobody does, whoever is asked answers with what it knows itself."""
 
 
 class Moment:
@@ -81,7 +62,7 @@ class Moment:
         return stock_of(self.table, self.state if self.node.leads else None)
 
     @cached_property
-    def node_documents(self) -> Sequence[Json]:
+    def node_documents(self) -> list[NodeJson]:
         return [node_to_json(each) for each in self.stock]
 
     def view(self, job: Job) -> JobView:
@@ -172,5 +153,5 @@ def body_of(request: Request) -> bytes:
     return cast(bytes, request.scope[BODY])
 
 
-def answer(document: object, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
+def json_response(document: object, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:
     return Response(dump(document), status_code=status, headers=headers, media_type=JSON)

@@ -1,10 +1,8 @@
-"""The sockets of the API, and hypercorn's HTTP/1.1 on them. Knows connections and their bounds, no request.
+"""Bind the API's sockets and serve HTTP/1.1 on them with hypercorn's protocol classes.
 
-On loopback it is plain HTTP; on any other address TLS, and nothing else: there is no switch, so nobody can forget it.
-
-The sockets are made before anything else of the daemon starts, so that a port in use is an error and not a half start.
-hypercorn's protocol is used below its own `serve`, for what that leaves open: how many connections there may be, a
-client that sends a body nobody reads, one that reads nothing, and an end within a second.
+Loopback uses plain HTTP and every other address uses TLS; there is no switch to forget. The sockets are bound before
+the rest of the daemon starts, so a port in use is a clean error. hypercorn's own `serve` is not used, because it cannot
+limit connections, handle unread bodies and stalled clients, or shut down within a second.
 """
 
 from __future__ import annotations
@@ -39,30 +37,30 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
 from hypercorn.utils import parse_socket_addr
 from msgspec import Struct
-from starlette.applications import Starlette
+from starlette.types import ASGIApp
 
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed
 from gpulayer.runtime.checks.listening_port import listening, owner_of
 
 log = structlog.get_logger()
 
-# Each costs a descriptor and about 30 KB. A full TCP side leaves the unix socket, and so the local admin, in.
+# Each connection costs a descriptor and about 30 KB. The limit is per socket, so the local admin always gets in.
 CONNECTIONS_MAX = 512
-# Of these one address may have a part, where others than this host's own users come in.
+# Applies when the API is reachable from other hosts.
 CONNECTIONS_PER_ADDRESS_MAX = 128
-# A handshake takes a few round trips; who needs longer for it keeps a place from others.
+# A handshake takes a few round trips, and a slow one occupies a connection slot.
 HANDSHAKE_SECONDS_MAX = 5.0
-# A header must be there within this time, also the next one of a kept connection (hypercorn calls it keep-alive).
+# The time allowed for a request header, including the next one on a kept-alive connection.
 HEADER_SECONDS_MAX = 10.0
 HEADER_BYTES_MAX = 32 * 1024
-# How long requests under way may still take once the daemon shall stop; streams end at once.
+# The time that in-flight requests get at shutdown. Streams end at once.
 GRACE_SECONDS = 0.8
-# Closing a socket with unread input resets the connection, and the client may never see the answer (RFC 9112 §9.6).
-# So what still comes is read away, within these bounds.
+# Closing a socket with unread input resets the connection, and the client may lose the response (RFC 9112 §9.6).
+# Remaining input is therefore discarded, within these bounds.
 LINGER_SECONDS = 2.0
 LINGER_BYTES_MAX = 256 * 1024 * 1024
 BACKLOG = 128
-# sockaddr_un holds 108 bytes with the zero at the end (unix(7)).
+# sockaddr_un holds 108 bytes including the terminating zero (unix(7)).
 UNIX_PATH_BYTES_MAX = 107
 
 _BUSY = (
@@ -74,19 +72,19 @@ _PLAIN = (
 )
 
 Tls: TypeAlias = Callable[[], ssl.SSLContext]
-"""Asked for each connection, so that a certificate is replaced without a restart. Making one anew costs a millisecond;
-whoever gives it keeps it."""
+"""Called for each connection, so that a certificate can be replaced without a restart. The provider caches the
+context."""
 
 
 # --- the sockets ----------------------------------------------------------------------------------------------------
 
 
 class BoundSockets(Struct, frozen=True):
-    """Bound, and listening: who connects now waits until serve() begins."""
+    """Listening sockets. Connections wait in the backlog until `serve` starts."""
 
     unix: socket.socket
     tcp: socket.socket | None
-    """None: the unix socket is all there is."""
+    """None if only the unix socket is served."""
 
     @property
     def port(self) -> int | None:
@@ -94,16 +92,16 @@ class BoundSockets(Struct, frozen=True):
 
     @property
     def needs_tls(self) -> bool:
-        """Whether others than this host can come in."""
+        """Whether other hosts can connect."""
         return self.tcp is not None and not ip_address(self.tcp.getsockname()[0].partition("%")[0]).is_loopback
 
 
 @contextmanager
 def bind_sockets(*, unix_path: Path, host: str, port: int | None) -> Iterator[BoundSockets]:
-    """Both sockets, or a GpulayerError that says who has the port. The socket file goes at the end. `port`: 0 for any
-    that is free, None for no TCP at all.
+    """Bind both sockets, and remove the socket file on exit. `port` is 0 for any free port, or None for no TCP.
 
-    A socket file that is there already is taken for a stale one: the caller holds the lock of the data directory.
+    If the port is in use, the error names its owner. An existing socket file is treated as stale, because the caller
+    holds the data directory's lock.
     """
     tcp = None if port is None else _bind_tcp(host, port)
     try:
@@ -125,7 +123,7 @@ def _bind_tcp(host: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     bound = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
     try:
-        # Only over connections in TIME_WAIT of an earlier daemon; Linux refuses it while another socket listens.
+        # Allows binding over TIME_WAIT connections of an earlier daemon, but not over another listener.
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         bound.bind((host, port))
         bound.listen(BACKLOG)
@@ -147,12 +145,12 @@ def _bind_tcp(host: str, port: int) -> socket.socket:
 
 def _hint_for(error: OSError) -> str:
     if error.errno == errno.EADDRNOTAVAIL:
-        return "--bind takes an address that this host has (ip address shows them), or 0.0.0.0 for all of them"
+        return "pass --bind one of this host's addresses (see ip address), or 0.0.0.0 for all of them"
     return "choose another port with --api-port"
 
 
 def _by_whom(port: int) -> str:
-    """Best effort: another user's process cannot be looked into."""
+    """Describe the owner of a port as far as permissions allow."""
     try:
         found = [each for each in listening() if each.port == port]
         pids = owner_of(found[0].inode) if found else []
@@ -173,7 +171,7 @@ def _bind_unix(path: Path) -> socket.socket:
         if len(os.fsencode(address)) > UNIX_PATH_BYTES_MAX:
             directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             address = f"/proc/self/fd/{directory}/{path.name}"
-        # bind() makes the file, so the mask, and not a later chmod, keeps others out from its first moment.
+        # bind() creates the file, so only the umask protects it from the start.
         before = os.umask(0o177)
         try:
             bound.bind(address)
@@ -183,7 +181,7 @@ def _bind_unix(path: Path) -> socket.socket:
     except OSError as error:
         bound.close()
         raise StorageFailed(
-            f"cannot make the socket {path}: {error.strerror}", hint="choose another directory with --data-dir"
+            f"cannot create the socket {path}: {error.strerror}", hint="choose another directory with --data-dir"
         ) from error
     finally:
         if directory >= 0:
@@ -197,7 +195,7 @@ def _remove_stale(path: Path) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(mode):
-        raise FileExistsError(errno.EEXIST, "there is a file of that name that is no socket")
+        raise FileExistsError(errno.EEXIST, "a file of that name exists and is not a socket")
     os.unlink(path)
 
 
@@ -205,17 +203,19 @@ def _remove_stale(path: Path) -> None:
 
 
 async def serve(
-    app_trusted: Starlette,
-    app_tcp: Starlette | None,
+    app_trusted: ASGIApp,
+    app_tcp: ASGIApp | None,
     sockets: BoundSockets,
     *,
     shutdown: trio.Event,
     tls: Tls | None = None,
     task_status: trio.TaskStatus[int | None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Until `shutdown` is set and what was under way has ended, a second at most. Reports the TCP port, if there is
-    one; then there is an `app_tcp`, too, and `tls` if others than this host can come in."""
-    assert tls is not None or not sockets.needs_tls, "nothing crosses a network in clear text"
+    """Serve until `shutdown` is set, then finish in-flight requests within a second.
+
+    Reports the TCP port to `task_status`. A TCP socket needs `app_tcp`, and one beyond loopback needs `tls`.
+    """
+    assert tls is not None or not sockets.needs_tls, "TLS is required beyond loopback"
     async with trio.open_nursery() as nursery:
         sides = [_Side(app_trusted, sockets.unix, shutdown, nursery, None)]
         if sockets.tcp is not None:
@@ -239,7 +239,7 @@ async def serve(
 
 def _config() -> Config:
     config = Config()
-    # Its lines would be of another form than the daemon's. What goes wrong in a request is logged by the app.
+    # The application logs request failures in the daemon's own format.
     config.errorlog = None
     config.accesslog = None
     config.include_server_header = False
@@ -253,7 +253,7 @@ class _Side:
     """One listening socket and its connections."""
 
     def __init__(
-        self, app: Starlette, listener: socket.socket, shutdown: trio.Event, nursery: trio.Nursery, tls: Tls | None
+        self, app: ASGIApp, listener: socket.socket, shutdown: trio.Event, nursery: trio.Nursery, tls: Tls | None
     ) -> None:
         self.context = WorkerContext(None)
         self.streams: set[_Stream] = set()
@@ -264,15 +264,15 @@ class _Side:
         self._tls = tls
         self._sources: Counter[str] = Counter()
         self._gone = trio.lowlevel.ParkingLot()
-        # Handlers find it in scope["state"]: what streams without an end wait for beside their news.
+        # Endless streams find this in scope["state"] and end when it is set.
         self._state = ConnectionState({"shutdown": shutdown})
 
     async def accept(self, *, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
-        # A copy of the descriptor, since trio closes what it was given; the original is the caller's.
+        # trio closes the descriptor that it is given, and the original belongs to the caller.
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._listener.dup()))
         with trio.CancelScope() as scope:
             task_status.started(scope)
-            # serve_listeners waits out EMFILE and the like instead of ending.
+            # serve_listeners retries after EMFILE and similar errors.
             await trio.serve_listeners(self._handle, [listener], handler_nursery=self._nursery)
 
     async def _handle(self, connection: trio.SocketStream) -> None:
@@ -291,7 +291,7 @@ class _Side:
         except* (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
             pass  # the client is gone
         except* Exception:
-            # The edge of one connection: what a client brought about here must not end the daemon.
+            # A failure on one connection must not end the daemon.
             log.exception("api.connection_failed")
         finally:
             self.streams.discard(stream)
@@ -323,8 +323,8 @@ def _source_of(connection: trio.SocketStream) -> str:
 
 
 async def _turn_away(connection: trio.SocketStream, *, is_plain: bool) -> None:
-    if is_plain:  # a handshake for a refusal would cost more than the request
-        message = f"{CONNECTIONS_MAX} connections are open, no more are taken"
+    if is_plain:  # a TLS handshake is too expensive for a refusal
+        message = f"the limit of {CONNECTIONS_MAX} open connections has been reached"
         await _say(connection, _BUSY, {"code": "unreachable", "message": message, "hint": "try again"})
     connection.socket.close()
 
@@ -339,9 +339,9 @@ async def _say(connection: trio.SocketStream, answer: bytes, document: object) -
 
 
 class _Stream:
-    """A connection as hypercorn's TCPServer uses it, that closes without losing its last answer and can be aborted.
+    """A connection for hypercorn's TCPServer that closes without losing its last response and can be aborted.
 
-    hypercorn sends within a shield. A client that reads nothing would hold that send, and the daemon's end, for ever.
+    hypercorn shields its sends, so a client that never reads would otherwise block the daemon's shutdown.
     """
 
     def __init__(self, connection: trio.SocketStream) -> None:
@@ -349,7 +349,7 @@ class _Stream:
         self.is_secure = False
         self._connection = connection
         self._channel: trio.SocketStream | trio.SSLStream[trio.SocketStream] = connection
-        """What is sent and read; closing is the connection's, below it."""
+        """Used for sending and receiving. Closing acts on the underlying connection."""
         self._sending = trio.CancelScope()
         self._aborted = False
         self._closing = False
@@ -362,8 +362,8 @@ class _Stream:
         return self._connection.socket
 
     async def secure(self, context: ssl.SSLContext) -> bool:
-        """The TLS handshake; False where there came none in time."""
-        # Compatible: clients close without TLS's own words for it, and HTTP says itself what is whole.
+        """Perform the TLS handshake, and return whether it succeeded in time."""
+        # Clients close without a TLS close_notify, and HTTP framing detects truncation.
         channel = trio.SSLStream(self._connection, context, server_side=True, https_compatible=True)
         with trio.move_on_after(HANDSHAKE_SECONDS_MAX):
             try:
@@ -371,7 +371,7 @@ class _Stream:
                 self._channel, self.is_secure = channel, True
             except trio.BrokenResourceError as error:
                 if isinstance(error.__cause__, ssl.SSLError) and error.__cause__.reason == "HTTP_REQUEST":
-                    message = "this port speaks TLS, and what came was plain HTTP"
+                    message = "this port requires TLS, but the request was plain HTTP"
                     document = {"code": "invalid_request", "message": message, "hint": "use https:// in the URL"}
                     await _say(self._connection, _PLAIN, document)
         return self.is_secure
@@ -379,7 +379,7 @@ class _Stream:
     async def send_all(self, data: bytes) -> None:
         if self._aborted:
             raise trio.BrokenResourceError
-        # A scope of its own for each call, so that one that was cancelled is never entered again.
+        # A cancel scope cannot be reused, so each send gets a new one.
         self._sending = trio.CancelScope()
         with self._sending as scope:
             await self._channel.send_all(data)
@@ -436,7 +436,7 @@ class _Stream:
 
 
 class _Connection(TCPServer):
-    """hypercorn's connection, with HTTP/1.1 and nothing else: no upgrade to HTTP/2 or WebSocket to keep safe."""
+    """hypercorn's connection, restricted to HTTP/1.1 without upgrades to HTTP/2 or WebSocket."""
 
     async def run(self) -> None:
         server_stream = cast(Any, self.stream)
@@ -460,7 +460,7 @@ class _Connection(TCPServer):
                 await self.protocol.initiate()
                 await self.idle_task.restart(self._task_group, self._idle_timeout)
                 await self._read_data()
-                # Else a client that is gone would hold its place until the time for its next header is over.
+                # Otherwise a disconnected client would keep its slot until the header timeout.
                 await self.idle_task.stop()
         finally:
             await self._close()
@@ -471,7 +471,7 @@ def _has_length(response: h11.Response) -> bool:
 
 
 def _origin_form(target: bytes) -> bytes:
-    """A client that takes us for a proxy sends the whole URL, and a server has to take it (RFC 9112 §3.2.2)."""
+    """Convert an absolute URL to a path. Servers must accept both forms (RFC 9112 §3.2.2)."""
     scheme, separator, rest = target.partition(b"://")
     if not separator or scheme.lower() not in (b"http", b"https"):
         return target
@@ -490,8 +490,7 @@ class _Http1(H11Protocol):
         self._unsent = b""
 
     async def _send_h11_event(self, event: Any) -> None:
-        """A header that says how long its body is leaves with it: nobody else gets a turn in between, who may take
-        milliseconds."""
+        """Send a header together with its fixed-length body, so that no other task runs between the two."""
         try:
             self._unsent += self.connection.send(event) or b""
         except h11.LocalProtocolError:
@@ -503,7 +502,7 @@ class _Http1(H11Protocol):
             await self.send(RawData(data=unsent))
 
     async def _check_protocol(self, event: h11.Request) -> None:
-        """An upgrade may be ignored (RFC 9110 §7.8), and is."""
+        """Ignore upgrade requests (RFC 9110 §7.8)."""
 
     async def _create_stream(self, request: h11.Request) -> None:
         self.stream = HTTPStream(
@@ -530,11 +529,11 @@ class _Http1(H11Protocol):
         self.keep_alive_requests += 1
 
     async def _send_error_response(self, status_code: int) -> None:
-        """What is no HTTP gets an answer of the same form as every other error."""
+        """Report a protocol error in the API's usual error format."""
         reason = HTTPStatus(status_code).phrase
-        hint = f"headers have at most {HEADER_BYTES_MAX // 1024} KiB" if status_code == 431 else "send HTTP/1.1"
+        hint = f"headers are limited to {HEADER_BYTES_MAX // 1024} KiB" if status_code == 431 else "send HTTP/1.1"
         body = json.dumps(
-            {"code": "invalid_request", "message": f"not a request that can be read: {reason}", "hint": hint}
+            {"code": "invalid_request", "message": f"malformed HTTP request: {reason}", "hint": hint}
         ).encode()
         headers = [
             (b"content-type", b"application/json"),

@@ -1,8 +1,6 @@
-"""What only the leader can answer is passed on to it, once, and its answer streamed back. Also: what this node itself
-has to ask another one.
+"""Forward requests to the leader, at most one hop, and send this node's own requests to other nodes.
 
-Nothing of an answer is kept here but the part that is on its way: a client that reads slowly slows the other node down,
-one that goes away ends its work there.
+Forwarded responses are not buffered: a slow client slows the leader's handler, and a disconnect cancels it.
 """
 
 from __future__ import annotations
@@ -22,12 +20,12 @@ from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import NodeSeen, Table
 from gpulayer.model.units import format_duration
-from gpulayer.wire.api.bodies import error_from_json
+from gpulayer.wire.api.errors import error_from_json
 from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
-# What the other node's handlers look at. Above all not Authorization: a secret goes no further than where it was sent.
+# The headers that handlers read. Authorization is never forwarded.
 REQUEST_HEADERS = ("accept", "content-type", "idempotency-key", "last-event-id")
 RESPONSE_HEADERS = frozenset(
     {
@@ -35,31 +33,35 @@ RESPONSE_HEADERS = frozenset(
         *("www-authenticate", "x-accel-buffering"),
     }
 )
-# An election takes a second, and what was asked in it is answered after it.
+# An election takes about a second. Requests that arrive during one wait for its result.
 ELECTION_SECONDS = 5.0
 LOOKS_SECONDS = 0.05
 REPLACED_LOOKS_SECONDS = 0.1
 NOT_LEADING_STATUS = 503
-# Of a question of our own. The largest answers are batches of log lines, of a quarter of a megabyte of text.
+# Bounds responses to this node's own requests. The largest are log batches with 256 KiB of text.
 ANSWER_BYTES_MAX = 16 * 2**20
 
 
 class NoLeader(Unreachable):
-    """Nobody can commit anything now, or say what is committed."""
+    """No node can commit or confirm a read at the moment."""
 
     default_code = "no_leader"
 
 
 async def wait_for_leader(node: NodeFacade, *, beside: NodeId | None = None) -> NodeId:
-    """Whom to ask for what was agreed; an election is waited for. NoLeader, with what is known, where there is none.
-    `beside`: not this one, which was asked and does not lead."""
+    """Return the leader, waiting for an election if necessary. Raises NoLeader.
+
+    `beside` excludes a node that has just reported that it is not the leader.
+    """
     with trio.move_on_after(ELECTION_SECONDS):
         while True:
             if node.disowned:
                 raise NoLeader(
                     node.disowned,
-                    hint="gpulayer leave --stop-all, here, ends what still runs on this host, and the daemon; then the "
-                    "command that gpulayer token create --join prints on a member lets it in again",
+                    hint=(
+                        "run gpulayer leave --stop-all on this host; to rejoin, run the command that gpulayer token "
+                        "create --join prints on a member"
+                    ),
                 )
             seen = node.version_of_view
             leader = node.table().leader
@@ -73,7 +75,7 @@ async def wait_for_leader(node: NodeFacade, *, beside: NodeId | None = None) -> 
 
 
 def may_elect(table: Table) -> bool:
-    """Whether it is worth to wait for a leader: not where most voters have long been away."""
+    """Return whether an election can succeed, which it cannot if quorum has been lost for some time."""
     voters = [node for node in table.nodes.values() if node.is_voter]
     away = [node for node in voters if _is_away(node) and node.age_seconds > ELECTION_SECONDS]
     return not voters or 2 * len(away) < len(voters)
@@ -84,33 +86,35 @@ def _is_away(node: NodeSeen) -> bool:
 
 
 def why_no_answer(table: Table, seconds: float) -> str:
-    """Of a leader that was waited for so long."""
-    return _no_leader(table).message if table.leader is None else f"the leader has not answered for {seconds:g}s"
+    """Explain why a request to the leader timed out after `seconds`."""
+    return _no_leader(table).message if table.leader is None else f"the leader has not responded for {seconds:g}s"
 
 
 def _no_leader(table: Table) -> NoLeader:
     voters = [node for node in table.nodes.values() if node.is_voter]
     if not voters:
         return NoLeader(
-            "this node does not know yet which node of its cluster leads",
-            hint="try again in a few seconds; gpulayer node list shows whom it sees",
+            "this node does not know the cluster's leader yet",
+            hint="try again in a few seconds; gpulayer node list shows the nodes that it sees",
         )
     away = [node for node in voters if _is_away(node)]
     told = "; ".join(
-        f"{node.name} is {node.state}" + (f": {node.reason}" if node.reason else f" since {_ago(node.age_seconds)}")
+        f"{node.name} is {node.state}" + (f": {node.reason}" if node.reason else f" for {_ago(node.age_seconds)}")
         for node in away
     )
     if 2 * len(away) >= len(voters):
         names = ", ".join(node.name for node in away)
         return NoLeader(
-            f"nobody leads the cluster: {len(away)} of its {counted(len(voters), 'voter')} "
-            f"{'is' if len(away) == 1 else 'are'} away ({told})",
-            hint="what runs goes on; gpulayer job endpoints, job logs and job list --stale answer here. See to "
-            f"gpulayer up on {names}; if they are gone for good, gpulayer cluster recover goes on without them",
+            f"the cluster has lost quorum: {len(away)} of {counted(len(voters), 'voter')} "
+            f"{'is' if len(away) == 1 else 'are'} down ({told})",
+            hint=(
+                f"start gpulayer up on {names}, or run gpulayer cluster recover if they are permanently gone. "
+                "Replicas keep running, and job endpoints, job logs and job list --stale still work"
+            ),
         )
     return NoLeader(
-        "nobody leads the cluster just now" + (f" ({told})" if told else ""),
-        hint="what runs goes on, and gpulayer job endpoints answers here; try again in a few seconds",
+        "the cluster has no leader at the moment" + (f" ({told})" if told else ""),
+        hint="try again in a few seconds; replicas keep running, and gpulayer job endpoints still works",
     )
 
 
@@ -119,8 +123,7 @@ def _ago(seconds: float) -> str:
 
 
 async def ask_leader(node: NodeFacade, head: RequestHead) -> bytes:
-    """The whole answer to a question of this node's own; raises what the leader says is wrong. Where the role has just
-    changed hands, whoever has it now is asked."""
+    """Send a request to the leader, following a change of leadership. Returns the body, or raises its error."""
     deadline = trio.current_time() + ELECTION_SECONDS
     asked: NodeId | None = None
     while True:
@@ -131,12 +134,12 @@ async def ask_leader(node: NodeFacade, head: RequestHead) -> bytes:
             if error.code != "no_leader" or trio.current_time() > deadline:
                 raise
         await trio.sleep(LOOKS_SECONDS)
-        # Asked again if it is still the one: it may not know yet that it leads.
+        # Retry the same node if it is still the known leader: it may not have taken office yet.
         asked = leader if node.leader != leader else None
 
 
 async def ask_node(node: NodeFacade, asked: NodeId, head: RequestHead) -> bytes:
-    """The whole answer; raises what the other node says is wrong, and Unreachable where it says nothing."""
+    """Send a request to a node. Returns the body, or raises its error or Unreachable."""
     parts: list[bytes] = []
     size = 0
     async with node.ask(asked, head) as answer:
@@ -144,7 +147,8 @@ async def ask_node(node: NodeFacade, asked: NodeId, head: RequestHead) -> bytes:
             size += len(part)
             if size > ANSWER_BYTES_MAX:
                 raise Unreachable(
-                    f"the answer of {asked} to {head.path} is longer than {ANSWER_BYTES_MAX} bytes", hint="report this"
+                    f"the response of {asked} to {head.path} exceeds {ANSWER_BYTES_MAX} bytes",
+                    hint="report this as a bug",
                 )
             parts.append(part)
         status = answer.status
@@ -166,8 +170,10 @@ def _error_in(content: bytes, status: int) -> GpulayerError:
 async def pass_on(
     node: NodeFacade, scope: Scope, body: bytes, receive: Receive, send: Send, *, role: str, token_digest: str
 ) -> None:
-    """Answers the request with what the leader answers. Raises NoLeader while nothing has been sent; a stream that
-    breaks off there is cut here, so that its client knows that there is more."""
+    """Forward a request and stream the leader's response back.
+
+    Raises NoLeader only before anything was sent. If the leader's stream is cut, this one is cut too.
+    """
     head = _head(scope, body, role, token_digest)
     failed: GpulayerError | None = None
     has_ended = False
@@ -182,12 +188,12 @@ async def pass_on(
     if failed is not None:
         raise failed
     if has_ended:
-        # Not within the nursery: the server makes a disconnect of it.
+        # Send this outside the nursery, because the server turns it into a disconnect.
         await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
 async def _passed_on(node: NodeFacade, head: RequestHead, send: Send, nursery: trio.Nursery) -> bool:
-    """To whoever leads; to the next one where it turns out that nothing was begun there. False: it broke off."""
+    """Relay the request, retrying at the next leader where that is safe. Returns False if the response was cut."""
     deadline = trio.current_time() + ELECTION_SECONDS
     asked: NodeId | None = None
     while True:
@@ -197,7 +203,7 @@ async def _passed_on(node: NodeFacade, head: RequestHead, send: Send, nursery: t
         except Unreachable as error:
             if (error.code == "no_answer" and not _may_be_repeated(head)) or trio.current_time() > deadline:
                 raise _not_passed_on(node.table(), leader, error) from error
-            # It was not even asked, or says that it leads no more, or it does no harm to ask twice.
+            # The request was not sent, was refused by a former leader, or is idempotent.
             asked = leader
             await trio.sleep(LOOKS_SECONDS)
             if node.table().leader == leader:
@@ -205,13 +211,13 @@ async def _passed_on(node: NodeFacade, head: RequestHead, send: Send, nursery: t
 
 
 def _may_be_repeated(head: RequestHead) -> bool:
-    """Whether it is all the same if it was done already: a read, or a submit whose first answer is kept by its key."""
+    """Return whether the request is idempotent: a read, or a submit with an idempotency key."""
     has_key = any(name == "idempotency-key" for name, _ in head.headers)
     return head.method in ("GET", "HEAD") or head.path == "/v1/cluster/backup" or (has_key and head.path == "/v1/jobs")
 
 
 async def _relay(node: NodeFacade, leader: NodeId, head: RequestHead, send: Send, nursery: trio.Nursery) -> bool:
-    """All but the last chunk. False where the answer broke off; Unreachable where it did not even begin."""
+    """Relay all but the final chunk. Returns False if the response was cut; raises Unreachable if it never began."""
     has_started = trio.Event()
     waiting = trio.CancelScope()
     nursery.start_soon(_give_up_when_replaced, node, leader, has_started, waiting)
@@ -219,12 +225,13 @@ async def _relay(node: NodeFacade, leader: NodeId, head: RequestHead, send: Send
         with waiting:
             async with node.ask(leader, head) as answer:
                 if answer.status == NOT_LEADING_STATUS and ("x-gpulayer-leads", "no") in answer.headers:
-                    raise Unreachable("it does not lead any more", code="no_leader")
+                    raise Unreachable("it is no longer the leader", code="no_leader")
                 kept = [
                     (key.encode(), value.encode("latin-1")) for key, value in answer.headers if key in RESPONSE_HEADERS
                 ]
                 start = {"type": "http.response.start", "status": answer.status, "headers": kept}
-                # What comes whole is told once it is here: until then it can be asked again elsewhere.
+                # Hold back the header of a fixed-length response until its body arrives, so that a retry stays
+                # possible.
                 is_whole = any(name == b"content-length" for name, _ in kept)
                 if not is_whole:
                     _begin(has_started, waiting)
@@ -249,20 +256,20 @@ async def _relay(node: NodeFacade, leader: NodeId, head: RequestHead, send: Send
 
 
 def _begin(has_started: trio.Event, waiting: trio.CancelScope) -> None:
-    """From here on the answer is this one. It may have come in the moment in which it was given up."""
+    """Commit to this response, unless the wait for it was cancelled at the same moment."""
     if waiting.cancel_called:
         raise _replaced()
     has_started.set()
 
 
 def _replaced() -> Unreachable:
-    return Unreachable("another node leads since it was asked", code="no_answer")
+    return Unreachable("the leader changed during the request", code="no_answer")
 
 
 async def _give_up_when_replaced(
     node: NodeFacade, leader: NodeId, has_started: trio.Event, waiting: trio.CancelScope
 ) -> None:
-    """A host without power answers nothing, not even that it is gone."""
+    """Cancel the wait when another node becomes leader, because a host without power never resets the connection."""
     while not has_started.is_set():
         with trio.move_on_after(REPLACED_LOOKS_SECONDS):
             await has_started.wait()
@@ -276,14 +283,14 @@ def _not_passed_on(table: Table, leader: NodeId, error: Unreachable) -> Unreacha
     name = seen.name if seen is not None else leader
     if error.code == "no_answer":
         return Unreachable(
-            f"{name}, which leads the cluster, went away before it had answered",
-            hint="it may have done what was asked; look before you ask again",
+            f"the leader {name} became unreachable before it responded",
+            hint="the request may still commit; check its result before retrying",
             code="no_answer",
         )
-    said = f", heard last {_ago(seen.age_seconds)} ago" if seen is not None and seen.age_seconds >= 1 else ""
+    said = f" (last seen {_ago(seen.age_seconds)} ago)" if seen is not None and seen.age_seconds >= 1 else ""
     return NoLeader(
-        f"{name}, which leads the cluster, cannot be reached{said}: {error.message}",
-        hint=f"see to gpulayer up on {name}, and that its peer port is open to this node",
+        f"cannot reach the leader {name}{said}: {error.message}",
+        hint=f"check that gpulayer up runs on {name} and that this node can reach its peer port",
     )
 
 

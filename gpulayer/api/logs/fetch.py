@@ -1,7 +1,7 @@
-"""Brings what lies on other nodes into a merge of logs: one question at a time for each node, about all of its logs.
+"""Fetch remote log lines for a merge, with one request at a time per node for all of its logs.
 
-Asking again, and not a stream from there, follows a log: it costs a millisecond on a link that is kept, nothing has to
-be undone when a job ends or a reader goes, and it is what the merge does with the files of its own node, too.
+Remote logs are polled, not streamed. A poll costs a millisecond on an open link, needs no clean-up when a job ends or a
+reader disconnects, and matches how the merge reads local files.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from gpulayer.api.remote.replica_owner import LOGS_PATH, NODES_AT_A_TIME_MAX, Ow
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 
-# A log may be read from a disk that is busy.
+# The remote disk may be busy.
 ANSWER_SECONDS_MAX = 5.0
-# A node that did not answer is not asked again at once: whoever follows others would wait for it each time.
+# Back off from an unresponsive node, so that it does not delay the other logs on every poll.
 PAUSE_SECONDS = 10.0
 
 
 class Fetching:
-    """For one reader."""
+    """Fetches the remote logs of one reader."""
 
     def __init__(self, node: NodeFacade, owners: Owners) -> None:
         self._node = node
@@ -32,15 +32,15 @@ class Fetching:
         self._not_before: dict[NodeId, float] = {}
 
     def end_pauses(self) -> None:
-        """Before a log is read for the last time: its node may be back."""
+        """Cancel all backoffs before a final read, because a node may be back."""
         self._not_before.clear()
 
     async def look(self, logs: Iterable[RemoteLog]) -> None:
-        """For news in logs that had come to their end."""
+        """Poll the logs that had been read to their end."""
         await self._fetch([log for log in logs if log.is_worth_a_look])
 
     async def fill(self, logs: Iterable[RemoteLog]) -> None:
-        """Until the next line of each is here, or it is known that there is none now."""
+        """Fetch until each log has a next line or is known to have none."""
         await self._fetch([log for log in logs if log.is_behind and log.has_room])
 
     async def _fetch(self, logs: Sequence[RemoteLog]) -> None:
@@ -71,9 +71,9 @@ class Fetching:
                 for log, each in zip(logs, answer["of"], strict=True):
                     log.answered(each)
             except (LookupError, TypeError, ValueError) as error:
-                raise Unreachable("what it answers is no answer", hint="upgrade the older node") from error
+                raise Unreachable("its response is malformed", hint="upgrade the older node") from error
         except GpulayerError as error:
             self._not_before[node] = trio.current_time() + PAUSE_SECONDS
             for log in logs:
-                said = f"the output of {log.attempt.replica} is missing here: {self._owners.silence_of(node, error)}"
+                said = f"the output of {log.attempt.replica} is unavailable: {self._owners.silence_of(node, error)}"
                 log.missing(said, self._node.now_utc())

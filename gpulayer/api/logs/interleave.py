@@ -1,7 +1,7 @@
-"""The logs of several replicas as one: in order of time, each line with the offset from which to go on after it.
+"""Merge the logs of several replicas by time, and give each line an offset from which to resume.
 
-No waiting: what lies on other nodes fetch.py brings, the rest are files; api/routes/logs.py calls this in a worker
-thread, because a disk may hang and the daemon must not.
+Nothing here waits for the network: fetch.py supplies remote lines. Callers use a worker thread, because a disk may
+hang.
 """
 
 from __future__ import annotations
@@ -14,30 +14,44 @@ from dataclasses import dataclass
 from heapq import heapify, heappop, heappush, heapreplace
 from pathlib import Path
 from threading import Lock
-from typing import TypeAlias
+from typing import Annotated, TypeAlias, TypedDict
 
 from msgspec import Struct
 
 from gpulayer.api.logs.remote import RemoteLog
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.runtime.process.replica_logs import Cursor, LogLine, LogReader, newest_end, tail_cursor
-from gpulayer.wire.api.bodies import Json, shown
+from gpulayer.runtime.process.replica_logs import Cursor, Kind, LogLine, LogReader, newest_end, tail_cursor
+from gpulayer.wire.api.fields import shown
+from gpulayer.wire.api.schema import Count, Positive, Utc, doc, one_of
 
-# Each followed replica costs a descriptor and a place in every offset.
+# Each followed replica costs a file descriptor and a part of every offset.
 REPLICAS_MAX = 100
 BATCH_LINES = 1000
 BATCH_CHARS = 256 * 1024
-# While it is updated or moved a replica has two copies, for a moment more. The others wait to be begun.
+# A replica normally has at most two instances, during an update or a move. Further logs are opened in turn.
 COPIES_AT_A_TIME = 2
 PLACES_MAX = REPLICAS_MAX * (COPIES_AT_A_TIME + 1)
 _PLACE = re.compile(r"([0-9]{1,5})\.([0-9]{1,6})\.([0-9]{1,10}\.[0-9]{1,15}\.[0-9]{1,15})")
-# In an offset, of an attempt whose log is not read: nor is it by who goes on from there. No reader stands there.
+OFFSET_PATTERN = "^(?:{0}(?:_{0})*)?$".format(re.sub("[()]", "", _PLACE.pattern))
+# Marks a skipped attempt in an offset, so that a resumed request skips it too. No reader has this cursor.
 PASSED = Cursor(0, 1, 0)
 
 Copy: TypeAlias = tuple[int, int]
-"""A replica's index, and the number of the attempt."""
+"""A replica index and an attempt number."""
 Places: TypeAlias = Mapping[Copy, Cursor]
-"""How far each log was read. Of a replica's attempts those that are newer than all that are named here follow."""
+"""The read position in each log. Attempts that are newer than all those listed for their replica follow."""
+
+
+class LogLineJson(TypedDict):
+    at_utc: Utc
+    replica: Count
+    attempt: Positive
+    revision: Annotated[Positive | None, doc("The revision that wrote the line; null if it is no longer known.")]
+    run: Count
+    stream: Annotated[str, one_of(("stdout", "stderr", "supervisor"))]
+    kind: Kind
+    text: str
+    offset: Annotated[str, doc("Pass this as `after` to resume.")]
 
 
 def format_place(copy: Copy, cursor: Cursor) -> str:
@@ -45,7 +59,7 @@ def format_place(copy: Copy, cursor: Cursor) -> str:
 
 
 def parse_offset(text: str) -> Places:
-    """InvalidRequest for anything that no line came with."""
+    """Parse an offset. Raises InvalidRequest if it is malformed."""
     places: dict[Copy, Cursor] = {}
     if not text:
         return places
@@ -56,24 +70,22 @@ def parse_offset(text: str) -> Places:
             break
         places[int(match[1]), int(match[2])] = Cursor.parse(match[3])
     if len(places) != len(parts):
-        raise InvalidRequest(
-            f"after: {shown(text)} is no offset of a log", hint="give the offset of a line as it was sent"
-        )
+        raise InvalidRequest(f"after: {shown(text)} is not a log offset", hint="pass a line's offset unchanged")
     return places
 
 
 class Wanted(Struct, frozen=True, kw_only=True):
-    """What is asked of one copy of a replica."""
+    """The log of one attempt that a request selects."""
 
     replica: int
     attempt: int
     where: Path | RemoteLog
-    """Its directory here, or its log on another node, not begun yet."""
+    """A local directory, or a remote log that has not been opened."""
     run: int | None = None
     revision: int | None = None
-    """None: not known any more."""
+    """None if it is no longer known."""
     has_ended: bool = False
-    """Nothing more will be written to it."""
+    """The log cannot grow any more."""
 
     @property
     def copy(self) -> Copy:
@@ -81,16 +93,16 @@ class Wanted(Struct, frozen=True, kw_only=True):
 
 
 class FileLog:
-    """One attempt's log in a directory of this node."""
+    """One attempt's log on this node."""
 
     is_behind = False
-    """What is there can be read at once."""
+    """Local lines need no fetching."""
 
     def __init__(self, directory: Path, *, since_utc: float | None, run: int | None, cursor: Cursor | None) -> None:
         self._directory = directory
         self._reader = LogReader(directory, since_utc=since_utc, run=run, cursor=cursor)
         self._size = self._seen = (0, -1)
-        """Newest segment and its size: before the present reading, and when it was last read to the end."""
+        """The newest segment and its size: before the current read, and when the log was last read to its end."""
 
     @property
     def cursor(self) -> Cursor:
@@ -107,7 +119,7 @@ class FileLog:
         return newest_end(self._directory) != self._seen
 
     def look(self) -> None:
-        """From before the reading: what comes meanwhile is news next time."""
+        """Record the size before a read, so that lines written meanwhile count as new next time."""
         self._size = newest_end(self._directory)
 
     def was_read(self) -> None:
@@ -129,19 +141,19 @@ Log: TypeAlias = FileLog | RemoteLog
 
 @dataclass(slots=True)
 class _Reading:
-    """One attempt's log on its way; `head` is its next line that was not given yet."""
+    """An open log. `head` is its next line, which has not been returned yet."""
 
     wanted: Wanted
     log: Log
     before: Cursor
-    """After the last line that was given."""
+    """The position after the last returned line."""
     head: LogLine | None = None
     after_head: Cursor | None = None
     at_utc: float = 0.0
-    """Of its newest line; never goes back, so that a stepped clock reorders nothing within a replica."""
+    """The time of its newest line. It never decreases, so a clock step cannot reorder one replica's lines."""
 
     def peek(self) -> bool:
-        """Is there a next line?"""
+        """Return whether there is a next line."""
         if self.head is None:
             self.head = self.log.next_line()
             if self.head is not None:
@@ -159,18 +171,18 @@ def _has_grown(reading: _Reading) -> bool:
 
 
 class Merge:
-    """Reads on where it stands at each call of batch()."""
+    """Merges logs. Each call of `batch` continues where the previous one ended."""
 
     def __init__(self, *, since_utc: float | None, places: Places) -> None:
         self._since_utc = since_utc
         self._places = places
         self._offset_parts: dict[Copy, str] = {}
-        """In order: an offset is made for every line, and only one part of it changes."""
+        """Sorted and cached, because every line needs an offset and only one part changes."""
         self._reading: dict[Copy, _Reading] = {}
         self._waiting: dict[int, deque[Wanted]] = {}
-        """By replica: what is begun when one before it has come to its end."""
+        """By replica: the logs to open when an earlier one has been read to its end."""
         self._is_until_now = False
-        # A thread that a disk holds is left behind; whoever has this lock may still use the files.
+        # A thread that is blocked on a disk is abandoned, and may still use the files while it holds this lock.
         self._in_use = Lock()
         self._is_closed = False
         for copy, cursor in places.items():
@@ -178,28 +190,28 @@ class Merge:
 
     @property
     def copies(self) -> list[Copy]:
-        """Those that are read."""
+        """The open logs."""
         return list(self._reading)
 
     def add(self, wanted: Wanted, *, tail: int | None = None) -> None:
-        """From its beginning; or from where the offset says; or from its last `tail` lines (or a few more)."""
+        """Open a log at its position in the offset, at about its last `tail` lines, or else at its start."""
         with self._using():
             self._add(wanted, tail)
 
     def add_in_turn(self, each: Iterable[Wanted]) -> None:
-        """The attempts of one replica, the oldest first: a few at a time, for there may be many that have ended."""
+        """Queue logs, oldest first. Only a few per replica are open at a time, because many may have ended."""
         with self._using():
             for wanted in each:
                 self._waiting.setdefault(wanted.replica, deque()).append(wanted)
 
     def pass_over(self, copy: Copy) -> None:
-        """It and what is older is not wanted, nor by who goes on from an offset."""
+        """Skip this attempt and older ones, also in requests that resume from an offset."""
         with self._using():
             if copy not in self._reading:
                 self._note_place(copy, PASSED)
 
     def drop(self, copies: Iterable[Copy]) -> None:
-        """Those that have ended and were read to their end. A newer one of the same replica has to be there."""
+        """Close ended logs that were read completely. A newer log of the same replica must be open."""
         with self._using():
             for copy in copies:
                 self._drop(copy)
@@ -227,7 +239,7 @@ class Merge:
         if copy in self._offset_parts:
             self._offset_parts[copy] = format_place(copy, cursor)
             return
-        # What is older and is not read goes without saying.
+        # Older logs that are not open are implied.
         parts = {
             each: part
             for each, part in self._offset_parts.items()
@@ -236,7 +248,7 @@ class Merge:
         self._offset_parts = dict(sorted([*parts.items(), (copy, format_place(copy, cursor))]))
 
     def _begin_next(self, replica: int, queue: list[tuple[float, Copy]]) -> None:
-        """So that of each replica as much is read as may have run at the same time."""
+        """Open queued logs of a replica, up to the number that may have run at the same time."""
         waiting = self._waiting.get(replica)
         while waiting:
             mine = [reading for copy, reading in self._reading.items() if copy[0] == replica]
@@ -254,11 +266,11 @@ class Merge:
 
     @property
     def remote(self) -> list[RemoteLog]:
-        """Those that somebody has to fetch from their nodes."""
+        """The open logs that must be fetched from other nodes."""
         return [reading.log for reading in self._readings if isinstance(reading.log, RemoteLog)]
 
     def close(self) -> None:
-        """Now, or when the thread that was left behind with the files is done with them."""
+        """Close all logs now, or when an abandoned thread has finished with them."""
         self._is_closed = True
         if self._in_use.acquire(blocking=False):
             for copy in list(self._reading):
@@ -271,12 +283,12 @@ class Merge:
             with self._in_use:
                 yield
         finally:
-            # Looked at after the lock was let go: who closed before that did not get it.
+            # Check after releasing the lock: a close() before this point could not acquire it.
             if self._is_closed:
                 self.close()
 
     def until_now(self) -> None:
-        """Let batch() come to an end with what is there now, however fast the replicas write; until go_on()."""
+        """Make `batch` stop at the current end of each log, however fast replicas write, until `go_on` is called."""
         with self._using():
             self._is_until_now = True
             for reading in self._readings:
@@ -288,27 +300,27 @@ class Merge:
             for reading in self._readings:
                 reading.log.go_on()
 
-    def news(self) -> list[Json]:
-        """As batch(), but looks at sizes first: cheap enough to ask ten times a second."""
+    def news(self) -> list[LogLineJson]:
+        """Like `batch`, but check file sizes first, which is cheap enough to do ten times a second."""
         with self._using():
             return self._batch() if self._waiting or any(map(_has_grown, self._readings)) else []
 
     @property
     def is_behind(self) -> bool:
-        """batch() gives nothing before somebody has fetched more."""
+        """Whether `batch` needs remote lines before it can return more."""
         return any(reading.is_behind for reading in self._readings)
 
     @property
     def _readings(self) -> Iterable[_Reading]:
         return self._reading.values()
 
-    def batch(self) -> list[Json]:
-        """The next lines of all, by time; [] when there are none now."""
+    def batch(self) -> list[LogLineJson]:
+        """Return the next lines of all logs in time order, or [] if none are available."""
         with self._using():
             return self._batch()
 
-    def _batch(self) -> list[Json]:
-        lines: list[Json] = []
+    def _batch(self) -> list[LogLineJson]:
+        lines: list[LogLineJson] = []
         chars = 0
         for reading in self._readings:
             reading.log.look()
@@ -316,7 +328,7 @@ class Merge:
         heapify(queue)
         for replica in list(self._waiting):
             self._begin_next(replica, queue)
-        # What comes next of a log that is still on its way may be older than all that is here.
+        # A line that has not been fetched yet may be older than all available ones.
         is_behind = self.is_behind
         while queue and not is_behind and len(lines) < BATCH_LINES and chars < BATCH_CHARS:
             _, copy = queue[0]
@@ -339,8 +351,8 @@ class Merge:
                 reading.log.was_read()
         return lines
 
-    def rest(self) -> list[Json]:
-        """The beginnings of lines that will not be ended any more, or not while anyone waits."""
+    def rest(self) -> list[LogLineJson]:
+        """Return the unterminated last line of each log."""
         with self._using():
             return [
                 self._document(reading, line)
@@ -348,7 +360,7 @@ class Merge:
                 for line in reading.log.unfinished()
             ]
 
-    def _document(self, reading: _Reading, line: LogLine) -> Json:
+    def _document(self, reading: _Reading, line: LogLine) -> LogLineJson:
         wanted = reading.wanted
         self._offset_parts[wanted.copy] = format_place(wanted.copy, reading.before)
         return {

@@ -1,8 +1,7 @@
-"""Readers of logs that another node reads on in a moment, kept where they stand.
+"""Keep log readers open between the requests of a remote node.
 
-A reader that is made anew for each piece begins at the last record before which no line was unfinished, and in a log
-whose writes end within lines that may be its beginning: to read such a log in pieces would take the square of its
-length.
+A new reader starts at the last record that begins a line. If writes end in mid-line, that can be the start of the log,
+and reading it in pieces with new readers would take quadratic time.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ import trio.lowlevel
 
 from gpulayer.runtime.process.replica_logs import Cursor, LogReader
 
-# Each keeps a descriptor, and with it the space of a segment that was removed meanwhile.
+# Each reader holds a file descriptor, and with it the disk space of a deleted segment.
 KEPT_MAX = 64
 KEPT_SECONDS = 30.0
 
 
 class Place(NamedTuple):
-    """Where a reader stands, and what it leaves out."""
+    """A reader's position and filter."""
 
     directory: str
     run: int | None
@@ -32,11 +31,11 @@ class Place(NamedTuple):
 
 
 class KeptReaders:
-    """For worker threads: a reader is either here, or has been taken and is its taker's alone."""
+    """A thread-safe cache. A reader that was taken belongs to its taker alone."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[Place, tuple[LogReader, float]] = OrderedDict()
-        """The oldest first."""
+        """Oldest first."""
         self._lock = Lock()
         self._is_watched = False
 
@@ -46,7 +45,7 @@ class KeptReaders:
         return found[0] if found is not None else None
 
     def keep(self, place: Place, reader: LogReader) -> None:
-        """Its caller must not use it any more."""
+        """Store a reader. The caller must not use it afterwards."""
         before = self.take(place)
         if before is not None:
             before.close()
@@ -55,7 +54,7 @@ class KeptReaders:
         self._drop(KEPT_MAX, KEPT_SECONDS)
 
     def drop_later(self) -> None:
-        """In the trio thread, after something may have been kept: it is not kept for longer than is good."""
+        """Start the task that closes expired readers. Call this in the trio thread after `keep`."""
         if self._kept and not self._is_watched:
             self._is_watched = True
             trio.lowlevel.spawn_system_task(self._watch)
@@ -69,7 +68,7 @@ class KeptReaders:
             self._is_watched = False
 
     def _drop(self, count: int, seconds: float) -> None:
-        """All but the newest `count`, and those that are older than `seconds`."""
+        """Close all but the newest `count` readers, and those older than `seconds`."""
         dropped: list[LogReader] = []
         with self._lock:
             while self._kept:

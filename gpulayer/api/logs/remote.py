@@ -1,5 +1,6 @@
-"""One attempt's log on another node, as far as it has been fetched. Sends nothing itself: it says what to ask of the
-node next, and is told what that answered (api/routes/internal.py), so that interleave.py reads it like a file.
+"""Buffer the fetched lines of a log on another node, so that the merge can read it like a file.
+
+This module does no I/O. It builds the next request for api/routes/internal.py and consumes the response.
 """
 
 from __future__ import annotations
@@ -8,21 +9,21 @@ from collections import deque
 
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.runtime.process.replica_logs import Cursor, LogLine
-from gpulayer.wire.api.bodies import Json
+from gpulayer.wire.api.fields import Json
 
 
 class RemoteLog:
-    """Made, begun once, then asked and answered in turn."""
+    """Call `begin` once, then `question` and `answered` in turn."""
 
     def __init__(self, attempt: AttemptId, node: NodeId) -> None:
         self.attempt = attempt
         self.node = node
         self.is_behind = True
-        """There may be more of it than is here: nothing can be said yet of what its next line is."""
+        """Whether the node may have lines that have not been fetched."""
         self.cursor = Cursor(0, 0, 0)
-        """After the last line that was taken."""
+        """The position after the last consumed line."""
         self._fetched: Cursor | None = None
-        """After the last line that is here; None: at the beginning, or where `tail` says."""
+        """The position after the last fetched line. None means the start, or the position that `tail` selects."""
         self._lines: deque[tuple[LogLine, Cursor]] = deque()
         self._begun: list[LogLine] = []
         self._since_utc: float | None = None
@@ -41,12 +42,12 @@ class RemoteLog:
 
     @property
     def has_room(self) -> bool:
-        """Whether it is worth asking: what was fetched is used up."""
+        """Whether all fetched lines have been consumed."""
         return not self._lines
 
     @property
     def is_worth_a_look(self) -> bool:
-        """Whether there may be news where it ended when it was last asked."""
+        """Whether the log should be polled for new lines."""
         return not self._lines and not self._is_until_now
 
     def question(self) -> Json:
@@ -62,7 +63,7 @@ class RemoteLog:
         }
 
     def answered(self, answer: Json) -> None:
-        """LookupError, TypeError or ValueError where it is no answer to the question."""
+        """Consume a response. Raises LookupError, TypeError or ValueError if it is malformed."""
         self._is_missing = False
         if answer["lines"] is not None:
             for at_utc, stream, run, text, kind, after in answer["lines"]:
@@ -76,14 +77,14 @@ class RemoteLog:
         self.is_behind = not answer["is_at_end"]
 
     def missing(self, text: str, at_utc: float) -> None:
-        """Its node does not answer, or no more. Said once, as a line; the rest goes on without it, until it does."""
+        """Report once, as a log line, that the node is unreachable. The merge continues without this log."""
         if not self._is_missing:
             self._is_missing = True
             place = self._lines[-1][1] if self._lines else self.cursor
             self._lines.append((LogLine(at_utc, "supervisor", self._run or 0, text, "gap"), place))
         self.is_behind = False
 
-    # --- reading, as log_merge.FileLog ------------------------------------------------------------------------------
+    # --- reading, like FileLog --------------------------------------------------------------------------------------
 
     def next_line(self) -> LogLine | None:
         if not self._lines:
@@ -104,7 +105,7 @@ class RemoteLog:
         pass
 
     def stop_at_present_end(self) -> None:
-        """Where that is, its node says: it has to be asked once more."""
+        """Stop at the log's current end, which the next response reports."""
         self._is_until_now, self._until, self.is_behind = True, None, True
 
     def go_on(self) -> None:

@@ -1,4 +1,4 @@
-"""What a run wrote last, for a status. Reads files: called in a thread."""
+"""Read a run's last output for `job status`. This reads files, so call it in a thread."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ LAST_LINE_CHARS_MAX = 2000
 
 
 def last_output(directory: Path, run: int) -> list[str]:
-    """What the last run wrote last, or the one before it while the last has written nothing. What its supervisor says
-    of it stands in the status already."""
+    """Return the last output lines of a run, or of the previous run if it has none. The shim's notes are omitted."""
     for number in (run, run - 1) if run > 1 else (run,):
-        # Beside what it wrote there are its start, its end, and what follows from it.
+        # Allow for the shim's notes about the run's start, its end and the consequence.
         lines = last_lines(directory, LAST_LINES + 4, number or None)
         said = [line.text[:LAST_LINE_CHARS_MAX] for line in lines if line.kind in ("output", "gap")]
         if said:

@@ -1,7 +1,7 @@
-"""Whether somebody still listens where a node that is away said that a replica of its serves: this node's own try.
+"""Probe the endpoints of unreachable nodes with a TCP connection.
 
-That is no proof: another program may have got the port. It is enough to go on listing an endpoint as not verified while
-nothing says otherwise; a refusal, which its host gives, says otherwise.
+A successful probe is no proof, because another program may have taken the port. It suffices to keep listing the
+endpoint as unverified. A refused connection removes it.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from gpulayer.model.replica import Endpoint
 from gpulayer.runtime.net.tcp_probe import Found, knock
 
 REACH_SECONDS_MAX = 2.0
-# Everybody who asks within this is answered from one try.
+# Requests within this time share one probe.
 KEPT_SECONDS = 1.0
 TRIES_AT_A_TIME_MAX = 128
-# A try that is broken off sooner, because its asker has gone, has found nothing.
+# A probe that is cancelled sooner, because its client disconnected, has no result.
 SILENT_SECONDS = 1.0
 
 
 class Claim(Struct, frozen=True, kw_only=True):
-    """A node's word that a replica serves. A refusal disproves that word, and no later one about the same port."""
+    """A node's report that a replica is ready. A refusal disproves this report, but not a later one for the port."""
 
     node: NodeId
     endpoint: Endpoint
@@ -37,19 +37,19 @@ class Claim(Struct, frozen=True, kw_only=True):
 class _Try:
     done: trio.Event = field(default_factory=trio.Event)
     found: Found | None = None
-    """None while it lasts, and where it was given up."""
+    """None while the probe runs, or if it was cancelled."""
     at: float = 0.0
 
 
 class Reach:
-    """Remembers what was found: for a second, and a refusal as long as its node stays away."""
+    """Caches probe results for a second, and refusals for as long as the node stays unreachable."""
 
     def __init__(self) -> None:
         self._tries: dict[Claim, _Try] = {}
         self._limit = trio.CapacityLimiter(TRIES_AT_A_TIME_MAX)
 
     async def reached(self, claims: Iterable[Claim]) -> frozenset[Claim]:
-        """Those whose endpoint could be connected to just now. Takes REACH_SECONDS_MAX at most."""
+        """Return the claims whose endpoint accepts a connection. Takes at most REACH_SECONDS_MAX."""
         reached = set()
 
         async def look(claim: Claim) -> None:
@@ -63,7 +63,7 @@ class Reach:
         return frozenset(reached)
 
     def forget_but(self, away: frozenset[NodeId]) -> None:
-        """What was found of nodes that are here again says nothing for their next absence."""
+        """Drop the results for nodes that are back, so that they do not apply to a later outage."""
         for claim in [claim for claim in self._tries if claim.node not in away]:
             del self._tries[claim]
 

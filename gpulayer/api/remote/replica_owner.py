@@ -1,6 +1,6 @@
-"""What only the node that runs, or ran, a replica can say of it, asked from there: output, history, sandbox.
+"""Query the node that runs or ran a replica for its output, history and sandbox.
 
-A node that cannot be reached is a sentence in the answer, and no failure of the rest of it.
+An unreachable node becomes a note in the result and does not fail the request.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from gpulayer.model.check import CheckStatus
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.runtime.process.sandboxes import revision_in
-from gpulayer.wire.api.bodies import Json, dump
+from gpulayer.wire.api.fields import Json, dump
 from gpulayer.wire.peer.messages import RequestHead
 
-# What nodes ask one another (api/routes/internal.py).
+# Served by api/routes/internal.py.
 LOCAL_PREFIX = "/v1/local/"
 ATTEMPTS_PATH = LOCAL_PREFIX + "attempts"
 KEPT_PATH = LOCAL_PREFIX + "kept"
 LOGS_PATH = LOCAL_PREFIX + "logs"
 
-# A status is waited for by a person.
+# A user is waiting for the status.
 STATUS_SECONDS_MAX = 2.0
 NODES_AT_A_TIME_MAX = 32
 ROOTS_MAX = 4096
@@ -42,35 +42,35 @@ _threads = trio.CapacityLimiter(4)
 
 
 class Details(Struct, frozen=True, kw_only=True):
-    """What the owner says of one attempt."""
+    """A node's report about one attempt."""
 
     sandbox: str | None = None
     history: tuple[tuple[float, str], ...] = ()
     lines: tuple[str, ...] = ()
     check: CheckStatus | None = None
     missing: str = ""
-    """Why the rest is empty, as a sentence."""
+    """Why the other fields are empty."""
 
 
 class Kept(NamedTuple):
-    """Whose log it has still, and of which revision that was (None: it cannot say)."""
+    """The node that still has a log, and the revision that wrote it (None if unknown)."""
 
     node: NodeId
     revision: int | None
 
 
 class Owners:
-    """Asks them for one node; kept as long as its application, for what need not be asked again."""
+    """Queries other nodes, and caches their sandbox directories."""
 
     def __init__(self, node: NodeFacade) -> None:
         self._node = node
         self._roots: dict[tuple[NodeId, int], str] = {}
-        """(node, epoch) -> what its sandboxes' paths begin with."""
+        """The prefix of sandbox paths, by node and epoch."""
 
     async def sandboxes(self, wanted: Mapping[AttemptId, NodeId]) -> dict[AttemptId, str | None]:
-        """Where each attempt's sandbox is, on its node; None where it cannot be asked."""
+        """Return each attempt's sandbox path on its node, or None if the node is unreachable."""
         others = {each: owner for each, owner in wanted.items() if owner != self._node.node_id}
-        # One of each node is enough to know the others.
+        # One attempt per node reveals the prefix for all.
         first = {owner: each for each, owner in others.items() if self._root(owner) is None}
         if first:
             await self.details({each: (owner, None) for owner, each in first.items()})
@@ -83,7 +83,7 @@ class Owners:
         return found
 
     async def details(self, wanted: Mapping[AttemptId, tuple[NodeId, int | None]]) -> dict[AttemptId, Details]:
-        """By attempt, whose owner and run (None: no lines of output) is given."""
+        """Return details by attempt. `wanted` gives each attempt's node, and the run whose output is needed, if any."""
         by_owner: dict[NodeId, dict[AttemptId, int | None]] = {}
         for attempt, (owner, run) in wanted.items():
             by_owner.setdefault(owner, {})[attempt] = run
@@ -100,7 +100,7 @@ class Owners:
         return found
 
     async def kept(self, wanted: Mapping[NodeId, Sequence[AttemptId]]) -> dict[AttemptId, Kept]:
-        """Whose logs are still there, and where."""
+        """Return the attempts whose logs still exist, with their nodes."""
         found: dict[AttemptId, Kept] = {}
         limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
 
@@ -135,7 +135,7 @@ class Owners:
         logs_of = {each: (node.log_dir(each), run) for each, run in of.items() if run is not None}
         lines: dict[AttemptId, tuple[str, ...]] = {}
         if logs_of:
-            # A disk that hangs must not hang the daemon; the thread is left behind when the client goes.
+            # A hung disk must not block the daemon. The thread is abandoned if the client disconnects.
             lines = await trio.to_thread.run_sync(
                 partial(_last_outputs, logs_of), limiter=_threads, abandon_on_cancel=True
             )
@@ -158,12 +158,12 @@ class Owners:
         try:
             answer = await self.ask(owner, KEPT_PATH, [str(each) for each in attempts], STATUS_SECONDS_MAX)
         except GpulayerError:
-            return {}  # who reads the log of its newest attempt is told why
+            return {}  # the reader of the newest attempt's log is told why
         kept = answer.get("kept")
         return {each: kept[str(each)] for each in attempts if isinstance(kept, dict) and str(each) in kept}
 
     async def ask(self, owner: NodeId, path: str, of: object, seconds: float) -> Json:
-        """The answer to a question of this node's own; Unreachable where there is none in time."""
+        """Send a peer request and return its response. Raises Unreachable on a timeout."""
         self._check_there(owner)
         head = RequestHead(
             method="POST",
@@ -177,24 +177,24 @@ class Owners:
             found: Any = json.loads(await ask_node(self._node, owner, head))
             if isinstance(found, dict):
                 return found
-            raise Unreachable("what it answers is no answer", hint="upgrade the older node")
-        raise Unreachable(f"no answer within {seconds:g} s", hint="see its daemon's log")
+            raise Unreachable("its response is malformed", hint="upgrade the older node")
+        raise Unreachable(f"no response within {seconds:g}s", hint="see its daemon's log")
 
     def _check_there(self, owner: NodeId) -> None:
-        """What is known to be away is not waited for."""
+        """Raise Unreachable at once if the node is known to be down."""
         seen = self._node.table().nodes.get(owner)
         if seen is None:
-            raise Unreachable("it is no node of the cluster any more", hint="gpulayer node list shows the nodes")
+            raise Unreachable("it is no longer a member of the cluster", hint="gpulayer node list shows the nodes")
         if seen.state not in ("alive", "suspect"):
             why = "it has left" if seen.state == "left" else f"it is {seen.state}"
-            raise Unreachable(why, hint="gpulayer node list says since when")
+            raise Unreachable(why, hint="see gpulayer node list")
 
     def name_of(self, owner: NodeId) -> str:
         seen = self._node.table().nodes.get(owner)
         return seen.name if seen is not None and seen.name else str(owner)
 
     def silence_of(self, owner: NodeId, error: GpulayerError) -> str:
-        return f"{self.name_of(owner)} cannot be asked: {error.message}"
+        return f"cannot reach {self.name_of(owner)}: {error.message}"
 
     def _root(self, owner: NodeId) -> str | None:
         return self._roots.get((owner, self._epoch(owner)))
@@ -219,7 +219,7 @@ def _details_from(answer: Any) -> Details:
             check=msgspec.convert(answer.get("check"), CheckStatus | None),
         )
     except (LookupError, TypeError, ValueError) as error:
-        raise Unreachable("what it answers is no answer", hint="upgrade the older node") from error
+        raise Unreachable("its response is malformed", hint="upgrade the older node") from error
 
 
 def _last_outputs(logs_of: Mapping[AttemptId, tuple[Path, int]]) -> dict[AttemptId, tuple[str, ...]]:
@@ -227,5 +227,5 @@ def _last_outputs(logs_of: Mapping[AttemptId, tuple[Path, int]]) -> dict[Attempt
 
 
 def revisions_kept(places: Mapping[T, Path]) -> dict[T, int | None]:
-    """Of the logs that are there, in these places, the revision that wrote each."""
+    """Return the revision that wrote each of these logs, for those that exist."""
     return {each: revision_in(path.parent) for each, path in places.items() if path.is_dir()}

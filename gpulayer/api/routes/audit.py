@@ -1,37 +1,63 @@
-"""GET /v1/audit: does a host run what it should? Of the node that is asked, or with `all=1` of every node."""
-
-from __future__ import annotations
+"""Compare the processes on a host with its assignments, on this node or on all nodes."""
 
 import json
-from typing import Any
+from typing import Annotated, Any, TypedDict, cast
 
 import trio
+from msgspec import Struct
 from msgspec.structs import asdict
 from starlette.requests import Request
-from starlette.responses import Response
 
 from gpulayer.api.http.backend import AuditReport, NodeFacade
-from gpulayer.api.http.query import Query
-from gpulayer.api.http.request_context import LocalRoute, answer, node_of
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.node_view import NodeSeen
-from gpulayer.wire.api.bodies import Json
+from gpulayer.wire.api.schema import Count, Utc, doc
 from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/audit"
-# Two looks at all processes of a busy host take a second.
+# An audit scans all processes twice, which takes a second on a busy host.
 NODE_SECONDS_MAX = 15.0
 NODES_AT_A_TIME_MAX = 32
 
 
-async def audit(request: Request) -> Response:
-    query = Query(request, ("all",))
+class _Query(Struct, frozen=True):
+    all: Annotated[bool, doc("Audit every node, not only this one.")] = False
+
+
+class _Difference(TypedDict):
+    node: str
+    kind: str
+    text: str
+    pids: list[Count]
+    job: str
+    replica: Count | None
+    hint: str
+
+
+class _Audited(TypedDict):
+    node: str
+    error: Annotated[str | None, doc("Why the node was not audited.")]
+
+
+class AuditJson(TypedDict):
+    checked_at_utc: Utc
+    differences: list[_Difference]
+    replicas_checked: Count
+    processes_seen: Count
+    nodes: list[_Audited]
+
+
+@operation("GET", PATH, role="read", served_by="any_node")
+async def audit(request: Request, query: _Query) -> AuditJson:
+    """Compare the processes on a host with its assignments."""
     node = node_of(request)
-    if not query.flag("all"):
-        return answer(_of_one(node.node_name, await node.audit()))
+    if not query.all:
+        return _of_one(node.node_name, await node.audit())
     others = [seen for seen in node.table().nodes.values() if not seen.is_self and seen.state != "left"]
-    found: list[Json] = []
+    found: list[AuditJson] = []
     limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
 
     async def ask(seen: NodeSeen) -> None:
@@ -42,22 +68,22 @@ async def audit(request: Request) -> Response:
         for seen in others:
             nursery.start_soon(ask, seen)
         found.append(_of_one(node.node_name, await node.audit()))
-    return answer(_merged(found))
+    return _merged(found)
 
 
-def _of_one(name: str, report: AuditReport) -> Json:
+def _of_one(name: str, report: AuditReport) -> AuditJson:
     return {
         "checked_at_utc": report.checked_at_utc,
-        "differences": [{"node": name, **asdict(difference)} for difference in report.differences],
+        "differences": [cast(_Difference, {"node": name, **asdict(difference)}) for difference in report.differences],
         "replicas_checked": report.replicas_checked,
         "processes_seen": report.processes_seen,
         "nodes": [{"node": name, "error": None}],
     }
 
 
-async def _of_other(node: NodeFacade, seen: NodeSeen) -> Json:
+async def _of_other(node: NodeFacade, seen: NodeSeen) -> AuditJson:
     name = seen.name or str(seen.id)
-    why = f"no answer within {NODE_SECONDS_MAX:g} s"
+    why = f"no response within {NODE_SECONDS_MAX:g}s"
     try:
         if seen.state not in ("alive", "suspect"):
             raise Unreachable(f"{name} is {seen.state}")
@@ -75,20 +101,20 @@ async def _of_other(node: NodeFacade, seen: NodeSeen) -> Json:
     }
 
 
-def _checked(document: Any) -> Json:
+def _checked(document: Any) -> AuditJson:
     try:
         return {
             "checked_at_utc": float(document["checked_at_utc"]),
-            "differences": [dict(each) for each in document["differences"]],
+            "differences": [cast(_Difference, dict(each)) for each in document["differences"]],
             "replicas_checked": int(document["replicas_checked"]),
             "processes_seen": int(document["processes_seen"]),
-            "nodes": [dict(each) for each in document["nodes"]],
+            "nodes": [cast(_Audited, dict(each)) for each in document["nodes"]],
         }
     except (LookupError, TypeError, ValueError) as error:
-        raise Unreachable("what it answers is no report", hint="upgrade the older node") from error
+        raise Unreachable("its audit report is malformed", hint="upgrade the older node") from error
 
 
-def _merged(found: list[Json]) -> Json:
+def _merged(found: list[AuditJson]) -> AuditJson:
     ordered = sorted(found, key=lambda each: str(each["nodes"][0]["node"]))
     return {
         "checked_at_utc": min(each["checked_at_utc"] for each in found),
@@ -97,6 +123,3 @@ def _merged(found: list[Json]) -> Json:
         "processes_seen": sum(each["processes_seen"] for each in found),
         "nodes": [entry for each in ordered for entry in each["nodes"]],
     }
-
-
-ROUTES = [LocalRoute(PATH, audit, methods=["GET"])]

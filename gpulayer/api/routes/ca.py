@@ -1,25 +1,23 @@
-"""Whose certificate to expect: the CA of this cluster. Open, because it is public, and what `gpulayer login` begins
-with; whether it is the right one its fingerprint says, which people bring from elsewhere."""
+"""Serve the cluster's CA certificate without a token.
 
-from __future__ import annotations
+The certificate is public, and `gpulayer login` needs it first. Users verify it by a fingerprint that they got
+elsewhere.
+"""
 
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.query import Query
-from gpulayer.api.http.request_context import LocalRoute, node_of
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import node_of
 from gpulayer.model.errors import NotFound
 
-PATH = "/v1/ca"
 PEM = "application/x-pem-file"
 
 
+@operation("GET", "/v1/ca", role="public", served_by="any_node", responses={200: Content(text=PEM)}, errors=(404,))
 async def ca(request: Request) -> Response:
-    Query(request, ())
+    """Return the cluster's CA certificate in PEM format."""
     pem = node_of(request).ca_pem
     if not pem:
-        raise NotFound("this cluster has no certificate authority yet", hint="the next start of its daemon makes one")
+        raise NotFound("this cluster has no certificate authority yet", hint="restart its daemon to create one")
     return Response(pem, media_type=PEM)
-
-
-ROUTES = [LocalRoute(PATH, ca, methods=["GET"])]

@@ -1,28 +1,26 @@
-"""Where a job serves, by the word of any node: from the log where it is, else from the nodes' records.
+"""List a job's endpoints on any node: from the replicated state on the leader, from gossip records elsewhere.
 
-A node that is alive, or only suspected, verifies its endpoints itself, once a second. Those of a node that is away are
-listed while this node reaches them, as not verified. While a newer word of a node is announced and not here yet, which
-may be that a replica has moved, its endpoints are tried too.
+An alive or suspect node verifies its own endpoints once a second. The endpoints of an unreachable node stay listed, as
+unverified, while this node can connect to them. The same probe is used while a node has announced a newer record that
+has not arrived, because a replica may have moved.
 """
-
-from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
 from time import perf_counter
-from typing import Any
+from typing import Annotated, Any, TypeAlias, TypedDict
 from urllib.parse import quote
 
 import trio
-from msgspec import Struct
+from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.http.ndjson import KEEPALIVE, Item, Silence, Stream
-from gpulayer.api.http.query import Query
-from gpulayer.api.http.request_context import ASKED_BY_PEER, LocalRoute, Moment, Moments, answer, moments_of
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import ASKED_BY_PEER, Moment, Moments, moments_of
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.endpoint_probe import Claim
 from gpulayer.core.views.gossiped_jobs import known_jobs, resolve_known_job
@@ -31,19 +29,34 @@ from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.ids import JobId
 from gpulayer.model.node_view import NodeSeen
 from gpulayer.model.replica import Endpoint
-from gpulayer.wire.api.bodies import Json
+from gpulayer.wire.api.schema import Count, doc
 from gpulayer.wire.peer.messages import RequestHead
 
-# The daemon looks at its own sockets once a second (P5); twice that is a look that did not happen.
+# The daemon checks its listening sockets once a second, so twice that means a missed check.
 VERIFIED_SECONDS_MAX = 2.0
 LEADER_SECONDS_MAX = 2.0
-# A changed record is everywhere by then (docs/gossip.md).
+# A changed record reaches every node within this time (docs/gossip.md).
 GOSSIP_SECONDS_MAX = 2.0
 GOSSIP_LOOKS_SECONDS = 0.1
-# How often a stream looks again at what changes without a word: a node that is away, a job that no record has.
+# How often a stream polls for changes that cause no notification: an unreachable node, or a job in no record.
 LOOK_SECONDS = 1.0
-# Whoever watches looks for a tenth of the time at most, however often something changes.
+# A watcher computes for at most a tenth of the time, however often the job changes.
 PAUSE_PER_LOOK = 9.0
+
+
+class _Query(Struct, frozen=True):
+    watch: Annotated[bool, doc("Stream the list now and after every change, until the job has ended.")] = False
+
+
+class _Endpoint(TypedDict):
+    endpoint: Annotated[str, doc("address:port")]
+    replica: Count
+    node: str
+    verified: bool
+    age_seconds: float
+
+
+Endpoints: TypeAlias = Annotated[list[_Endpoint], Meta(title="Endpoints")]
 
 
 class Listed(Struct, frozen=True, kw_only=True):
@@ -59,17 +72,25 @@ class Listed(Struct, frozen=True, kw_only=True):
         return Claim(node=self.node.id, endpoint=self.endpoint, ready_since_utc=self.ready_since_utc)
 
 
-async def endpoints(request: Request) -> Response:
-    query = Query(request, ("watch",))
+@operation(
+    "GET",
+    "/v1/jobs/{job}/endpoints",
+    role="read",
+    served_by="any_node",
+    responses={200: Content(json=Endpoints, stream=Endpoints)},
+    errors=(404,),
+)
+async def endpoints(request: Request, query: _Query) -> Endpoints | Response:
+    """List the endpoints of a job's ready replicas."""
     moments = moments_of(request)
     may_ask = ASKED_BY_PEER not in request.scope
     await _wait_for_first_records(moments)
     job = await _resolve(moments.now(), request.path_params["job"], may_ask=may_ask)
-    if query.flag("watch"):
+    if query.watch:
         return Stream(request, _watch(moments, job))
     if may_ask:
         await _wait_for_gossip(moments, job)
-    return answer(await _documents(moments, moments.now(), job))
+    return await _documents(moments, moments.now(), job)
 
 
 async def _watch(moments: Moments, job: JobId) -> AsyncIterator[Sequence[Item]]:
@@ -91,7 +112,7 @@ async def _watch(moments: Moments, job: JobId) -> AsyncIterator[Sequence[Item]]:
             yield KEEPALIVE
 
 
-# --- which job --------------------------------------------------------------------------------------------------------
+# --- resolving the job ------------------------------------------------------------------------------------------------
 
 
 async def _resolve(moment: Moment, text: str, *, may_ask: bool) -> JobId:
@@ -100,18 +121,17 @@ async def _resolve(moment: Moment, text: str, *, may_ask: bool) -> JobId:
     known = resolve_known_job(known_jobs(moment.table), text)
     if known is not None:
         return known.id
-    # It may wait, be as new as the last second, or have ended.
+    # The job may be queued, have ended, or be too new for gossip.
     try:
         if not may_ask:
-            raise Unreachable("a request is passed on once")
+            raise Unreachable("a request is forwarded only once")
         return JobId((await _ask_leader(moment, text))["id"])
     except Unreachable as error:
-        if moment.node.leads:  # by the election that was waited for
+        if moment.node.leads:  # it won the election that the request waited for
             return resolve_job(moment.node.state, text).id
         raise Unreachable(
-            f"no node here runs a job {text!r}, and whoever leads cannot be asked for it: {error.message}",
-            hint="gpulayer node list shows whom this node sees; only the leader knows what waits or has ended, and so "
-            "which job a beginning of a name means",
+            f"no known node runs a job {text!r}, and the leader is unreachable: {error.message}",
+            hint="use the job's full name, and check gpulayer node list; only the leader knows queued and ended jobs",
             code="no_leader",
         ) from error
 
@@ -127,27 +147,27 @@ async def _has_ended(moment: Moment, job: JobId) -> bool:
     except NotFound:
         return True
     except Unreachable:
-        return False  # nobody knows
+        return False  # unknown without a leader
 
 
 async def _ask_leader(moment: Moment, job: str, below: str = "") -> Any:
-    """The JSON of its answer."""
+    """Return the leader's JSON response for a job, or for a path below it."""
     path = f"/v1/jobs/{quote(job, safe='')}{below}"
     head = RequestHead(method="GET", path=path, query="", headers=(), role="node", body=b"")
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
             return json.loads(await ask_leader(moment.node, head))
     except trio.TooSlowError:
-        raise Unreachable(f"it has not answered for {LEADER_SECONDS_MAX:g}s") from None
+        raise Unreachable(f"the leader has not responded for {LEADER_SECONDS_MAX:g}s") from None
     except ValueError:
-        raise Unreachable("its answer is not understood here") from None
+        raise Unreachable("the leader's response is malformed") from None
 
 
-# --- where it serves --------------------------------------------------------------------------------------------------
+# --- listing endpoints ------------------------------------------------------------------------------------------------
 
 
 async def _wait_for_first_records(moments: Moments) -> None:
-    """A daemon that has just started knows its own replicas a moment before those of the others."""
+    """Wait briefly after a daemon start, when this node knows its own replicas but not yet those of other nodes."""
     while perf_counter() < moments.made_at + GOSSIP_SECONDS_MAX:
         if all(seen.is_self or (seen.epoch and not seen.is_stale) for seen in moments.node.table().nodes.values()):
             return
@@ -155,8 +175,11 @@ async def _wait_for_first_records(moments: Moments) -> None:
 
 
 async def _wait_for_gossip(moments: Moments, job: JobId) -> None:
-    """While the job serves nowhere by this node's table, and somewhere by the leader's, which may have told the asker
-    just now that it is ready. What is listed stays this node's word: the leader's may be the older one."""
+    """Wait while the leader lists an endpoint and this node lists none.
+
+    The leader may just have told the client that the job is ready. The result still comes from this node's records,
+    which may be newer than the leader's.
+    """
     with trio.move_on_after(GOSSIP_SECONDS_MAX), suppress(GpulayerError):
         while True:
             moment = moments.now()
@@ -167,7 +190,7 @@ async def _wait_for_gossip(moments: Moments, job: JobId) -> None:
             await trio.sleep(GOSSIP_LOOKS_SECONDS)
 
 
-async def _documents(moments: Moments, moment: Moment, job: JobId) -> list[Json]:
+async def _documents(moments: Moments, moment: Moment, job: JobId) -> Endpoints:
     listed = _listed(moment, job)
     doubtful = frozenset(seen.id for seen in moment.table.nodes.values() if not seen.is_up_to_date)
     moments.reach.forget_but(doubtful)
@@ -176,7 +199,7 @@ async def _documents(moments: Moments, moment: Moment, job: JobId) -> list[Json]
 
 
 def _listed(moment: Moment, job: JobId) -> list[Listed]:
-    """By replica. What was told to stop is not among them: the log says so, and so does a node that was told."""
+    """Return the ready replicas in index order, without those that are stopping."""
     if moment.node.leads:
         found = moment.state.jobs.get(job)
         if found is None:
@@ -198,7 +221,7 @@ def _listed(moment: Moment, job: JobId) -> list[Listed]:
     ]
 
 
-def _document(moment: Moment, listed: Listed) -> Json:
+def _document(moment: Moment, listed: Listed) -> _Endpoint:
     seen = listed.node
     age = moment.node.verified_seconds_ago() if seen.is_self else seen.age_seconds
     return {
@@ -208,6 +231,3 @@ def _document(moment: Moment, listed: Listed) -> Json:
         "verified": age <= VERIFIED_SECONDS_MAX if seen.is_self else seen.is_verified,
         "age_seconds": round(age, 3),
     }
-
-
-ROUTES = [LocalRoute("/v1/jobs/{job}/endpoints", endpoints, methods=["GET"])]

@@ -1,50 +1,83 @@
-"""The event feed, of everything or of one job: every change once, in order per source, to go on from any offset."""
-
-from __future__ import annotations
+"""Stream the events of the cluster or of one job: each once, in order per source, resumable from any offset."""
 
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
+from typing import Annotated, TypedDict
 
+from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from gpulayer.api.http.backend import NodeFacade
-from gpulayer.api.http.ndjson import KEEPALIVE, Item, Silence, Stream, last_event_id
-from gpulayer.api.http.query import Query
+from gpulayer.api.http.ndjson import (
+    KEEPALIVE,
+    Follow,
+    Item,
+    Silence,
+    Stream,
+    last_event_id,
+    resume_headers,
+    resume_offset,
+)
+from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.runtime.storage.event_store import EVENTS_LOST, parse_offset
-from gpulayer.wire.api.bodies import event_to_json
+from gpulayer.wire.api.schema import Count, Utc, doc
 
-# Events read at once: a client that does not read holds so many in memory, and no more.
+# Events per read. This bounds the memory that a stalled client holds.
 PAGE = 200
-LIMIT_MAX = 1_000_000
+_MARK = r"[A-Za-z0-9-]{1,64}\.[0-9]{1,18}\.[0-9]{1,18}"
+_OFFSET = f"^(?:start|{_MARK}(?:_{_MARK})*)?$"
 
 
-async def all_events(request: Request) -> Response:
-    return await _answer(request, None)
+class _Query(Struct, frozen=True):
+    after: Annotated[str | None, resume_offset(_OFFSET)] = None
+    follow: Follow = False
+    limit: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
 
 
-async def job_events(request: Request) -> Response:
-    return await _answer(request, resolve_job(node_of(request).state, request.path_params["job"]).id)
+class EventJson(TypedDict):
+    offset: Annotated[str, doc("Pass this as `after` to resume.")]
+    at_utc: Utc
+    source: str
+    kind: Annotated[str, doc("noun.verb")]
+    job: str | None
+    job_name: str | None
+    replica: Count | None
+    node: str | None
+    text: str
+    data: dict[str, str]
 
 
-async def _answer(request: Request, job: JobId | None) -> Response:
+_HEADERS = resume_headers(_OFFSET)
+_RESPONSES = {200: Content(stream=EventJson)}
+
+
+@operation("GET", "/v1/events", role="read", headers=_HEADERS, responses=_RESPONSES)
+async def events(request: Request, query: _Query) -> Response:
+    """Stream the cluster's events."""
+    return await _stream(request, query, None)
+
+
+@operation("GET", "/v1/jobs/{job}/events", role="read", headers=_HEADERS, responses=_RESPONSES, errors=(404,))
+async def job_events(request: Request, query: _Query) -> Response:
+    """Stream a job's events."""
+    return await _stream(request, query, resolve_job(node_of(request).state, request.path_params["job"]).id)
+
+
+async def _stream(request: Request, query: _Query, job: JobId | None) -> Response:
     node = node_of(request)
-    query = Query(request, ("after", "follow", "limit"))
-    after, last_seen = query.text("after"), last_event_id(request)
+    after, last_seen = query.after, last_event_id(request)
     for offset in (after, last_seen):
         if offset:
             parse_offset(offset)
-    follow = query.flag("follow")
-    limit = query.count("limit", least=1, most=LIMIT_MAX)
-    # What this client has done before it asks is to be among what it gets.
+    # Include the events that this client caused before the request.
     await node.events.flush()
     begin = (last_seen if after is None else after) or None
-    return Stream(request, _events(node, begin, job, follow=follow, limit=limit), of_leader=follow)
+    return Stream(request, _events(node, begin, job, follow=query.follow, limit=query.limit), of_leader=query.follow)
 
 
 async def _events(
@@ -52,7 +85,7 @@ async def _events(
 ) -> AsyncIterator[Sequence[Item]]:
     left, silence = limit, Silence()
     while left is None or left > 0:
-        # Taken before reading, or an event could come in between.
+        # Read the counter first, so that no event is missed between the read and the wait.
         written = node.events.written
         page = await node.events.read_page(after, PAGE if left is None else min(PAGE, left), job)
         after = page.next
@@ -67,16 +100,18 @@ async def _events(
             yield KEEPALIVE
 
 
-def _document(node: NodeFacade, event: Event, offset: str) -> dict[str, object]:
+def _document(node: NodeFacade, event: Event, offset: str) -> EventJson:
     job = node.state.jobs.get(JobId(event.job))
     known = node.state.nodes.get(NodeId(event.node))
-    document = event_to_json(event, offset, job.name if job else "", known.name if known else event.node)
-    if event.kind == EVENTS_LOST:
-        document["kind"] = "events.lost"  # as the contract has it
-    return document
-
-
-ROUTES = [
-    Route("/v1/jobs/{job}/events", job_events, methods=["GET"]),
-    Route("/v1/events", all_events, methods=["GET"]),
-]
+    return {
+        "offset": offset,
+        "at_utc": event.at_utc,
+        "source": event.source,
+        "kind": "events.lost" if event.kind == EVENTS_LOST else event.kind,
+        "job": event.job or None,
+        "job_name": job.name if job else None,
+        "replica": event.replica,
+        "node": (known.name if known else event.node) or None,
+        "text": event.text,
+        "data": dict(event.data),
+    }

@@ -1,10 +1,8 @@
-"""What nodes ask one another, beside the requests that they pass on: is a token good; and what the owner of a replica
-alone has, its output and its history. Not there for clients, and no part of the API that they are promised.
+"""Operations that only other nodes may call: token validation, and the logs and history of local replicas.
 
-What takes long is done in threads, within bounds: a disk may hang, and the daemon must not.
+They are not part of the public API. File reads run in a bounded number of threads, so a hung disk cannot block the
+daemon.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -14,11 +12,10 @@ from typing import Any, TypeVar
 
 import trio
 from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from gpulayer.api.http.auth import TOKEN_PATH, caller_of
-from gpulayer.api.http.request_context import ASKED_BY_PEER, LocalRoute, answer, body_of, node_of
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import ASKED_BY_PEER, body_of, node_of
 from gpulayer.api.logs.interleave import BATCH_CHARS, BATCH_LINES, REPLICAS_MAX
 from gpulayer.api.logs.reader_cache import KeptReaders, Place
 from gpulayer.api.logs.tail import last_output
@@ -29,26 +26,27 @@ from gpulayer.model.ids import AttemptId
 from gpulayer.model.job import REPLICAS_MAX as JOB_REPLICAS_MAX
 from gpulayer.runtime.process.replica_logs import Cursor, LogReader, newest_end, tail_cursor
 from gpulayer.runtime.process.sandboxes import attempt_id
-from gpulayer.wire.api.bodies import Json, parse_json
+from gpulayer.wire.api.fields import Json, parse_json
 from gpulayer.wire.peer.messages import RequestHead
 
 T = TypeVar("T")
 
-# Apart from those of this node's own readers: nodes that wait for one another must not do so in a ring.
+# Separate from the threads of this node's own readers, so that nodes that wait for each other cannot deadlock.
 _threads = trio.CapacityLimiter(2)
 _readers = KeptReaders()
 
 
-async def token(request: Request) -> Response:
-    """Whose token it is, by the digest that came along."""
+@operation("GET", TOKEN_PATH, role="peer")
+async def peer_token(request: Request) -> Json:
+    """Return the id and role of the token whose digest came with the request."""
     head: RequestHead = request.scope[ASKED_BY_PEER]
     caller = caller_of(head.token_digest, node_of(request).state)
-    return answer({"id": caller.token, "role": caller.role})
+    return {"id": caller.token, "role": caller.role}
 
 
-async def attempts(request: Request) -> Response:
-    """`{"of": [[attempt, run | null], …]}` → by attempt: where its sandbox is, what its life cycle remembers, and what
-    the run, if one is named, wrote last."""
+@operation("POST", ATTEMPTS_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_attempts(request: Request) -> Json:
+    """For `{"of": [[attempt, run | null], …]}`, return each attempt's sandbox, history and that run's last output."""
     node = node_of(request)
     with _read_from_peer():
         asked = [(_attempt(name), run) for name, run in _listed(request, JOB_REPLICAS_MAX)]
@@ -63,34 +61,35 @@ async def attempts(request: Request) -> Response:
             "check": status_to_json(node.check_status(each)),
             "lines": lines.get(str(each), []),
         }
-    return answer(found)
+    return found
 
 
 def _last_outputs(logs_of: Mapping[str, tuple[Path, int]]) -> dict[str, list[str]]:
     return {attempt: last_output(directory, run) for attempt, (directory, run) in logs_of.items()}
 
 
-async def kept(request: Request) -> Response:
-    """`{"of": [attempt, …]}` → by attempt, of those whose logs are here: the revision that wrote it, or null."""
+@operation("POST", KEPT_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_kept_logs(request: Request) -> Json:
+    """For `{"of": [attempt, …]}`, return the revision (or null) of each attempt whose log is on this node."""
     with _read_from_peer():
         places = {name: node_of(request).log_dir(_attempt(name)) for name in _listed(request, JOB_REPLICAS_MAX)}
-    return answer({"kept": await _in_thread(partial(revisions_kept, places))})
+    return {"kept": await _in_thread(partial(revisions_kept, places))}
 
 
-async def logs(request: Request) -> Response:
-    """`{"of": [question, …]}` → an answer to each, in the same order: the next lines of a log, and how it stands after
-    them. api/logs/interleave.py's RemoteLog asks, and reads what is answered."""
+@operation("POST", LOGS_PATH, role="peer", served_by="any_node", raw_body="internal")
+async def peer_logs(request: Request) -> Json:
+    """For `{"of": [request, …]}`, return the next lines and position of each log, in order. RemoteLog is the caller."""
     with _read_from_peer():
-        asked = [_Question(node_of(request).log_dir(_attempt(each["attempt"])), each) for each in _listed(request)]
+        asked = [_LogRequest(node_of(request).log_dir(_attempt(each["attempt"])), each) for each in _listed(request)]
         share = max(1, len(asked))
         read = partial(_read_all, asked, BATCH_LINES // share + 1, BATCH_CHARS // share + 1)
     found = await _in_thread(read)
     _readers.drop_later()
-    return answer({"of": found})
+    return {"of": found}
 
 
-class _Question:
-    """What is asked of one log, read as strictly as it has to be."""
+class _LogRequest:
+    """A peer's request for the next lines of one log."""
 
     def __init__(self, directory: Path, document: Json) -> None:
         self.directory = directory
@@ -107,12 +106,12 @@ def _place(value: list[int] | None) -> tuple[int, int] | None:
     return None if value is None else (int(value[0]), int(value[1]))
 
 
-def _read_all(asked: list[_Question], lines_max: int, chars_max: int) -> list[Json]:
+def _read_all(asked: list[_LogRequest], lines_max: int, chars_max: int) -> list[Json]:
     return [_read(each, lines_max, chars_max) for each in asked]
 
 
-def _read(asked: _Question, lines_max: int, chars_max: int) -> Json:
-    # From before the reading: what comes meanwhile is news next time.
+def _read(asked: _LogRequest, lines_max: int, chars_max: int) -> Json:
+    # Measure before reading, so that lines written meanwhile count as new next time.
     size = newest_end(asked.directory)
     if asked.seen == size:
         return {"is_at_end": True, "seen": size, "until": asked.until, "lines": None, "begun": None}
@@ -128,13 +127,13 @@ def _read(asked: _Question, lines_max: int, chars_max: int) -> Json:
         reader.close()
         raise
     if answer["is_at_end"] and until is not None:
-        reader.close()  # nobody goes on from here
+        reader.close()  # no request will continue from here
     else:
         _readers.keep(Place(str(asked.directory), asked.run, asked.since_utc, reader.cursor), reader)
     return answer | {"seen": size if answer["is_at_end"] else None, "until": until}
 
 
-def _reader_for(asked: _Question) -> LogReader:
+def _reader_for(asked: _LogRequest) -> LogReader:
     after = asked.after
     if after is not None:
         kept = _readers.take(Place(str(asked.directory), asked.run, asked.since_utc, after))
@@ -162,7 +161,7 @@ def _listed(request: Request, most: int = REPLICAS_MAX) -> list[Any]:
     document = parse_json(body_of(request))
     listed = document["of"] if isinstance(document, dict) else None
     if not isinstance(listed, list) or len(listed) > most:
-        raise ValueError("no list, or too long a one")
+        raise ValueError("the list is missing or too long")
     return listed
 
 
@@ -175,20 +174,12 @@ def _attempt(name: object) -> AttemptId:
 
 @contextmanager
 def _read_from_peer() -> Iterator[None]:
-    """What a node of another version, or one that fails, may say is an error of the request, and not of ours."""
+    """Report a malformed request from a faulty or incompatible peer as invalid, not as an internal error."""
     try:
         yield
     except (LookupError, TypeError, ValueError, AttributeError) as error:
-        raise InvalidRequest(f"not a question that nodes ask: {error!r:.80}", hint="upgrade the older node") from error
+        raise InvalidRequest(f"malformed peer request: {error!r:.80}", hint="upgrade the older node") from error
 
 
 async def _in_thread(call: Callable[[], T]) -> T:
     return await trio.to_thread.run_sync(call, limiter=_threads, abandon_on_cancel=True)
-
-
-ROUTES = [
-    Route(TOKEN_PATH, token, methods=["GET"]),
-    LocalRoute(ATTEMPTS_PATH, attempts, methods=["POST"]),
-    LocalRoute(KEPT_PATH, kept, methods=["POST"]),
-    LocalRoute(LOGS_PATH, logs, methods=["POST"]),
-]

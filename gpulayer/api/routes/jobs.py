@@ -1,84 +1,164 @@
-"""Jobs: submit, list, look, watch, cancel, restart, explain. Endpoints and logs have files of their own."""
+"""Submit, list, inspect, watch, cancel, restart and scale jobs."""
 
-from __future__ import annotations
-
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from time import perf_counter
+from typing import Annotated, Literal, NotRequired, TypeAlias, TypedDict
 
 import trio
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.ndjson import KEEPALIVE, Item, Silence, Stream
-from gpulayer.api.http.query import Query
+from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import (
     Moment,
     Moments,
-    ReadRoute,
-    StatusRoute,
-    answer,
     body_of,
+    json_response,
     moment_of,
     moments_of,
     node_of,
 )
 from gpulayer.api.remote.replica_owner import Details
+from gpulayer.api.routes.explain import DryRunJson, dry_run
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
 from gpulayer.core.cluster.commands import RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
-from gpulayer.core.placement.plan import ReplicaExplained, Verdict
-from gpulayer.core.placement.refusal import code_of, explain, summary
-from gpulayer.core.placement.score import read, told
-from gpulayer.core.views.hints import beside_explanation, with_hint
+from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
-from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.cluster import Job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.job import JobSpec
+from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.replica import Reason
-from gpulayer.model.units import MILLI
-from gpulayer.wire.api.bodies import (
-    Json,
-    checked_idempotency_key,
-    devices_to_json,
-    job_status,
+from gpulayer.wire.api.fields import Json, shown
+from gpulayer.wire.api.job_spec import IDEMPOTENCY_KEY, checked_idempotency_key, parse_submit, spec_to_json
+from gpulayer.wire.api.jobs import (
+    JobJson,
+    JobState,
+    JobStatusJson,
+    Named,
+    ReasonJson,
+    full_status,
     job_summary,
-    parse_empty,
-    parse_restart,
-    parse_scale,
-    parse_stop,
-    parse_submit,
     reason_to_json,
-    shown,
-    spec_to_json,
 )
+from gpulayer.wire.api.request_structs import hint
+from gpulayer.wire.api.schema import Count, Positive, doc, ref
 
-# Of how many replicas a status shows the last lines; each takes a look into its log files.
+# A status shows the last output of at most this many replicas, because each needs a read of log files.
 REPLICAS_WITH_LINES_MAX = 16
-# Each is a plan made again, from a state that may be a thousand entries away.
-REPLAYED_MAX = 8
-# A busy node changes hundreds of times a second, and a look at a job of 10,000 replicas takes 0.1 s: whoever watches
-# one looks for a tenth of the time at most. At a job of a few replicas that is a millisecond.
+# A busy node changes hundreds of times a second, and the view of a job with 10,000 replicas takes 0.1 s. A watcher
+# therefore computes for at most a tenth of the time.
 PAUSE_PER_LOOK = 9.0
 
+_Index: TypeAlias = Annotated[int, Meta(ge=0, le=REPLICAS_MAX - 1)]
+SpecificationInForce: TypeAlias = Annotated[Json, Meta(extra_json_schema=ref("SpecificationInForce"))]
 
-async def submit(request: Request) -> Response:
+
+class _SubmitQuery(Struct, frozen=True):
+    dry_run: Annotated[bool, doc("Report the placement without submitting.")] = False
+
+
+class SubmittedJson(Named):
+    revision: Positive
+    replayed: Annotated[bool, doc("The idempotency key was used before, and this is that request's result.")]
+    warning: Annotated[ReasonJson | None, doc("Why the job cannot be placed until a user intervenes.")]
+
+
+_KEY = {
+    "type": "string",
+    "pattern": f"^{IDEMPOTENCY_KEY.pattern}$",
+    "description": "Repeating a request with the same key within 24 hours creates no second job.",
+}
+_SUBMIT_RESPONSES = {
+    200: Content(json=(DryRunJson, SubmittedJson), description="A dry run, or a replayed result."),
+    201: Content(json=SubmittedJson, headers=("Location",), description="The job is committed."),
+}
+
+
+class _ListQuery(Struct, frozen=True):
+    state: Literal["live", "ended", "all"] = "live"
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+    # The submit index of the last job on the previous page. It is unique, and opaque to clients.
+    cursor: Annotated[
+        Annotated[int, Meta(ge=0, le=2**63 - 1)] | None,
+        Meta(
+            description="`next` of the previous page.", extra_json_schema={"type": "string", "pattern": "^[0-9]{1,18}$"}
+        ),
+    ] = None
+
+
+class JobsJson(TypedDict):
+    jobs: list[JobJson]
+    next: Annotated[str | None, doc("The cursor for the next page.")]
+
+
+class CancelledJson(Named):
+    state: JobState
+
+
+class RestartBody(Struct, frozen=True):
+    replicas: Annotated[
+        Annotated[tuple[_Index, ...], Meta(min_length=1, max_length=REPLICAS_MAX)] | None,
+        doc("Replica indexes. Default: all that are running."),
+    ] = None
+
+
+class RestartedJson(Named):
+    replicas: list[Count]
+    skipped: NotRequired[Annotated[list[str], doc("The replicas that were not restarted, and why.")]]
+
+
+class ScaleBody(Struct, frozen=True):
+    replicas: Annotated[
+        int, Meta(ge=1, le=REPLICAS_MAX), hint(f"use 1 to {REPLICAS_MAX}; gpulayer job cancel JOB ends a service")
+    ]
+
+
+class ScaledJson(Named):
+    replicas: Positive
+    added: list[Count]
+    stopped: list[Count]
+    warning: ReasonJson | None
+
+
+class StopBody(Struct, frozen=True):
+    replica: Annotated[_Index, hint('give an index, as in {"replica": 0}; gpulayer job cancel stops all replicas')]
+    shrink: Annotated[bool, doc("Do not replace it.")] = False
+
+
+class StoppedJson(Named):
+    replicas: Positive
+    stopped: list[Count]
+
+
+@operation(
+    "POST",
+    "/v1/jobs",
+    role="submit",
+    raw_body="Specification",
+    headers={"Idempotency-Key": _KEY},
+    responses=_SUBMIT_RESPONSES,
+    errors=(409, 507),
+)
+async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response:
+    """Submit a job, or ask where it would be placed now."""
     node = node_of(request)
-    query = Query(request, ("dry_run",))
     key = _idempotency_key(request)
     asked = parse_submit(body_of(request))
-    if query.flag("dry_run"):
+    if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.state, asked.spec.name)
         if in_use is not None:
             raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
         require_level(node, asked.spec, node.state.feature_level)
-        return answer(_dry_run(node, asked.spec))
+        return dry_run(node, asked.spec)
     command = SubmitJob(
         job=node.new_job_id(),
         spec=asked.spec,
@@ -88,37 +168,35 @@ async def submit(request: Request) -> Response:
     )
     accepted = await node.propose(command)
     job = node.state.jobs.get(accepted.job)
-    document = {
+    document: SubmittedJson = {
         "id": accepted.job,
         "name": accepted.name,
-        # A job may be forgotten before the answer to its key is.
+        # An idempotency key can outlive its job.
         "revision": job.revision if job is not None else 1,
         "replayed": accepted.replayed,
         "warning": warning_of(node, asked.spec, accepted.name),
     }
-    return answer(document, 200 if accepted.replayed else 201, {"Location": f"/v1/jobs/{accepted.job}"})
+    return json_response(document, 200 if accepted.replayed else 201, {"Location": f"/v1/jobs/{accepted.job}"})
 
 
-def warning_of(node: NodeFacade, spec: JobSpec, name: str) -> Json | None:
-    """What whoever submits has to hear, since nothing but a person can change it."""
+def warning_of(node: NodeFacade, spec: JobSpec, name: str) -> ReasonJson | None:
+    """Return the reason why the job can never be placed without a user's action, if there is one."""
     reason = node.planner.obstacle(node.observed_state, spec)
     return reason_to_json(with_hint(reason, name) if reason is not None else None)
 
 
 def _idempotency_key(request: Request) -> str:
-    """Empty where there is none."""
+    """Return the Idempotency-Key header, or an empty string."""
     keys = request.headers.getlist("idempotency-key")
     if len(keys) > 1:
-        raise InvalidRequest("Idempotency-Key is given twice", hint="leave out one of them")
+        raise InvalidRequest("Idempotency-Key is given twice", hint="remove one of them")
     return checked_idempotency_key(keys[0]) if keys else ""
 
 
-async def list_jobs(request: Request) -> Response:
-    query = Query(request, ("state", "limit", "cursor", "stale"))
-    wanted = query.one_of("state", ("live", "ended", "all"), "live")
-    # Newest first; no two jobs have the same index, so that it says where a page ends.
-    before = query.count("cursor", most=2**63)
-    limit = query.limit()
+@operation("GET", "/v1/jobs", role="read", served_by="leader_unless_stale")
+async def jobs(request: Request, query: _ListQuery) -> JobsJson:
+    """List jobs, newest first."""
+    wanted, before, limit = query.state, query.cursor, query.limit
     moment = moment_of(request)
     jobs = [
         job
@@ -129,18 +207,20 @@ async def list_jobs(request: Request) -> Response:
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
     page = jobs[:limit]
     summaries = [job_summary(moment.view(job), job.spec) for job in page]
-    return answer({"jobs": summaries, "next": str(page[-1].submitted_at_index) if len(jobs) > limit else None})
+    return {"jobs": summaries, "next": str(page[-1].submitted_at_index) if len(jobs) > limit else None}
 
 
-async def get_job(request: Request) -> Response:
-    Query(request, ("stale",))
+@operation("GET", "/v1/jobs/{job}", role="read", served_by="leader_unless_stale", errors=(404,))
+async def job_status(request: Request) -> JobStatusJson:
+    """Show the status of a job and its replicas."""
     moment = moment_of(request)
     job = resolve_job(moment.state, request.path_params["job"])
-    return answer(await _status(moment, job, is_latest_wanted=True))
+    return await _status(moment, job, is_latest_wanted=True)
 
 
-async def watch_job(request: Request) -> Response:
-    Query(request, ())
+@operation("GET", "/v1/jobs/{job}/watch", role="read", responses={200: Content(stream=JobStatusJson)}, errors=(404,))
+async def watch(request: Request) -> Response:
+    """Stream a job's status now and after every change, until the job has ended."""
     job = resolve_job(node_of(request).state, request.path_params["job"])
     return Stream(request, _statuses(moments_of(request), job.id), of_leader=True)
 
@@ -153,7 +233,7 @@ async def _statuses(moments: Moments, job_id: JobId) -> AsyncIterator[Sequence[I
         moment = moments.now()
         job = moment.state.jobs.get(job_id)
         if job is None:
-            return  # ended, and forgotten since
+            return  # the job ended and was evicted
         view = _without_countdown(moment.view(job))
         is_news, took_seconds = view != shown_last, perf_counter() - began
         if is_news:
@@ -168,7 +248,7 @@ async def _statuses(moments: Moments, job_id: JobId) -> AsyncIterator[Sequence[I
 
 
 def _without_countdown(view: JobView) -> JobView:
-    """What is compared to find a change: not the seconds that are left, or that a node is away, which always change."""
+    """Remove the countdowns and ages, which change constantly, before two views are compared."""
     return replace(view, replicas=tuple(_without_seconds(replica) for replica in view.replicas))
 
 
@@ -179,7 +259,7 @@ def _without_seconds(replica: ReplicaView) -> ReplicaView:
     return replace(replica, next="", warning=warning)
 
 
-async def _status(moment: Moment, job: Job, *, is_latest_wanted: bool = False) -> Json:
+async def _status(moment: Moment, job: Job, *, is_latest_wanted: bool = False) -> JobStatusJson:
     view = moment.view(job)
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt}
     owners = {attempt: replica.node_id or moment.node.node_id for attempt, replica in placed.items()}
@@ -191,7 +271,7 @@ async def _status(moment: Moment, job: Job, *, is_latest_wanted: bool = False) -
     details = await moment.owners.details(asked)
     latest = {attempt.replica.index: each.check for attempt, each in details.items() if each.check and each.check.last}
     sandboxes = await moment.owners.sandboxes(owners)
-    return job_status(
+    return full_status(
         replace(
             view, replicas=tuple(replace(each, check=latest.get(each.index, each.check)) for each in view.replicas)
         ),
@@ -210,42 +290,44 @@ def _attempt(job: JobId, replica: ReplicaView) -> AttemptId:
 
 
 def _shows_lines(replica: ReplicaView) -> bool:
-    """Where something went wrong, or has not come so far yet."""
+    """Return whether the replica has failed or is not ready yet."""
     code = replica.reason.code if replica.reason is not None else "exit_zero"
     if replica.state == "ended":
         return code not in ("exit_zero", "cancelled")
     return replica.state != "ready" and code not in ("cancelled", "restart_requested")
 
 
-async def get_spec(request: Request) -> Response:
-    Query(request, ("stale",))
+@operation("GET", "/v1/jobs/{job}/spec", role="submit", served_by="log_replica", errors=(404,))
+async def spec(request: Request) -> SpecificationInForce:
+    """Return a job's current specification. Its environment may contain secrets."""
     job = resolve_job(node_of(request).state, request.path_params["job"])
-    return answer(spec_to_json(job.spec) | {"revision": job.revision})
+    return spec_to_json(job.spec) | {"revision": job.revision}
 
 
-async def cancel(request: Request) -> Response:
+@operation("POST", "/v1/jobs/{job}/cancel", role="submit", status=202, errors=(404, 409, 507))
+async def cancel(request: Request) -> CancelledJson:
+    """Stop all replicas of a job permanently."""
     node = node_of(request)
-    Query(request, ())
-    parse_empty(body_of(request))
     job = resolve_job(node.state, request.path_params["job"])
     await node.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text="cancelled by a user")))
     moment = moment_of(request)
     now = moment.state.jobs.get(job.id, job)
-    return answer({"id": job.id, "name": job.name, "state": moment.view(now).state}, 202)
+    return {"id": job.id, "name": job.name, "state": moment.view(now).state}
 
 
-async def restart(request: Request) -> Response:
+@operation("POST", "/v1/jobs/{job}/restart", role="submit", status=202, errors=(404, 409, 507))
+async def restart(request: Request, body: RestartBody) -> RestartedJson:
+    """Restart replicas of a service on their current nodes."""
     node = node_of(request)
-    Query(request, ())
-    listed = parse_restart(body_of(request))
+    listed = None if body.replicas is None else tuple(sorted(set(body.replicas)))
     job, index = resolve_job_or_replica(node.state, request.path_params["job"])
     if index is not None and listed is not None and listed != (index,):
         raise InvalidRequest(
-            f"replicas: {shown(list(listed))} and {job.name}.{index} are not the same", hint="leave out one of them"
+            f"replicas: {shown(list(listed))} conflicts with {job.name}.{index}", hint="remove one of them"
         )
     if job.spec.kind == "batch" and job.is_live:
         raise Refused(
-            f"{job.name} is a batch, which runs once", hint="cancel it and submit it again; only a service is restarted"
+            f"{job.name} is a batch job, and only services can be restarted", hint="cancel it and submit it again"
         )
     replicas = (index,) if index is not None else listed
     for number in replicas or ():
@@ -257,31 +339,35 @@ async def restart(request: Request) -> Response:
     if not here:
         raise Refused(
             "; ".join(list(away.values())[:5]),
-            hint="what a lost host had is placed again by itself; gpulayer node list shows how its nodes are",
+            hint="replicas of a lost node are placed again automatically; see gpulayer node list",
         )
     accepted = await node.propose(RestartReplicas(job=job.id, replicas=here))
-    document: Json = {"id": job.id, "name": job.name, "replicas": list(here)}
+    document: RestartedJson = {"id": job.id, "name": job.name, "replicas": list(here)}
     if skipped := [*accepted.skipped, *away.values()]:
         document["skipped"] = skipped
-    return answer(document, 202)
+    return document
 
 
-async def scale(request: Request) -> Response:
-    """What serves nobody goes first: how each replica is stands in no log, so that it is said here."""
-    Query(request, ())
-    replicas = parse_scale(body_of(request))
+@operation("POST", "/v1/jobs/{job}/scale", role="submit", status=202, errors=(404, 409, 507))
+async def scale(request: Request, body: ScaleBody) -> ScaledJson:
+    """Change a service's number of replicas, without touching those that stay.
+
+    Replicas that are not ready are stopped first.
+    """
+    replicas = body.replicas
     moment = moment_of(request)
     node, job = moment.node, resolve_job(moment.state, request.path_params["job"])
+    # Readiness is not in the log, so the command carries it.
     doubted = [view for view in moment.view(job).replicas if view.state != "ready" or not view.is_verified]
     busy = [view.index for view in reversed(doubted) if view.reason is not None and view.reason.code == "too_busy"]
     idle = [view.index for view in doubted if view.index not in busy]
-    # What is too busy to be checked may well serve: no more of these are named than have to go.
+    # A replica that is too busy for its check may still be serving, so name only as many as have to go.
     not_ready = (*idle, *busy[: max(0, job.spec.replicas - replicas - len(idle))])
     accepted = await node.propose(
         ScaleJob(job=job.id, replicas=replicas, not_ready=not_ready, keeps_ranks=job.starts_together)
     )
     is_less = replicas < job.spec.replicas
-    document: Json = {
+    return {
         "id": job.id,
         "name": job.name,
         "replicas": replicas,
@@ -289,32 +375,32 @@ async def scale(request: Request) -> Response:
         "stopped": list(accepted.replicas) if is_less else [],
         "warning": None if is_less else warning_of(node, replace(job.spec, replicas=replicas), job.name),
     }
-    return answer(document, 202)
 
 
-async def stop(request: Request) -> Response:
+@operation("POST", "/v1/jobs/{job}/stop", role="submit", status=202, errors=(404, 409, 507))
+async def stop(request: Request, body: StopBody) -> StoppedJson:
+    """Stop one replica of a service, and replace it or shrink the service."""
     node = node_of(request)
-    Query(request, ())
-    index, shrinks = parse_stop(body_of(request))
+    index, shrinks = body.replica, body.shrink
     job = resolve_job(node.state, request.path_params["job"])
     if shrinks and job.starts_together and any(replica.index > index for replica in job.wanted):
         raise Refused(
-            f"the replicas of {job.name} start together (on-worker-loss service), and may take $GPULAYER_REPLICA for "
-            f"their rank: without replica {index} there would be a gap",
-            hint=f"gpulayer job scale {job.name} {job.spec.replicas - 1} takes away the last one",
+            f"the replicas of {job.name} start together (on-worker-loss service) and may use $GPULAYER_REPLICA "
+            f"as their rank, so removing replica {index} would leave a gap",
+            hint=f"gpulayer job scale {job.name} {job.spec.replicas - 1} removes the last replica",
         )
     await node.propose(StopReplica(job=job.id, replica=index, shrinks=shrinks))
     now = node.state.jobs.get(job.id, job)
-    return answer({"id": job.id, "name": job.name, "replicas": now.spec.replicas, "stopped": [index]}, 202)
+    return {"id": job.id, "name": job.name, "replicas": now.spec.replicas, "stopped": [index]}
 
 
 def _why_away(node: NodeFacade, job: Job, index: int) -> str:
-    """Why nobody could begin a new run of this replica now; empty where its node is there."""
+    """Return why the replica's node cannot start a new run now, or an empty string if it can."""
     assignment = job.replicas[index].assignment
     seen = node.table().nodes.get(assignment.node) if assignment is not None else None
     if seen is None or seen.state in ("alive", "suspect"):
         return ""
-    return f"replica {index} of {job.name} is on {seen.name}, which is {seen.state}: {seen.reason}"
+    return f"{job.name}.{index} is on {seen.name}, which is {seen.state}: {seen.reason}"
 
 
 def _restartable(job: Job) -> tuple[int, ...]:
@@ -323,168 +409,5 @@ def _restartable(job: Job) -> tuple[int, ...]:
         return found
     raise Refused(
         next(iter(obstacles.values())),
-        hint="gpulayer job explain says why nothing was placed" if job.is_live else "submit it again",
+        hint="gpulayer job explain shows why nothing was placed" if job.is_live else "submit it again",
     )
-
-
-# --- why ------------------------------------------------------------------------------------------------------------
-
-
-def _dry_run(node: NodeFacade, spec: JobSpec) -> Json:
-    """Where it would go if it were submitted now; nothing is kept of it."""
-    state = node.state
-    job = Job(
-        id=JobId("j-dry-run"),
-        name=spec.name,
-        revision=1,
-        spec=spec,
-        submitted_at_utc=node.now_utc(),
-        submitted_at_index=state.index + 1,
-        replicas=tuple(Replica(index=index) for index in range(spec.replicas)),
-    )
-    explained = node.planner.explain(state, job, node.placeable())
-    refused = [
-        verdict.refusal
-        for each in explained
-        if each.node is None
-        for verdict in each.verdicts
-        if verdict.refusal is not None
-    ]
-    fits = all(each.node is not None for each in explained)
-    if fits:
-        names = sorted({_node_name(state, each.node) for each in explained})
-        said = f"fits now: {len(explained)} on {', '.join(names[:5])}" + (" and others" if len(names) > 5 else "")
-    else:
-        waiting = sum(each.node is None for each in explained)
-        said = f"{waiting} of {len(explained)} would wait: {summary(refused)}"
-    return {
-        "fits": fits,
-        "replicas": [
-            {
-                "index": each.replica,
-                "node": _node_name(state, each.node) or None,
-                "devices": devices_to_json(each.devices),
-                "refusals": _refusals(each.verdicts),
-            }
-            for each in explained
-        ],
-        "summary": said,
-        "warning": _reason_beside_explanation(node.planner.obstacle(node.observed_state, spec)),
-    }
-
-
-async def explain_handler(request: Request) -> Response:
-    is_about_then = Query(request, ("stale", "then")).flag("then")
-    moment = moment_of(request)
-    job, index = resolve_job_or_replica(moment.state, request.path_params["job"])
-    view = moment.view(job)
-    explained = {each.replica: each for each in moment.node.planner.explain(moment.state, job, moment.node.placeable())}
-    chosen = [replica for replica in view.replicas if index in (None, replica.index)]
-    placed = {_attempt(job.id, replica): replica for replica in chosen if replica.attempt}
-    details = await moment.owners.details(
-        {attempt: (replica.node_id or moment.node.node_id, None) for attempt, replica in placed.items()}
-    )
-    history = {attempt.replica.index: _history(each) for attempt, each in details.items()}
-    then = {}
-    for attempt in list(placed)[:REPLAYED_MAX] if is_about_then else ():
-        verdicts = await moment.node.when_placed(attempt)
-        then[attempt.replica.index] = None if verdicts is None else _refusals(verdicts)
-    replicas = [
-        _explained(replica, explained.get(replica.index), history.get(replica.index, []))
-        | {"choice": _choice(job.replicas[replica.index], moment.node_names), "then": then.get(replica.index)}
-        for replica in chosen
-    ]
-    return answer(
-        {
-            "id": job.id,
-            "name": job.name,
-            "state": view.state,
-            "reason": _reason_beside_explanation(view.reason),
-            "replicas": replicas,
-        }
-    )
-
-
-def _reason_beside_explanation(reason: Reason | None) -> Json | None:
-    return reason_to_json(replace(reason, hint=beside_explanation(reason.hint)) if reason is not None else None)
-
-
-def _history(details: Details) -> list[Json]:
-    told = details.history or (((0.0, details.missing),) if details.missing else ())
-    return [{"ago_seconds": round(ago, 3), "text": text} for ago, text in told]
-
-
-def _explained(replica: ReplicaView, explained: ReplicaExplained | None, history: list[Json]) -> Json:
-    return {
-        "index": replica.index,
-        "state": replica.state,
-        "reason": _reason_beside_explanation(replica.reason),
-        "node": replica.node or None,
-        "devices": devices_to_json(replica.devices),
-        "why": list(_why(replica, explained)),
-        "refusals": _refusals(explained.verdicts) if explained is not None else [],
-        "history": history,
-    }
-
-
-def _why(replica: ReplicaView, explained: ReplicaExplained | None) -> Iterable[str]:
-    """In sentences: where it is or would be, and what happens next."""
-    if explained is None:
-        yield f"it has ended{f' on {replica.node}' if replica.node else ''}"
-    elif explained.is_placed:
-        held = ", ".join(device.uuid for device in explained.devices)
-        yield f"it is placed on {replica.node}" + (f" with {held}" if held else "")
-    elif explained.node is None:
-        yield "it waits: no node can take it now"
-    else:
-        yield "it is about to be placed"
-    if explained is not None:
-        fitting = [verdict.node_name for verdict in explained.verdicts if verdict.refusal is None]
-        scores = [each.score for each in explained.verdicts if each.node == explained.node and each.score is not None]
-        if not explained.is_placed:  # else `choice` has what decided then
-            yield from (f"there it {told(score)}" for score in scores)
-        if fitting:
-            yield f"it fits on {', '.join(fitting[:5])}" + (f" and {len(fitting) - 5} more" if len(fitting) > 5 else "")
-    if replica.warning is not None:
-        yield replica.warning.text
-    if replica.next:
-        yield replica.next
-
-
-def _choice(replica: Replica, names: Mapping[NodeId, str]) -> Json | None:
-    """What the leader weighed when it placed the attempt that is there now."""
-    if not replica.weighed or replica.assignment is None or replica.assignment.attempt != replica.attempts:
-        return None
-    score, next_best = read(replica.weighed)
-    others = [{"node": names.get(node, node), "price": milli / MILLI} for node, milli in next_best]
-    return {"price": score.loss_milli / MILLI, "text": told(score), "next_best": others}
-
-
-def _refusals(verdicts: Iterable[Verdict]) -> list[Json]:
-    return [
-        {"node": verdict.node_name, "code": code_of(verdict.refusal), "text": explain(verdict.refusal)}
-        for verdict in verdicts
-        if verdict.refusal is not None
-    ]
-
-
-def _node_name(state: ClusterState, node_id: object) -> str:
-    return next((node.name for node in state.nodes.values() if node.id == node_id), "")
-
-
-def _route(path: str, handler: Callable[..., object], method: str) -> Route:
-    return Route(path, handler, methods=[method])
-
-
-ROUTES = [
-    _route("/v1/jobs", submit, "POST"),
-    StatusRoute("/v1/jobs", list_jobs, methods=["GET"]),
-    StatusRoute("/v1/jobs/{job}", get_job, methods=["GET"]),
-    _route("/v1/jobs/{job}/watch", watch_job, "GET"),
-    ReadRoute("/v1/jobs/{job}/spec", get_spec, methods=["GET"]),
-    _route("/v1/jobs/{job}/cancel", cancel, "POST"),
-    _route("/v1/jobs/{job}/restart", restart, "POST"),
-    _route("/v1/jobs/{job}/scale", scale, "POST"),
-    _route("/v1/jobs/{job}/stop", stop, "POST"),
-    StatusRoute("/v1/jobs/{job}/explain", explain_handler, methods=["GET"]),
-]

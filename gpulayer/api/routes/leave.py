@@ -1,24 +1,22 @@
-"""A node leaves: nothing of its work is left, the log knows it no more, its daemon ends. In that order.
+"""Take this node out of its cluster: stop its replicas, remove it from the replicated state, then end its daemon.
 
-The node that leaves asks the leader again and again until that has let it go; the leader does a step with each asking.
-Whatever is interrupted can be begun anew.
+The leaving node polls the leader, which performs one step per request. An interrupted leave can be repeated.
 """
-
-from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
+from typing import Annotated, TypeAlias
 
 import trio
+from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
-from gpulayer.api.http.query import Query
-from gpulayer.api.http.request_context import LocalRoute, answer, body_of, node_of
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.core.cluster.applied import counted
 from gpulayer.core.cluster.commands import RemoveNode, StopJob
@@ -27,40 +25,64 @@ from gpulayer.model.errors import NotFound, Refused, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Reason
-from gpulayer.wire.api.bodies import Json, dump, parse_leave, parse_node_leaves
+from gpulayer.wire.api.fields import Json, dump
+from gpulayer.wire.api.schema import doc
 from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/local/leave"
-# How long the leader keeps an asking that has nothing new to be told.
+# How long the leader holds a request while there is no progress.
 WAIT_SECONDS = 1.0
-# Between two askings nothing new is placed on the node.
+# Nothing new is placed on the node between two requests.
 KEPT_EMPTY_SECONDS = 10.0
-# Another leads by then; what was begun is not lost, and `leave` can be said again.
+# An election is over by then. Progress is kept, so `leave` can be repeated.
 WITHOUT_LEADER_SECONDS_MAX = 30.0
 
 _LEAVING = Reason(code="cancelled", text="its node is leaving the cluster")
 
 
-async def leave(request: Request) -> Response:
+class LeaveBody(Struct, frozen=True):
+    stop_all: Annotated[bool, doc("Stop the jobs that have replicas on this node, instead of refusing.")] = False
+
+
+class _StepBody(LeaveBody, frozen=True):
+    node: str = ""
+
+
+def _line(state: str, **more: Json) -> Json:
+    return {"type": "object", "required": ["state", *more], "properties": {"state": {"const": state}, **more}}
+
+
+_LINES = [
+    _line("stopping", left={"type": "integer", "minimum": 0, "description": "Replicas that have not ended yet."}),
+    _line("left"),
+    _line("left", warning={"type": "string", "description": "What remains to be done manually."}),
+]
+_Left: TypeAlias = Annotated[Json, Meta(title="Left", extra_json_schema={"anyOf": _LINES})]
+
+
+@operation(
+    "POST", "/v1/leave", role="admin", served_by="any_node", responses={200: Content(stream=_Left)}, errors=(409, 507)
+)
+async def leave(request: Request, body: LeaveBody) -> Response:
+    """Take this node out of the cluster and end its daemon."""
     node = node_of(request)
-    Query(request, ())
-    stop_all = parse_leave(body_of(request))
+    stop_all = body.stop_all
     if node.disowned:
         if node.running_here and not stop_all:
             raise Refused(
-                f"{node.disowned}; {counted(node.running_here, 'replica')} not ended here",
-                hint="gpulayer leave --stop-all ends them, and the daemon; what the cluster runs elsewhere goes on",
+                f"{node.disowned}; {counted(node.running_here, 'replica')} still running here",
+                hint="gpulayer leave --stop-all stops them and the daemon; replicas on other nodes are not affected",
             )
         node.end_all_here()
         return _then_left(request, _leave_disowned(node))
     deadline = trio.current_time() + WITHOUT_LEADER_SECONDS_MAX
     while _has_others(node):
         try:
-            # The first step is here and not in the stream: a refusal is an answer of its own.
+            # The first step runs before the stream starts, so that a refusal gets its own status code.
             first = await _step(node, stop_all)
         except Unreachable as error:
-            # Whoever was asked may have died, or left as the last of the others, or given the lead to this node.
-            is_leaderless = error.code == "no_leader" and not node.leads  # an election has been waited for
+            # The leader may have died, left as the last other node, or transferred leadership to this node.
+            is_leaderless = error.code == "no_leader" and not node.leads  # even after waiting for an election
             if _has_others(node) and (is_leaderless or trio.current_time() > deadline):
                 raise
             await trio.sleep(WAIT_SECONDS)
@@ -73,7 +95,7 @@ async def leave(request: Request) -> Response:
 
 
 def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]]) -> Stream:
-    """Once the last step is done the daemon ends, whether or not anybody still reads."""
+    """Stream the steps, then end the daemon, even if the client has disconnected."""
     node, has_left = node_of(request), False
 
     async def told() -> AsyncGenerator[Sequence[Item]]:
@@ -88,12 +110,12 @@ def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]]) -> Strea
         if has_left:
             await node.leave()
 
-    # The end of the daemon would cut the stream that says so.
+    # Ending the daemon earlier would cut the stream before its last line.
     return Stream(request, told(), afterwards=end)
 
 
 async def _leave_alone(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
-    """Stops what lives until nothing is left, also what is submitted meanwhile; then the daemon may go."""
+    """Stop all jobs of a single-node cluster, including those that are submitted meanwhile."""
     progress = _Progress()
     while True:
         seen = node.version_of_view
@@ -107,7 +129,7 @@ async def _leave_alone(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
 
 
 async def _leave_disowned(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
-    """Nobody is to be asked: the cluster has let it go already."""
+    """Wait for the local replicas of a node that the cluster has already removed."""
     progress = _Progress()
     while left := node.running_here:
         seen = node.version_of_view
@@ -128,22 +150,24 @@ async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncG
             return
         try:
             step, heard_at = await _step(node, stop_all), trio.current_time()
-        except (Refused, Unreachable):  # nobody can take over, or nobody leads, just now
+        except (Refused, Unreachable):  # there is no successor or no leader at the moment
             if trio.current_time() - heard_at > WITHOUT_LEADER_SECONDS_MAX:
                 raise
             await trio.sleep(WAIT_SECONDS)
 
 
 def _has_others(node: NodeFacade) -> bool:
-    """Whether the cluster goes on without this node."""
+    """Return whether the cluster has another member."""
     if node.leads:
         return bool(node.state.nodes.keys() - {node.node_id})
     return any(not each.is_self and each.state != "left" for each in node.table().nodes.values())
 
 
 async def _step(node: NodeFacade, stop_all: bool) -> Json:
-    """Whoever leads hands over first. Where all leave at once it may be given the lead again by one that goes, and who
-    is left with it has nobody to give it to: it waits until the others have gone."""
+    """Perform one step. A leader transfers its leadership first.
+
+    If all nodes leave at once, the last leader has no successor and waits until the others have gone.
+    """
     if node.leads:
         live = _live_on(node.state, node.node_id)
         _check_may_stop(live, stop_all, node.state.nodes[node.node_id])
@@ -155,13 +179,13 @@ async def _step(node: NodeFacade, stop_all: bool) -> Json:
 
 
 async def _gives_the_lead(node: NodeFacade) -> bool:
-    """False: all others are leaving as well."""
+    """Transfer leadership. Return False if all other nodes are leaving too."""
     if not _others_stay(node):
         return False
     try:
         await node.hand_over()
     except Refused:
-        await trio.sleep(WAIT_SECONDS)  # who could take over may be about to say that it leaves
+        await trio.sleep(WAIT_SECONDS)  # the possible successors may be about to announce that they leave
         if _others_stay(node):
             raise
         return False
@@ -180,33 +204,33 @@ async def _ask(node: NodeFacade, stop_all: bool) -> Json:
     return step
 
 
-async def node_leaves(request: Request) -> Response:
-    """The leader's part: one step, and how many replicas are left after it."""
+@operation("POST", PATH, role="peer")
+async def peer_leave(request: Request, body: _StepBody) -> Json:
+    """Perform one step of a node's departure on the leader, and return how many of its replicas remain."""
     node = node_of(request)
-    Query(request, ())
-    leaving, stop_all = parse_node_leaves(body_of(request))
+    leaving, stop_all = NodeId(body.node), body.stop_all
     if leaving not in node.state.nodes:
-        return answer({"state": "left", "left": 0})
+        return {"state": "left", "left": 0}
     known = node.state.nodes[leaving]
     _check_may_stop(_live_on(node.state, leaving), stop_all, known)
     node.keep_empty(leaving, KEPT_EMPTY_SECONDS)
     with trio.move_on_after(WAIT_SECONDS):
         while node.state.assignments(leaving) or node.has_vote(leaving):
             seen, live = node.version_of_view, _live_on(node.state, leaving)
-            _check_may_stop(live, stop_all, known)  # a plan may have been on its way
+            _check_may_stop(live, stop_all, known)  # a plan may have been in flight
             await _stop(node, live)
             await node.wait_for_change(seen)
     left = len(node.state.assignments(leaving))
     if not left and not node.has_vote(leaving):
-        # Its vote is another's by now: a majority must not be made of nodes that are gone.
+        # Another node has taken over its vote, so departed nodes never count towards the quorum.
         with suppress(NotFound):
             await node.propose(RemoveNode(node=leaving))
-        return answer({"state": "left", "left": 0})
-    return answer({"state": "stopping", "left": left})
+        return {"state": "left", "left": 0}
+    return {"state": "stopping", "left": left}
 
 
 class _Progress:
-    """What the reader is told: each number once, and that it goes on."""
+    """Reports each count of remaining replicas once, and keepalives in between."""
 
     def __init__(self) -> None:
         self._last = -1
@@ -219,24 +243,26 @@ class _Progress:
 
 
 def _check_may_stop(live: list[Job], stop_all: bool, leaving: Node | None = None) -> None:
-    """`leaving`: of several nodes, the one whose jobs these are."""
+    """Raise Refused if jobs are live and `stop_all` is not set. `leaving` is None in a single-node cluster."""
     if live and not stop_all:
         shown = ", ".join(_told(job, leaving) for job in live[:5]) + (" and more" if len(live) > 5 else "")
         what = f"{len(live)} {'job has' if len(live) == 1 else 'jobs have'}"
         raise Refused(
             f"{what} not ended{'' if leaving is None else ' here'} ({shown})",
             hint=(
-                "end them first, or say --stop-all to end them now"
+                "end them first, or add --stop-all to stop them now"
                 if leaving is None
-                else f"gpulayer node drain {leaving.name} --wait moves them to other nodes; leave then. Or say "
-                "--stop-all to end them now, their replicas on other nodes too"
+                else (
+                    f"move them first with gpulayer node drain {leaving.name} --wait, or add --stop-all to stop them "
+                    "now, including their replicas on other nodes"
+                )
             )
-            + "; a restart of the daemon needs no leave",
+            + "; restarting the daemon does not require leave",
         )
 
 
 def _told(job: Job, leaving: Node | None) -> str:
-    """`web`, or `web with 2 of its 3 replicas`."""
+    """Return `web`, or `web with 2 of its 3 replicas`."""
     if leaving is None:
         return job.name
     here = sum(_is_on(each, leaving.id) for each in job.replicas)
@@ -257,15 +283,10 @@ def _live(state: ClusterState) -> list[Job]:
 
 
 def _live_on(state: ClusterState, node: NodeId) -> list[Job]:
-    """Jobs with a replica there that is not released."""
+    """Return the jobs that hold resources on the node."""
     return [job for job in _live(state) if any(_is_on(replica, node) for replica in job.replicas)]
 
 
 def _is_on(replica: Replica, node: NodeId) -> bool:
-    """A copy that another one has taken over from ends by itself, and is only waited for."""
+    """Return whether the replica is on the node. A superseded instance does not count, because it stops by itself."""
     return any(copy.node == node and (copy == replica.assignment or copy.withdrawn is None) for copy in replica.copies)
-
-
-ROUTES = [LocalRoute("/v1/leave", leave, methods=["POST"])]
-PEER_ROUTES = [Route(PATH, node_leaves, methods=["POST"])]
-"""Asked by nodes only (internal.py)."""

@@ -1,27 +1,44 @@
-"""GET /v1/jobs/JOB/logs: what the replicas wrote, merged by time, and followed while the job lives.
+"""Stream a job's output, merged by time across its replicas.
 
-Also where nobody leads: of jobs that this node knows by its copy of the log, or by what the nodes tell.
+This works without a leader too, for the jobs that this node knows from its log replica or from gossip.
 """
-
-from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import trio
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.http.backend import NodeFacade
-from gpulayer.api.http.ndjson import KEEPALIVE, Item, Silence, Stream, last_event_id
-from gpulayer.api.http.query import Query
-from gpulayer.api.http.request_context import KnownRoute, moments_of, node_of
+from gpulayer.api.http.ndjson import (
+    KEEPALIVE,
+    Follow,
+    Item,
+    Silence,
+    Stream,
+    last_event_id,
+    resume_headers,
+    resume_offset,
+)
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import moments_of, node_of
 from gpulayer.api.logs.fetch import Fetching
-from gpulayer.api.logs.interleave import PASSED, REPLICAS_MAX, Copy, Merge, Places, Wanted, parse_offset
+from gpulayer.api.logs.interleave import (
+    OFFSET_PATTERN,
+    PASSED,
+    REPLICAS_MAX,
+    Copy,
+    LogLineJson,
+    Merge,
+    Places,
+    Wanted,
+    parse_offset,
+)
 from gpulayer.api.logs.remote import RemoteLog
 from gpulayer.api.remote.replica_owner import Owners
 from gpulayer.core.views.gossiped_jobs import as_agreed, known_jobs
@@ -31,25 +48,38 @@ from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX as JOB_REPLICAS_MAX
 from gpulayer.model.replica import ReplicaStatus
-from gpulayer.wire.api.bodies import Json
+from gpulayer.wire.api.schema import doc
 
-# How often the files are looked at: soon after a line, less often the longer it is quiet.
+# Files are polled quickly after a line, and less often the longer they are quiet.
 POLL_SECONDS_LEAST, POLL_SECONDS_MOST = 0.1, 0.5
-# The view of a busy node changes hundreds of times a second; the files are not looked at that often.
+# Limits the polling on a busy node, whose view changes hundreds of times a second.
 PAUSE_SECONDS, PAUSE_SECONDS_PER_REPLICA = 0.02, 0.001
-TAIL_MAX = 1_000_000
-# Further back than a replica is re-placed by default, nothing is looked for.
+# Older attempts are not searched. This is more than a replica is placed again by default.
 ATTEMPTS_KEPT = 20
 NODES_ASKED_MAX = 64
 
 T = TypeVar("T")
 
-# Readers share few threads, so that a disk that hangs takes these and no others. Python runs one at a time anyway, and
-# the event loop waits for its turn among them: with four, 100 readers of long logs held up all else twice as long.
+# Readers share few threads, so a hung disk blocks only these. More threads also compete with the event loop for the
+# GIL: with four, 100 readers of long logs delayed everything else twice as long.
 _threads = trio.CapacityLimiter(2)
 
 
+class _Query(Struct, frozen=True):
+    replica: Annotated[
+        Annotated[int, Meta(ge=0, le=JOB_REPLICAS_MAX - 1)] | None, doc(f"Default: all, up to {REPLICAS_MAX}.")
+    ] = None
+    previous: Annotated[bool, doc("Only runs that have ended. Cannot be combined with `run`.")] = False
+    run: Annotated[int, Meta(ge=1, le=2**31)] | None = None
+    since: Annotated[Annotated[float, Meta(ge=0, le=1e12)] | None, doc("UTC seconds.")] = None
+    tail: Annotated[Annotated[int, Meta(ge=0, le=1_000_000)] | None, doc("Start with this many last lines.")] = None
+    follow: Follow = False
+    after: Annotated[str | None, resume_offset(OFFSET_PATTERN)] = None
+
+
 class _Asked(Struct, frozen=True, kw_only=True):
+    """The selection of log lines that a request asks for."""
+
     job: JobId
     replicas: tuple[int, ...]
     previous: bool
@@ -60,19 +90,28 @@ class _Asked(Struct, frozen=True, kw_only=True):
     after: Places
     is_all: bool = False
     running: Mapping[tuple[int, int], int] = {}
-    """With `previous`: the number of the run that is on, by replica and attempt; it is left out."""
+    """With `previous`: the current run by replica and attempt, which is excluded."""
 
-    def is_wanted(self, line: Json) -> bool:
+    def is_wanted(self, line: LogLineJson) -> bool:
         running = self.running.get((line["replica"], line["attempt"]))
         return running is None or line["run"] < running
 
 
-async def logs(request: Request) -> Response:
+@operation(
+    "GET",
+    "/v1/jobs/{job}/logs",
+    role="read",
+    served_by="leader_if_any",
+    headers=resume_headers(OFFSET_PATTERN),
+    responses={200: Content(stream=LogLineJson)},
+    errors=(404,),
+)
+async def logs(request: Request, query: _Query) -> Response:
+    """Stream the output of a job's replicas, merged by time."""
     node = node_of(request)
-    query = Query(request, ("replica", "previous", "run", "since", "tail", "follow", "after"))
     job, index = resolve_job_or_replica(_state(node), request.path_params["job"], also_past=True)
     asked = _asked(request, query, job, index)
-    # The table changes in the trio thread: one that is read elsewhere has to be a copy.
+    # Copy the statuses, because the trio thread changes them while other threads read.
     statuses = dict(node.statuses())
     if asked.previous:
         asked = replace(asked, running=_running(job, asked.replicas, statuses))
@@ -86,33 +125,33 @@ def _state(node: NodeFacade) -> ClusterState:
     return node.state if node.has_log else as_agreed(known_jobs(node.table()))
 
 
-def _asked(request: Request, query: Query, job: Job, index: int | None) -> _Asked:
-    named = query.count("replica", most=JOB_REPLICAS_MAX - 1)
+def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Asked:
+    named = query.replica
     if named is not None and index is not None and named != index:
-        raise InvalidRequest(f"replica: {named} and {job.name}.{index} name two replicas", hint="leave out one of them")
+        raise InvalidRequest(f"replica: {named} conflicts with {job.name}.{index}", hint="remove one of them")
     if named is not None:
         check_replica(job, named, also_past=True)
     chosen = named if named is not None else index
     replicas = tuple(replica.index for replica in job.wanted) if chosen is None else (chosen,)
     if len(replicas) > REPLICAS_MAX:
         raise InvalidRequest(
-            f"{job.name} has {len(replicas)} replicas, logs of at most {REPLICAS_MAX} are merged",
-            hint=f"ask for one of them: gpulayer job logs {job.name} --replica 0 (over HTTP: replica=0)",
+            f"{job.name} has {len(replicas)} replicas, and at most {REPLICAS_MAX} logs can be merged",
+            hint=f"select one replica: gpulayer job logs {job.name} --replica 0 (over HTTP: replica=0)",
         )
-    previous, run = query.flag("previous"), query.count("run", least=1, most=2**31)
+    previous, run = query.previous, query.run
     if previous and run is not None:
-        raise InvalidRequest("previous and run exclude each other", hint="leave out one of them")
-    after = query.text("after")
+        raise InvalidRequest("previous and run cannot be combined", hint="remove one of them")
+    after = query.after
     last_seen = parse_offset(last_event_id(request))
     return _Asked(
         job=job.id,
         replicas=replicas,
         previous=previous,
         run=run,
-        since_utc=query.number("since"),
-        tail=query.count("tail", most=TAIL_MAX),
-        # A run that is over has no more to say.
-        follow=query.flag("follow") and not previous,
+        since_utc=query.since,
+        tail=query.tail,
+        # Ended runs write nothing more.
+        follow=query.follow and not previous,
         after=last_seen if after is None else parse_offset(after),
         is_all=chosen is None,
     )
@@ -121,7 +160,7 @@ def _asked(request: Request, query: Query, job: Job, index: int | None) -> _Aske
 def _running(
     job: Job, replicas: Sequence[int], statuses: Mapping[AttemptId, ReplicaStatus]
 ) -> dict[tuple[int, int], int]:
-    """The number of the run that is on, or just begins, of each attempt that has one."""
+    """Return the current run of each attempt that is starting or running."""
     found: dict[tuple[int, int], int] = {}
     for index in replicas:
         replica = job.replicas[index]
@@ -133,12 +172,12 @@ def _running(
 
 
 def _on(replica: Replica) -> set[int]:
-    """The attempts that run, several while it is updated or moved; or the last one."""
+    """Return the running attempts (several during an update or a move), or else the last one."""
     return {replica.current_attempt, *(copy.attempt for copy in replica.copies)} - {0}
 
 
 def _numbers(replica: Replica, asked: _Asked) -> set[int]:
-    """The attempts that are asked for, whether anything is kept of them or not."""
+    """Return the requested attempts, whether or not their logs are still kept."""
     newest = replica.attempts
     every = {*range(max(1, newest - ATTEMPTS_KEPT), newest + 1), *_on(replica)} - {0}
     known = {attempt: at for (index, attempt), at in asked.after.items() if index == replica.index}
@@ -151,14 +190,14 @@ def _numbers(replica: Replica, asked: _Asked) -> set[int]:
 
 
 async def _first(node: NodeFacade, owners: Owners, job: Job, asked: _Asked) -> list[Wanted]:
-    """Where to begin, the oldest first."""
+    """Return the logs to start with, oldest first."""
     found = await _find(
         node, owners, job, asked, {index: _numbers(job.replicas[index], asked) for index in asked.replicas}
     )
     if asked.previous and not found:
         raise NotFound(
-            f"no run of {job.name} has ended yet, or none whose output a node that answers still has",
-            hint="leave out --previous to see the one that is on",
+            f"{job.name} has no ended run whose output is on a reachable node",
+            hint="omit --previous to see the current run",
         )
     if asked.previous and asked.tail is not None:
         return list({wanted.replica: wanted for wanted in found}.values())
@@ -168,7 +207,7 @@ async def _first(node: NodeFacade, owners: Owners, job: Job, asked: _Asked) -> l
 async def _find(
     node: NodeFacade, owners: Owners, job: Job, asked: _Asked, numbers: Mapping[int, Iterable[int]]
 ) -> list[Wanted]:
-    """Those of these attempts, by replica, that are on or whose logs are kept; and where."""
+    """Locate the given attempts that are running or whose logs are kept. `numbers` is by replica index."""
     where: dict[AttemptId, NodeId] = {}
     others: list[AttemptId] = []
     for index, attempts in numbers.items():
@@ -185,13 +224,13 @@ async def _find(
     for each, owner in where.items():
         wanted.setdefault(owner, []).append(each)
     if others:
-        # Where an earlier attempt was is not in the log any more: everybody is asked.
+        # The replicated state does not record where earlier attempts ran, so every node is asked.
         seen = [each.id for each in node.table().nodes.values() if each.state in ("alive", "suspect")]
         for owner in {node.node_id, *sorted(seen)[:NODES_ASKED_MAX]}:
             wanted.setdefault(owner, []).extend(others)
     kept = await owners.kept(wanted)
     found = []
-    # Who reads one that is on, and whose node does not answer, is told so in its place.
+    # A running attempt is included even if its node is unreachable: the reader then gets a line that says so.
     for each in kept if asked.previous else {**where, **kept}:
         copy = job.replicas[each.replica.index].copy(each.attempt)
         owner = where[each] if each in where else kept[each].node
@@ -210,7 +249,7 @@ async def _find(
 
 
 class _Reader:
-    """The merge, with what lies on other nodes brought in before it is read."""
+    """Reads the merged logs, fetching remote lines first."""
 
     def __init__(self, node: NodeFacade, owners: Owners, asked: _Asked) -> None:
         self.merge = Merge(since_utc=asked.since_utc, places=asked.after)
@@ -229,13 +268,13 @@ class _Reader:
     async def look(self) -> None:
         await self.fetching.look(self.merge.remote)
 
-    async def lines(self) -> list[Json] | None:
-        """The next ones that are wanted, perhaps none of these; None where there are no more now."""
+    async def lines(self) -> list[LogLineJson] | None:
+        """Return the next batch after filtering, which may leave it empty, or None if no more lines are available."""
         batch = await self._next(self.merge.batch)
         return list(filter(self._is_wanted, batch)) if batch else None
 
     async def items(self, *, is_last: bool) -> Sequence[Item] | None:
-        """As lines(), as JSON, which is made in the thread as all that takes long."""
+        """Like `lines`, but also encode the batch as JSON in the worker thread."""
 
         def read() -> Sequence[Item] | None:
             batch = self.merge.batch() if is_last else self.merge.news()
@@ -244,22 +283,22 @@ class _Reader:
         return await self._next(read)
 
     async def _next(self, read: Callable[[], T]) -> T:
-        """What it reads, as soon as that is not held up by what has to be fetched."""
+        """Call `read` once the remote lines that it depends on have been fetched."""
         while True:
             await self.fetching.fill(self.merge.remote)
             found = await _in_thread(read)
-            # An attempt on another node may just have had its turn.
+            # The merge may just have opened a remote log.
             if found or not self.merge.is_behind:
                 return found
 
-    async def rest(self) -> list[Json]:
+    async def rest(self) -> list[LogLineJson]:
         return list(filter(self._is_wanted, await _in_thread(self.merge.rest)))
 
 
 async def _lines(
     node: NodeFacade, owners: Owners, asked: _Asked, first: list[Wanted], reached: dict[int, int]
 ) -> AsyncIterator[Sequence[Item]]:
-    """`reached`: the newest attempt of each replica when it was asked: what is followed is newer, or goes on."""
+    """Yield the selected lines. `reached` holds each replica's newest attempt at the time of the request."""
     reader = _Reader(node, owners, asked)
     try:
         tail = None if asked.after else asked.tail
@@ -278,7 +317,7 @@ async def _lines(
         while True:
             version = node.version_of_view
             asked = _with_added(node, asked)
-            # Asked before the files are read: what a job wrote before it ended is there when it has ended.
+            # Check before reading, so that everything that the job wrote before it ended is read.
             is_last = not asked.follow or _is_over(node, asked, reader.merge.copies)
             outlived = _outlived(node, asked, reader.merge.copies)
             if is_last or outlived:
@@ -307,10 +346,12 @@ async def _lines(
         reader.merge.close()
 
 
-async def _tail(reader: _Reader, count: int, asked: _Asked) -> list[Json]:
-    """The last `count` lines of what is there. Each log was opened about that far from its end. Where it is not
-    followed nothing will be read after them, so a line that was only begun is one."""
-    kept: deque[Json] = deque(maxlen=count)
+async def _tail(reader: _Reader, count: int, asked: _Asked) -> list[LogLineJson]:
+    """Return the last `count` lines. Each log was opened about that far from its end.
+
+    Without `follow`, an unterminated last line is included.
+    """
+    kept: deque[LogLineJson] = deque(maxlen=count)
     await reader.until_now()
     while (lines := await reader.lines()) is not None:
         kept.extend(lines)
@@ -323,7 +364,7 @@ async def _tail(reader: _Reader, count: int, asked: _Asked) -> list[Json]:
 async def _go_to_newer_attempts(
     node: NodeFacade, owners: Owners, asked: _Asked, reached: dict[int, int], reader: _Reader
 ) -> bool:
-    """True if there are any since it was looked last. What runs beside them is read on."""
+    """Add the attempts that started since the last call, and return whether there were any."""
     job = _state(node).jobs.get(asked.job)
     if job is None or not asked.follow:
         return False
@@ -335,7 +376,7 @@ async def _go_to_newer_attempts(
             asked.run is not None and any(copy[0] == index for copy in reader.merge.copies)
         ):
             continue
-        # One that was added has the attempts of those that had its index before.
+        # An added replica inherits the attempt count of earlier replicas with its index.
         newer[index] = _on(replica) if before is None else range(before + 1, replica.attempts + 1)
         reached[index] = replica.attempts
     found = await _find(node, owners, job, asked, newer) if newer else []
@@ -345,7 +386,7 @@ async def _go_to_newer_attempts(
 
 
 def _outlived(node: NodeFacade, asked: _Asked, copies: Sequence[Copy]) -> list[Copy]:
-    """Those that will write no more, and have been followed by others."""
+    """Return the open logs whose attempts have ended and have a successor."""
     job = _state(node).jobs.get(asked.job)
     if job is None:
         return []
@@ -354,7 +395,7 @@ def _outlived(node: NodeFacade, asked: _Asked, copies: Sequence[Copy]) -> list[C
 
 
 def _with_added(node: NodeFacade, asked: _Asked) -> _Asked:
-    """Who follows a whole job follows what is added to it, too."""
+    """Include newly added replicas when a whole job is followed."""
     job = _state(node).jobs.get(asked.job)
     if job is None or not asked.is_all or not asked.follow or len(asked.replicas) >= REPLICAS_MAX:
         return asked
@@ -363,7 +404,7 @@ def _with_added(node: NodeFacade, asked: _Asked) -> _Asked:
 
 
 def _is_over(node: NodeFacade, asked: _Asked, copies: Sequence[Copy]) -> bool:
-    """Nothing more will be written to any of the logs that are followed."""
+    """Return whether none of the followed logs can grow any more."""
     job = _state(node).jobs.get(asked.job)
     if job is None or job.outcome is not None:
         return True
@@ -384,12 +425,9 @@ def _has_ended(node: NodeFacade, job: Job, index: int, run: int | None, copies: 
     )
 
 
-def _items(lines: Iterable[Json]) -> Sequence[Item]:
+def _items(lines: Iterable[LogLineJson]) -> Sequence[Item]:
     return [Item.of(line, line["offset"]) for line in lines]
 
 
 async def _in_thread(call: Callable[[], T]) -> T:
     return await trio.to_thread.run_sync(call, limiter=_threads, abandon_on_cancel=True)
-
-
-ROUTES = [KnownRoute("/v1/jobs/{job}/logs", logs, methods=["GET"])]

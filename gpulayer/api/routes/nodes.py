@@ -1,37 +1,76 @@
-"""What people do with a node: cordon, drain, uncordon, block, unblock, remove. Answered by the leader."""
+"""Node maintenance: cordon, uncordon, drain, block, unblock and remove."""
 
-from __future__ import annotations
+from typing import Annotated, TypedDict
 
 import trio
+from msgspec import Meta, Struct
 from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
 
 from gpulayer.api.http.backend import NodeFacade
-from gpulayer.api.http.query import Query
-from gpulayer.api.http.request_context import Moment, answer, body_of, moment_of, node_of
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import Moment, moment_of, node_of
 from gpulayer.core.cluster.applied import counted
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.leader.node_loss import given_up, outcomes_said
 from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_replica
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId
-from gpulayer.model.node import BLOCK_REASON_CHARS_MAX
+from gpulayer.model.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SECONDS_MAX
 from gpulayer.model.node_view import NodeSeen, Table
 from gpulayer.model.replica import Reason
-from gpulayer.wire.api.bodies import (
-    Json,
-    parse_block,
-    parse_drain,
-    parse_empty,
-    parse_removal,
-    parse_unblock,
-    reason_to_json,
-)
+from gpulayer.model.units import DURATION_MAX
+from gpulayer.wire.api.jobs import Named, ReasonJson, reason_to_json
+from gpulayer.wire.api.node_types import Block, Marks
 from gpulayer.wire.api.nodes import blocks_to_json
+from gpulayer.wire.api.schema import Count, Kind, Utc, doc
 
-# How long a removal waits for others to take over the node's vote.
+# How long a removal waits for another node to take over the vote.
 VOTE_SECONDS = 10.0
+_ONE_GPU = "One GPU: its UUID, another displayed name, or a prefix of either."
+
+
+class BlockBody(Struct, frozen=True):
+    gpu: Annotated[str | None, doc(f"{_ONE_GPU} Default: the whole node.")] = None
+    lasts_seconds: Annotated[float, Meta(ge=1, le=BLOCK_SECONDS_MAX)] = BLOCK_SECONDS
+    reason: Annotated[str, Meta(max_length=BLOCK_REASON_CHARS_MAX)] = ""
+
+
+class UnblockBody(Struct, frozen=True):
+    gpu: Annotated[str | None, doc(f"{_ONE_GPU} Default: the node and all of its GPUs.")] = None
+
+
+class DrainBody(Struct, frozen=True):
+    deadline_seconds: Annotated[
+        Annotated[float, Meta(ge=0, le=DURATION_MAX)] | None,
+        doc("When to stop the replicas that cannot move. Default: an earlier deadline, or never."),
+    ] = None
+
+
+class RemovalBody(Struct, frozen=True):
+    abandon_replicas: Annotated[
+        bool, doc("Treat its replicas as lost even if the host is up. Any that still run there may then run twice.")
+    ] = False
+
+
+class _Remaining(TypedDict):
+    job: str
+    name: str
+    replica: Count
+    kind: Kind
+    stopping: bool
+    waits_for: ReasonJson | None
+
+
+class NodeCareJson(Named):
+    gpu: Annotated[str | None, doc("The UUID of the GPU that the request named, or null for the whole node.")]
+    marks: Marks
+    blocks: list[Block]
+    stops_at_utc: Utc | None
+    left: list[_Remaining]
+
+
+class RemovedJson(Named):
+    """The node that was removed."""
 
 
 def _named(node: NodeFacade, request: Request) -> NodeId:
@@ -39,81 +78,90 @@ def _named(node: NodeFacade, request: Request) -> NodeId:
     return resolve_node(names, request.path_params["node"])
 
 
-async def cordon(request: Request) -> Response:
-    node, named = _asked(request)
-    parse_empty(body_of(request))
+@operation("POST", "/v1/nodes/{node}/cordon", role="admin", errors=(404, 507))
+async def cordon(request: Request) -> NodeCareJson:
+    """Stop placing new replicas on a node."""
+    node, named = _resolve(request)
     await node.propose(CordonNode(node=named))
-    return answer(_document(moment_of(request), named))
+    return _document(moment_of(request), named)
 
 
-async def uncordon(request: Request) -> Response:
-    node, named = _asked(request)
-    parse_empty(body_of(request))
+@operation("POST", "/v1/nodes/{node}/uncordon", role="admin", errors=(404, 507))
+async def uncordon(request: Request) -> NodeCareJson:
+    """Allow placement on a node again, and end its drain."""
+    node, named = _resolve(request)
     await node.propose(UncordonNode(node=named))
-    return answer(_document(moment_of(request), named))
+    return _document(moment_of(request), named)
 
 
-async def block(request: Request) -> Response:
-    Query(request, ())
-    gpu, seconds, reason = parse_block(body_of(request))
+@operation("POST", "/v1/nodes/{node}/block", role="admin", errors=(404, 409, 507))
+async def block(request: Request, body: BlockBody) -> NodeCareJson:
+    """Temporarily exclude a node, the node of a replica (JOB.N), or one GPU from placement."""
+    gpu, seconds, reason = body.gpu, body.lasts_seconds, body.reason
     text = request.path_params["node"]
     moment = moment_of(request)
-    # No name of a node has a dot.
-    named, told = _where_it_suffered(moment, text) if "." in text else (_named(moment.node, request), "")
+    # Node names contain no dot, so this is a replica: JOB.N.
+    named, told = _node_of_replica(moment, text) if "." in text else (_named(moment.node, request), "")
     gpu = resolve_gpu(moment.state.nodes[named], gpu) if gpu else ""
     until_utc = moment.node.cluster_time_utc() + seconds
     await moment.node.propose(
         BlockNode(node=named, gpu=gpu, until_utc=until_utc, reason=(reason or told)[:BLOCK_REASON_CHARS_MAX])
     )
-    return answer(_document(moment_of(request), named, gpu))
+    return _document(moment_of(request), named, gpu)
 
 
-def _where_it_suffered(moment: Moment, text: str) -> tuple[NodeId, str]:
-    """The node on which a replica is, or was last, and what is known of its trouble."""
+def _node_of_replica(moment: Moment, text: str) -> tuple[NodeId, str]:
+    """Return a replica's current or last node, and a description of its problem."""
     job, index = resolve_replica(moment.state, text)
-    # By its index, which is not its place: others may have been scaled away.
+    # Search by index: scaling down can leave gaps.
     view = next(each for each in moment.view(job).replicas if each.index == index)
     if view.node_id is None or view.node_id not in moment.state.nodes:
-        gone = "is not of the cluster any more" if view.node_id else "is none: it was never placed"
-        raise Refused(
-            f"the node of replica {index} of {job.name} {gone}", hint="name a node: gpulayer node list shows them"
-        )
+        gone = "was on a node that is no longer a member" if view.node_id else "was never placed"
+        raise Refused(f"{job.name}.{index} {gone}", hint="name a node instead; see gpulayer node list")
     why = view.reason.text or view.reason.code if view.reason is not None else ""
     return view.node_id, f"{job.name}.{index}" + (f": {why}" if why else "")
 
 
-async def unblock(request: Request) -> Response:
-    node, named = _asked(request)
-    gpu = parse_unblock(body_of(request))
-    gpu = resolve_gpu(node.state.nodes[named], gpu) if gpu else ""
+@operation("POST", "/v1/nodes/{node}/unblock", role="admin", errors=(404, 507))
+async def unblock(request: Request, body: UnblockBody) -> NodeCareJson:
+    """End a block early."""
+    node, named = _resolve(request)
+    gpu = resolve_gpu(node.state.nodes[named], body.gpu) if body.gpu else ""
     await node.propose(UnblockNode(node=named, gpu=gpu))
-    return answer(_document(moment_of(request), named, gpu))
+    return _document(moment_of(request), named, gpu)
 
 
-async def drain(request: Request) -> Response:
-    node, named = _asked(request)
-    deadline_seconds = parse_drain(body_of(request))
-    by_utc = node.cluster_time_utc() + deadline_seconds if deadline_seconds is not None else None
+@operation("POST", "/v1/nodes/{node}/drain", role="admin", status=202, errors=(404, 507))
+async def drain(request: Request, body: DrainBody) -> NodeCareJson:
+    """Cordon a node and move its services, starting each elsewhere before stopping it."""
+    node, named = _resolve(request)
+    by_utc = node.cluster_time_utc() + body.deadline_seconds if body.deadline_seconds is not None else None
     await node.propose(DrainNode(node=named, by_utc=by_utc))
-    return answer(_document(moment_of(request), named), 202)
+    return _document(moment_of(request), named)
 
 
-async def drained(request: Request) -> Response:
-    _, named = _asked(request)
-    return answer(_document(moment_of(request), named))
+@operation("GET", "/v1/nodes/{node}/drain", role="read", errors=(404,))
+async def drained(request: Request) -> NodeCareJson:
+    """Show the replicas that remain on a node, and what they wait for."""
+    _, named = _resolve(request)
+    return _document(moment_of(request), named)
 
 
-async def remove(request: Request) -> Response:
-    node, named = _asked(request)
-    is_abandoned = parse_removal(body_of(request))
+@operation("POST", "/v1/nodes/{node}/remove", role="admin", errors=(404, 409, 507))
+async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
+    """Remove a node that is permanently gone."""
+    node, named = _resolve(request)
+    is_abandoned = body.abandon_replicas
     name = node.state.nodes[named].name
     seen = _away(node, named, name)
     what = _may_run_on(node.table(), seen) if seen is not None else ""
     if what and not is_abandoned and await node.host_answers(named):
         raise Refused(
-            f"the host of {name} is up, and only its daemon is not: {what}, which nobody could stop any more",
-            hint=f"start gpulayer up on {name}, and run gpulayer leave there; or switch the host off first; if it was "
-            f"set up anew, and nothing of {name} runs there: gpulayer node remove {name} --abandon-replicas",
+            f"the daemon on {name} is down but its host is up: {what}, and nothing could stop them after a removal",
+            hint=(
+                f"run gpulayer up and then gpulayer leave on {name}, or power off the host first; if it was "
+                f"reinstalled and runs none of these replicas: gpulayer node remove {name} --abandon-replicas"
+            ),
         )
     node.keep_empty(named, VOTE_SECONDS)
     with trio.move_on_after(VOTE_SECONDS):
@@ -121,53 +169,52 @@ async def remove(request: Request) -> Response:
             await node.wait_for_change(node.version_of_view)
     if node.has_vote(named):
         raise Refused(
-            f"{name} has a vote, and no other node could take it over within {VOTE_SECONDS:g} s",
-            hint="gpulayer cluster status shows who votes, and who is missing",
+            f"{name} is a voter, and no other node took over its vote within {VOTE_SECONDS:g}s",
+            hint="gpulayer cluster status shows the voters and their state",
         )
-    seen = _away(node, named, name)  # still
+    seen = _away(node, named, name)  # check again after the wait
     if is_abandoned and (held := node.state.assignments(named)):
         outcomes = outcomes_said(seen.replicas) if seen is not None else {}
-        why = Reason(code="node_lost", text=f"{name} was removed, and its replicas were given up with it")
+        why = Reason(code="node_lost", text=f"{name} was removed, and its replicas were abandoned")
         reports, lost = given_up(node.state.nodes[named], held, outcomes, why)
         for report in reports:
             await node.propose(report)
         await node.propose(lost)
     await node.propose(RemoveNode(node=named))
-    return answer({"name": name, "id": named})
+    return {"name": name, "id": named}
 
 
 def _away(node: NodeFacade, named: NodeId, name: str) -> NodeSeen | None:
-    """How it is seen; Refused where it is there."""
+    """Return the node's entry in the node table. Raises Refused if the node is up."""
     seen = node.table().nodes.get(named)
     if named == node.node_id or (seen is not None and seen.state in ("alive", "suspect")):
-        raise Refused(f"{name} is there", hint=f"run gpulayer leave on {name}: that takes it out of the cluster")
+        raise Refused(f"{name} is up", hint=f"run gpulayer leave on {name} to take it out of the cluster")
     return seen
 
 
 def _may_run_on(table: Table, away: NodeSeen) -> str:
-    """What a node without its daemon may run still, by its own last word; empty: nothing."""
+    """Describe what an unreachable node may still run according to its last record; empty if nothing."""
     if any(
         other.id != away.id and other.state == "alive" and other.peer_address == away.peer_address
         for other in table.nodes.values()
         if away.peer_address is not None
     ):
-        return ""  # the host was set up anew, as another node
+        return ""  # the host was reinstalled and joined as another node
     if away.facts is None:
-        return "what it runs is not known here"
+        return "it may still run replicas"
     running = sum(said.status.state != "ended" for said in away.replicas.values())
-    return f"{counted(running, 'replica')} may run on there" if running else ""
+    return f"{counted(running, 'replica')} may still be running" if running else ""
 
 
-def _asked(request: Request) -> tuple[NodeFacade, NodeId]:
-    Query(request, ())
+def _resolve(request: Request) -> tuple[NodeFacade, NodeId]:
     node = node_of(request)
     return node, _named(node, request)
 
 
-def _document(moment: Moment, named: NodeId, gpu: str = "") -> Json:
-    """How far it is, and what is there still."""
+def _document(moment: Moment, named: NodeId, gpu: str = "") -> NodeCareJson:
+    """Describe a node's restrictions and the replicas that remain on it."""
     node = moment.state.nodes[named]
-    left = []
+    left: list[_Remaining] = []
     for job in moment.state.jobs.values():
         here: dict[int, bool] = {}
         for copy in (copy for replica in job.replicas for copy in replica.copies if copy.node == named):
@@ -197,14 +244,3 @@ def _document(moment: Moment, named: NodeId, gpu: str = "") -> Json:
         "stops_at_utc": node.drained_by_utc,
         "left": left,
     }
-
-
-ROUTES = [
-    Route("/v1/nodes/{node}/cordon", cordon, methods=["POST"]),
-    Route("/v1/nodes/{node}/uncordon", uncordon, methods=["POST"]),
-    Route("/v1/nodes/{node}/block", block, methods=["POST"]),
-    Route("/v1/nodes/{node}/unblock", unblock, methods=["POST"]),
-    Route("/v1/nodes/{node}/drain", drain, methods=["POST"]),
-    Route("/v1/nodes/{node}/drain", drained, methods=["GET"]),
-    Route("/v1/nodes/{node}/remove", remove, methods=["POST"]),
-]

@@ -1,70 +1,102 @@
-"""The cluster as a whole: status on one screen, the nodes and what is free on them. Answered by any node."""
-
-from __future__ import annotations
+"""Report the cluster's status, nodes and capacity. Any node responds, with or without a leader."""
 
 import json
 from collections import Counter
+from typing import Annotated, TypedDict, cast
 
 import structlog
 import trio
 from starlette.requests import Request
-from starlette.responses import Response
 
 from gpulayer import __version__
-from gpulayer.api.http.query import Query
-from gpulayer.api.http.request_context import ASKED_BY_PEER, LocalRoute, Moment, answer, moments_of
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import ASKED_BY_PEER, Moment, moments_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.resolve import resolve_node
 from gpulayer.model.errors import GpulayerError
-from gpulayer.wire.api.bodies import Json, job_summary, reason_to_json
-from gpulayer.wire.api.nodes import away_to_json, gpu_stock, node_status, nodes_by_state
+from gpulayer.wire.api.jobs import JobJson, Named, ReasonJson, job_summary, reason_to_json
+from gpulayer.wire.api.node_types import AwayNodeJson, GpuCount, NodeJson, NodeStatusJson, ResourcesJson
+from gpulayer.wire.api.nodes import away_to_json, gpu_stock, node_status, nodes_by_state, resources_to_json
+from gpulayer.wire.api.schema import Count, doc
 from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
 PATH = "/v1/status"
-# Status is one screen: what is more than this is a matter for the lists.
+# Longer lists are left to `job list`.
 SHOWN_MAX = 100
-# A person waits for it; whoever leads answers within milliseconds, or not at all.
+# A user is waiting, and a healthy leader responds within milliseconds.
 LEADER_SECONDS_MAX = 1.0
-# What only the log knows.
-_OF_THE_LOG = ("cluster_id", "index", "jobs", "queued", "unhealthy", "log_unknown")
 
 
-async def status(request: Request) -> Response:
-    Query(request, ())
+class _Queued(Named):
+    reason: ReasonJson | None
+
+
+class _Jobs(TypedDict):
+    """The part of the status that comes from the replicated state."""
+
+    cluster_id: str
+    index: Count
+    jobs: Annotated[dict[str, Count], doc("Counts by state.")]
+    queued: list[_Queued]
+    unhealthy: list[JobJson]
+    log_unknown: Annotated[str | None, doc("Why jobs are counted from gossip, without the queue; normally null.")]
+
+
+class StatusJson(_Jobs):
+    leader: str | None
+    version: str
+    node: Annotated[str, doc("The responding node.")]
+    uptime_seconds: float
+    nodes_by_state: dict[str, Count]
+    away: list[AwayNodeJson]
+    nodes: list[NodeJson]
+    gpus: list[GpuCount]
+    warnings: list[str]
+
+
+@operation("GET", PATH, role="read", served_by="any_node")
+async def status(request: Request) -> StatusJson:
+    """Summarize the nodes, GPUs, jobs and warnings of the cluster."""
     moment = moments_of(request).lately()
     node, stock = moment.node, moment.stock
     if node.leads:
         jobs = _jobs_of_log(moment)
     else:
         jobs = await _jobs_elsewhere(moment, may_ask=ASKED_BY_PEER not in request.scope)
-    return answer(
-        {
-            "leader": node.leader_name or None,
-            "version": __version__,
-            "node": node.node_name,
-            "uptime_seconds": round(moment.now_utc - node.started_at_utc, 3),
-            "nodes_by_state": nodes_by_state(stock),
-            "away": away_to_json(stock),
-            "nodes": moment.node_documents,
-            "gpus": gpu_stock(stock),
-            "warnings": list(node.warnings),
-        }
-        | jobs
-    )
+    return {
+        "leader": node.leader_name or None,
+        "version": __version__,
+        "node": node.node_name,
+        "uptime_seconds": round(moment.now_utc - node.started_at_utc, 3),
+        "nodes_by_state": nodes_by_state(stock),
+        "away": away_to_json(stock),
+        "nodes": moment.node_documents,
+        "gpus": gpu_stock(stock),
+        "warnings": list(node.warnings),
+        **jobs,
+    }
 
 
-def _jobs_of_log(moment: Moment) -> Json:
+@operation("GET", "/v1/resources", role="read", served_by="any_node")
+async def resources(request: Request) -> ResourcesJson:
+    """Show the total and idle capacity, by GPU model and by node."""
+    return resources_to_json(moments_of(request).lately().stock)
+
+
+def _jobs_of_log(moment: Moment) -> _Jobs:
     state = moment.state
     live = sorted((job for job in state.jobs.values() if job.is_live), key=lambda job: job.submitted_at_index)
     by_state: Counter[str] = Counter(job.outcome.result for job in state.jobs.values() if job.outcome is not None)
     waiting = [job for job in live if is_waiting(job)]
     by_state.update(waiting=len(waiting))
-    # Thousands may wait, and whoever leads has more to do than to look at those that are not shown.
+    # Thousands of jobs may be queued, so views are built only for those that are shown.
     shown = ((job, moment.view(job).reason) for job in waiting[:SHOWN_MAX])
-    queued = [{"id": job.id, "name": job.name, "reason": reason_to_json(reason)} for job, reason in shown]
+    queued: list[_Queued] = [
+        {"id": job.id, "name": job.name, "reason": reason_to_json(reason)} for job, reason in shown
+    ]
     views = [(job, moment.view(job)) for job in live if not is_waiting(job)]
     by_state.update(view.state for _, view in views)
     unhealthy = [job_summary(view, job.spec) for job, view in views if view.state not in ("running", "waiting")]
@@ -78,21 +110,21 @@ def _jobs_of_log(moment: Moment) -> Json:
     }
 
 
-async def _jobs_elsewhere(moment: Moment, *, may_ask: bool) -> Json:
-    """By the leader's word where it answers in time; else what runs by the nodes' records, and why there is no more."""
-    why = f"{moment.node.node_name}, which was asked, does not lead"
+async def _jobs_elsewhere(moment: Moment, *, may_ask: bool) -> _Jobs:
+    """Return the leader's job summary or, if it does not respond in time, one built from gossip records."""
+    why = f"{moment.node.node_name} is not the leader"
     if may_ask:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 told = json.loads(await ask_leader(moment.node, head))
-            return {key: told[key] for key in _OF_THE_LOG}
+            return cast(_Jobs, {key: told[key] for key in _Jobs.__annotations__})
         except trio.TooSlowError:
             why = why_no_answer(moment.node.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:
             why = error.message
         except (ValueError, KeyError, TypeError) as error:
-            why = "the leader's answer is not understood here"
+            why = "the leader's response is malformed"
             log.warning("status.answer_not_understood", reason=repr(error))
     return {
         "cluster_id": moment.state.cluster_id,
@@ -105,8 +137,10 @@ async def _jobs_elsewhere(moment: Moment, *, may_ask: bool) -> Json:
 
 
 def _jobs_of_records(moment: Moment) -> dict[str, int]:
-    """Jobs that nodes have replicas of. How many replicas a job should have is only in the log: it runs where all that
-    are known do, and a batch runs once it was started."""
+    """Count jobs by state from gossip records.
+
+    Only the log knows the desired replica count, so a job counts as running if all its known replicas run.
+    """
     is_well: dict[str, list[bool]] = {}
     for seen in moment.table.nodes.values():
         for attempt, said in seen.replicas.items():
@@ -117,20 +151,15 @@ def _jobs_of_records(moment: Moment) -> dict[str, int]:
     return dict(sorted(counts.items()))
 
 
-async def nodes(request: Request) -> Response:
-    Query(request, ())
-    return answer(moments_of(request).lately().node_documents)
+@operation("GET", "/v1/nodes", role="read", served_by="any_node")
+async def nodes(request: Request) -> list[NodeJson]:
+    """List the nodes by name, with their devices and free capacity."""
+    return moments_of(request).lately().node_documents
 
 
-async def node(request: Request) -> Response:
-    Query(request, ())
+@operation("GET", "/v1/nodes/{node}", role="read", served_by="any_node", errors=(404,))
+async def node(request: Request) -> NodeStatusJson:
+    """Show one node, with the replicas that it reports."""
     stock = {each.node.id: each for each in moments_of(request).lately().stock}
     names = {each.node.id: each.node.name for each in stock.values()}
-    return answer(node_status(stock[resolve_node(names, request.path_params["node"])]))
-
-
-ROUTES = [
-    LocalRoute(PATH, status, methods=["GET"]),
-    LocalRoute("/v1/nodes", nodes, methods=["GET"]),
-    LocalRoute("/v1/nodes/{node}", node, methods=["GET"]),
-]
+    return node_status(stock[resolve_node(names, request.path_params["node"])])

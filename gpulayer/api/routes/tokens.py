@@ -1,124 +1,225 @@
-"""Tokens: of the API, for clients; of joining, for hosts. A secret is shown once, in the answer that makes it; the log
-holds its digest."""
+"""Create, list and revoke API tokens and join tokens. A secret is returned once; the log stores only its digest."""
 
-from __future__ import annotations
-
+import re
 from ipaddress import ip_address
+from typing import Annotated, ClassVar, TypedDict
 
+from msgspec import Meta, Struct, field
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
 
 from gpulayer.api.http.backend import NodeFacade
-from gpulayer.api.http.query import Query
-from gpulayer.api.http.request_context import answer, body_of, node_of
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import json_response, node_of
 from gpulayer.core.cluster.commands import CreateJoinToken, CreateToken, RevokeToken
 from gpulayer.core.views.resolve import resolve_node
+from gpulayer.model.cluster import ROLES, Role
 from gpulayer.model.errors import NotFound, Refused
-from gpulayer.model.ids import TokenId
+from gpulayer.model.ids import NAME_PATTERN, TokenId
 from gpulayer.model.node import Node
+from gpulayer.model.trust import JOIN_SECONDS, JOIN_SECONDS_MAX, JOIN_USES_MAX
 from gpulayer.runtime.pki import x509
-from gpulayer.wire.api.bodies import join_token_to_json, parse_join_token_request, parse_token, shown, token_to_json
+from gpulayer.wire.api.fields import Json, invalid, shown
+from gpulayer.wire.api.request_structs import hint
+from gpulayer.wire.api.schema import Count, Utc, doc, one_of
 from gpulayer.wire.peer.join_token import JoinTokenText
 
+# One line, without control characters or characters that change the text direction.
+_LABEL = r"^[^\u0000-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069]{0,200}$"
+# A name, an IPv4 address, or the shape of an IPv6 address. A single colon would introduce a port.
+_HOST = r"(?:[A-Za-z0-9._-]{1,253}|[0-9A-Fa-f]{0,4}(?::[0-9A-Fa-f]{0,4}){2,7})"
 
-async def list_tokens(request: Request) -> Response:
-    Query(request, ())
+
+class TokenRequestBody(Struct, frozen=True):
+    role: Annotated[Role, hint("use one of " + ", ".join(ROLES))]
+    label: Annotated[str, Meta(pattern=_LABEL), hint("use at most 200 characters and no control characters")] = ""
+
+
+class JoinTokenRequestBody(Struct, frozen=True):
+    SCHEMA: ClassVar[Json] = {
+        "anyOf": [{"properties": {"node": {"type": "null"}}}, {"properties": {"uses": {"const": 1}}}]
+    }
+
+    uses: Annotated[int, Meta(ge=1, le=JOIN_USES_MAX), doc("How many hosts it admits.")] = 1
+    lasts_seconds: Annotated[float, Meta(ge=1, le=JOIN_SECONDS_MAX)] = JOIN_SECONDS
+    advertise: Annotated[
+        str,
+        Meta(extra_json_schema={"pattern": f"^\\[?{_HOST}\\]?$"}),
+        doc("The address through which hosts join. Default: that of the responding node."),
+    ] = field(default_factory=str)
+    node: Annotated[
+        Annotated[str, Meta(pattern=f"^{NAME_PATTERN.pattern}$")] | None,
+        doc("Readmit only this member, by name or id. The token then has one use."),
+        hint("use a name or id from gpulayer node list"),
+    ] = None
+
+    def __post_init__(self) -> None:
+        if (host := self.advertise.strip("[]")) and not re.fullmatch(_HOST, host):
+            raise invalid(
+                "advertise", f"{shown(host)} is not an address or a host name", "give it without a port, as in 10.0.0.5"
+            )
+        if self.node is not None and self.uses != 1:
+            raise invalid(
+                "uses",
+                f"a join token for one node has one use, not {self.uses}",
+                "omit uses, or omit node to admit new hosts",
+            )
+
+
+class _Token(TypedDict):
+    id: str
+    role: Annotated[str, one_of((*ROLES, "join"))]
+    label: str
+    created_at_utc: Utc
+    uses_left: Annotated[Count | None, doc("For a join token.")]
+    expires_at_utc: Utc | None
+    node: Annotated[str | None, doc("The member that a join token readmits; null if it admits new hosts.")]
+
+
+class TokensJson(TypedDict):
+    tokens: list[_Token]
+
+
+class NewTokenJson(TypedDict):
+    id: str
+    role: Role
+    label: str
+    token: Annotated[str, doc("The secret. It is not shown again.")]
+
+
+class NewJoinTokenJson(TypedDict):
+    id: str
+    token: Annotated[str, doc("The secret. It is not shown again.")]
+    uses_left: Count
+    expires_at_utc: Utc
+    seed: Annotated[str, doc("The HOST:PORT to join through.")]
+    bind: Annotated[str | None, doc("The address that the joining host must bind; null for loopback.")]
+    node: Annotated[str | None, doc("The member that it readmits; null if it admits new hosts.")]
+
+
+@operation("GET", "/v1/tokens", role="read")
+async def tokens(request: Request) -> TokensJson:
+    """List the API tokens and join tokens, without their secrets."""
     state = node_of(request).state
-    found = [
-        *map(token_to_json, state.tokens.values()),
-        *(
-            join_token_to_json(token, state.nodes[token.node].name if token.node is not None else None)
-            for token in state.join_tokens.values()
-        ),
+    found: list[_Token] = [
+        {
+            "id": token.id,
+            "role": token.role,
+            "label": token.label,
+            "created_at_utc": token.created_at_utc,
+            "uses_left": None,
+            "expires_at_utc": None,
+            "node": None,
+        }
+        for token in state.tokens.values()
     ]
-    return answer({"tokens": sorted(found, key=lambda token: (token["created_at_utc"], token["id"]))})
+    found += [
+        {
+            "id": token.id,
+            "role": "join",
+            "label": "",
+            "created_at_utc": token.created_at_utc,
+            "uses_left": token.uses_left,
+            "expires_at_utc": token.expires_at_utc,
+            "node": state.nodes[token.node].name if token.node is not None else None,
+        }
+        for token in state.join_tokens.values()
+    ]
+    return {"tokens": sorted(found, key=lambda token: (token["created_at_utc"], token["id"]))}
 
 
-async def create_token(request: Request) -> Response:
+@operation("POST", "/v1/tokens", role="admin", responses={201: Content(json=NewTokenJson)}, errors=(507,))
+async def create_token(request: Request, body: TokenRequestBody) -> Response:
+    """Create an API token."""
     node = node_of(request)
-    Query(request, ())
-    role, label = parse_token(body_of(request))
+    role, label = body.role, body.label
     token_id, secret, digest = node.new_token()
     await node.propose(CreateToken(token=TokenId(token_id), role=role, digest=digest, label=label))
-    document = {"id": token_id, "role": role, "label": label, "token": secret}
-    return answer(document, 201, {"Cache-Control": "no-store"})
+    document: NewTokenJson = {"id": token_id, "role": role, "label": label, "token": secret}
+    return json_response(document, 201, {"Cache-Control": "no-store"})
 
 
-async def create_join_token(request: Request) -> Response:
+@operation(
+    "POST", "/v1/join-tokens", role="admin", responses={201: Content(json=NewJoinTokenJson)}, errors=(404, 409, 507)
+)
+async def create_join_token(request: Request, body: JoinTokenRequestBody) -> Response:
+    """Create a token that admits new hosts, or readmits one member."""
     node = node_of(request)
-    Query(request, ())
-    uses, seconds, advertise, named = parse_join_token_request(body_of(request))
-    member = _member(node, named) if named is not None else None
-    host, port = _seed(node, advertise)
+    member = _member(node, body.node) if body.node is not None else None
+    host, port = _seed(node, body.advertise.strip("[]"))
     authority = node.state.authority
     if authority is None:
         raise Refused(
-            "this cluster has no certificate authority yet, so nobody can join", hint="start its daemon again"
+            "this cluster has no certificate authority yet, so no node can join",
+            hint="restart its daemon to create one",
         )
     token = JoinTokenText(secret=node.new_secret(), pin=x509.pin(authority.certificate_pem))
     token_id = TokenId("t-" + node.new_secret()[:4].hex())
-    expires_at_utc = node.cluster_time_utc() + seconds
+    expires_at_utc = node.cluster_time_utc() + body.lasts_seconds
     await node.propose(
         CreateJoinToken(
             token=token_id,
             digest=token.digest,
-            uses=uses,
+            uses=body.uses,
             expires_at_utc=expires_at_utc,
             node=member.id if member is not None else None,
         )
     )
-    document = {
+    document: NewJoinTokenJson = {
         "id": token_id,
         "token": token.text,
-        "uses_left": uses,
+        "uses_left": body.uses,
         "expires_at_utc": expires_at_utc,
         "seed": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
         "bind": _bind_for(host),
         "node": member.name if member is not None else None,
     }
-    return answer(document, 201, {"Cache-Control": "no-store"})
+    return json_response(document, 201, {"Cache-Control": "no-store"})
 
 
 def _member(node: NodeFacade, named: str) -> Node:
-    """Whom the token shall let in again. NotFound, or InvalidRequest for the beginning of several names."""
+    """Resolve the member that a token shall readmit. Raises NotFound, or InvalidRequest for an ambiguous prefix."""
     nodes = node.state.nodes
     member = nodes[resolve_node({id: each.name for id, each in nodes.items()}, named)]
     if member.id == node.node_id:
         raise Refused(
-            f"{member.name} holds the log, and makes its own certificate: it needs no token",
-            hint="start it as it was started before",
+            f"{member.name} has the log and issues its own certificate, so it needs no token",
+            hint="start it with its previous options",
         )
     return member
 
 
 def _seed(node: NodeFacade, advertise: str) -> tuple[str, int]:
-    """What the next host is told to join by: host and peer port."""
+    """Return the host and peer port through which a new node joins."""
     own = node.table().nodes[node.node_id].peer_address
     if own is None:
         raise Refused(
-            f"{node.node_name} speaks to no other nodes",
-            hint="start its daemon with gpulayer up, which listens for them",
+            f"{node.node_name} does not listen for other nodes",
+            hint="start its daemon with gpulayer up",
         )
     if advertise:
         if own.is_usable_elsewhere and _bind_for(advertise) is None:
             raise Refused(
-                f"{node.node_name} is reached at {own.host} by other hosts, and so must be whoever joins it",
-                hint="leave out --advertise; for a second node on this host, add --data-dir DIR, --api-port 0 and "
-                "--peer-port 0 to the command that it prints",
+                f"other hosts reach {node.node_name} at {own.host}, so a joining node cannot use a loopback address",
+                hint=(
+                    "omit --advertise; for a second node on this host, add --data-dir DIR, --api-port 0 and "
+                    "--peer-port 0 to the printed command"
+                ),
             )
         return advertise, own.port
     if not own.is_usable_elsewhere:
         raise Refused(
-            f"{node.node_name} is reached at {own.host} only, by this host alone",
-            hint="restart it with gpulayer up --bind 0.0.0.0; for a cluster on this one host say "
-            "gpulayer token create --join --advertise 127.0.0.1",
+            f"{node.node_name} listens on {own.host}, which other hosts cannot reach",
+            hint=(
+                "restart it with gpulayer up --bind 0.0.0.0; for a cluster on this host alone, run gpulayer token "
+                "create --join --advertise 127.0.0.1"
+            ),
         )
     return own.host, own.port
 
 
 def _bind_for(host: str) -> str | None:
-    """What the next host has to listen on, to be reached by a cluster at `host`; None: loopback, as it does anyway."""
+    """Return the address that a joining node must bind for a cluster at `host`, or None for the default, loopback."""
     try:
         address = ip_address(host)
     except ValueError:
@@ -128,19 +229,12 @@ def _bind_for(host: str) -> str | None:
     return "::" if address.version == 6 else "0.0.0.0"
 
 
+@operation("DELETE", "/v1/tokens/{token_id}", role="admin", responses={204: Content()}, errors=(404, 507))
 async def revoke_token(request: Request) -> Response:
+    """Revoke an API token or a join token."""
     node = node_of(request)
-    Query(request, ())
     token_id = TokenId(request.path_params["token_id"])
     if token_id not in node.state.tokens and token_id not in node.state.join_tokens:
         raise NotFound(f"there is no token {shown(token_id)}", hint="gpulayer token list shows the ids")
     await node.propose(RevokeToken(token=token_id))
     return Response(status_code=204)
-
-
-ROUTES = [
-    Route("/v1/tokens", list_tokens, methods=["GET"]),
-    Route("/v1/tokens", create_token, methods=["POST"]),
-    Route("/v1/join-tokens", create_join_token, methods=["POST"]),
-    Route("/v1/tokens/{token_id}", revoke_token, methods=["DELETE"]),
-]

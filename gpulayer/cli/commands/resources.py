@@ -75,7 +75,7 @@ def _drivers(host: Host, found: Survey, given: Config) -> dict[str, str]:
 
 
 def _document(host: Host, found: Survey, given: Config) -> dict[str, Any]:
-    from gpulayer.wire.api.bodies import share
+    from gpulayer.wire.api.job_spec import share
 
     return {
         "hostname": host.hostname,
@@ -100,7 +100,8 @@ def _document(host: Host, found: Survey, given: Config) -> dict[str, Any]:
 
 
 def _device_document(found: Surveyed) -> dict[str, Any]:
-    from gpulayer.wire.api.bodies import accelerator_to_json, share
+    from gpulayer.wire.api.job_spec import share
+    from gpulayer.wire.api.nodes import accelerator_to_json
 
     return accelerator_to_json(found.device) | {
         "state": found.state,

@@ -1,22 +1,13 @@
 """gpulayer job update, rollback and history: a service that is changed while it runs."""
 
 # Without `from __future__ import annotations`, as in submit.py, whose options these are.
-import inspect
-import re
 from typing import Any
 
 from gpulayer.cli.check_options import CHECK_OPTIONS, check_keys, validate_change
 from gpulayer.cli.commands.jobs import seconds_to_stay, stay
-from gpulayer.cli.commands.submit import (
-    PYTHON_NAMES,
-    asked_of,
-    in_our_words,
-    in_python,
-    request_from_keys,
-    submit,
-    with_file,
-)
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.job_file import with_file
+from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
 from gpulayer.cli.options import whole_job
 from gpulayer.cli.render import Row, ago, clean, fitted_table, note, reason_sentence, say_json
 from gpulayer.client.calls import Document
@@ -25,9 +16,7 @@ from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import parse_duration
 
-# Of submit: what makes it this job, and what that command does beside.
-_OF_THE_COMMAND = ("target", "file", "wait", "detach", "dry_run", "json", "connection")
-_NOT_OF_AN_UPDATE = frozenset(("command", "service", "name", "on_worker_loss", *_OF_THE_COMMAND))
+_OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable)
 
 
 def job_update(
@@ -77,11 +66,11 @@ def job_update(
     """
     whole_job(job, "update")
     wait_seconds, healthy = seconds_to_stay(wait, detach), parse_duration(min_healthy, "min-healthy")
-    asked = asked_of({**options, "command": command})
+    asked = given_keys({**options, "command": command})
     request, changes = None, dict[str, Any]()
     if file is None:
         changes = _changes(asked, unset)
-        in_our_words(lambda: changes_of(changes))
+        changes_of(changes, "cli")
     else:
         keys = with_file(file, asked) | {"service": True}
         request = request_from_keys(keys)
@@ -104,9 +93,7 @@ def job_update(
 
 def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
     """As gl.service(…) takes them; None: back to the default."""
-    changes = in_python(asked)
-    if asked.get("command"):
-        changes["command"] = asked["command"]
+    changes = python_arguments(asked)
     if check := check_keys(asked):
         changes["check"] = check
     # `check` comes last, so that it conflicts with every other change of the check.
@@ -116,11 +103,11 @@ def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
         if key == "check_path":
             raise InvalidRequest(f"unset: {word!r} is no option of a service", hint="--unset check removes the check")
         if key not in _OPTIONS and not (name and key in ("env", "label")):
-            from gpulayer.wire.api.bodies import nearest
+            from gpulayer.wire.api.fields import nearest
 
             known = [each.replace("_", "-") for each in _OPTIONS]
             raise InvalidRequest(f"unset: {word!r} is no option of a service", hint=nearest(kind, known))
-        python = PYTHON_NAMES.get(key, key)
+        python = FLAGS[key].option.python
         if key in CHECK_OPTIONS and key != "check" and not name and key not in asked:
             changes.setdefault("check", {})[CHECK_OPTIONS[key]] = None
         elif name and key in ("env", "label"):
@@ -230,23 +217,4 @@ def job_history(job: str, /, *, json: bool = False, connection: Connection = LOC
     fitted_table(("REVISION", "STATE", "AGE", "CHANGED", "REASON"), rows, names=("REVISION",))
 
 
-# --- the options of submit --------------------------------------------------------------------------------------------
-
-
-def _take_over_options() -> tuple[str, ...]:
-    """`job update` has the options of `submit`, in the same words: what cyclopts reads of it is put together here."""
-    like = {name: each for name, each in inspect.signature(submit).parameters.items() if name not in _NOT_OF_AN_UPDATE}
-    own = inspect.signature(job_update)
-    kept = [each for each in own.parameters.values() if each.kind is not inspect.Parameter.VAR_KEYWORD]
-    parameters = [*kept, *like.values()]
-    # What is left out stays as it is, and gets no default.
-    said = re.sub(r"\s+\(default[^)]*\)", "", submit.__doc__ or "")
-    words = dict(re.findall(r"^    (\w+)\n((?:        .+\n)+)", said, re.MULTILINE))
-    told = "".join(f"    {name}\n{words[name]}" for name in like)
-    job_update.__doc__ = f"{(job_update.__doc__ or '').rstrip()}\n{told}"
-    job_update.__signature__ = own.replace(parameters=parameters)  # type: ignore[attr-defined]
-    job_update.__annotations__ = {each.name: each.annotation for each in parameters}
-    return tuple(like)
-
-
-_OPTIONS = _take_over_options()
+add_job_options(job_update, is_update=True)

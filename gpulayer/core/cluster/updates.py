@@ -29,22 +29,12 @@ from gpulayer.core.cluster.termination import (
 from gpulayer.model.cluster import ClusterState, Job, PastRevision, Replica, Rollout
 from gpulayer.model.event import Event
 from gpulayer.model.features import level_of
-from gpulayer.model.job import JobSpec
+from gpulayer.model.job import OPTIONS, JobSpec
 from gpulayer.model.replica import Assignment, Reason
 
 # Beside those of which something runs still.
 REVISIONS_KEPT = 10
-# The replica's processes never see these fields, so changing them needs no restart.
-_CHANGED_IN_PLACE = (
-    "check",
-    "replicas",
-    "priority",
-    "retry_max_attempts",
-    "on_replica_end",
-    "on_gpu_fault",
-    "lost_after_seconds",
-    "lost_after_silent_seconds",
-)
+_CHANGED_IN_PLACE = tuple(name for name, each in OPTIONS.items() if each.in_place)
 
 
 def update_job(state: ClusterState, command: UpdateJob) -> Applied:

@@ -14,10 +14,26 @@ from gpulayer.model.node import Accelerator, Node
 from gpulayer.model.node_view import NODE_STATES, NodeSeen, Table
 from gpulayer.model.record import Load, ReplicaRecord
 from gpulayer.model.units import MILLI
-from gpulayer.wire.api.bodies import Json, accelerator_to_json, devices_to_json, reason_to_json, share
+from gpulayer.wire.api.job_spec import share
+from gpulayer.wire.api.jobs import devices_to_json, reason_to_json
+from gpulayer.wire.api.node_types import (
+    AcceleratorFields,
+    AwayNodeJson,
+    Block,
+    GpuCount,
+    Holder,
+    LoadPercent,
+    ModelCapacity,
+    NodeCapacity,
+    NodeJson,
+    NodeReplica,
+    NodeStatusJson,
+    ResourcesJson,
+    VersionGroup,
+)
 
 
-def node_to_json(stock: NodeStock) -> Json:
+def node_to_json(stock: NodeStock) -> NodeJson:
     seen, node = stock.seen, stock.node
     has, facts = node.capabilities, seen.facts
     held = _held_by(stock)
@@ -56,8 +72,8 @@ def node_to_json(stock: NodeStock) -> Json:
         "undetected": list(has.undetected),
         "gpus_excluded": has.gpus_excluded,
         "devices": [
-            accelerator_to_json(device)
-            | {
+            {
+                **accelerator_to_json(device),
                 "blocked": node.blocked(device) or None,
                 "share_free": share(stock.idle_milli[device.uuid]),
                 "held_by": held.get(device.uuid, []),
@@ -67,7 +83,28 @@ def node_to_json(stock: NodeStock) -> Json:
     }
 
 
-def blocks_to_json(node: Node) -> list[Json]:
+def accelerator_to_json(device: Accelerator) -> AcceleratorFields:
+    """Describe a device as its node detected it, without its holders."""
+    return {
+        "uuid": device.uuid,
+        "index": device.index,
+        "kind": device.kind,
+        "vendor": device.vendor,
+        "model": device.model,
+        "memory_mib": device.memory_mib,
+        "compute_capability": device.compute_capability or None,
+        "pci_bus_id": device.pci_bus_id or None,
+        "numa_node": device.numa_node,
+        "nvlink_peers": list(device.nvlink_peers),
+        "parent": device.parent or None,
+        "source": device.source,
+        "unhealthy": device.unhealthy or None,
+        "foreign": device.foreign or None,
+        "foreign_share": share(device.foreign_milli),
+    }
+
+
+def blocks_to_json(node: Node) -> list[Block]:
     return [
         {
             "gpu": block.gpu or None,
@@ -81,10 +118,11 @@ def blocks_to_json(node: Node) -> list[Json]:
     ]
 
 
-def node_status(stock: NodeStock) -> Json:
+def node_status(stock: NodeStock) -> NodeStatusJson:
     """All that is known of one node, also what runs there by its own word."""
     seen = stock.seen
-    return node_to_json(stock) | {
+    return {
+        **node_to_json(stock),
         "warnings": list(seen.facts.warnings) if seen.facts is not None else [],
         "replicas": [
             _replica_to_json(attempt, said) for attempt, said in sorted(seen.replicas.items(), key=_name_and_index)
@@ -97,7 +135,7 @@ def _name_and_index(item: tuple[AttemptId, ReplicaRecord]) -> tuple[str, int, in
     return said.job_name, attempt.replica.index, attempt.attempt
 
 
-def _replica_to_json(attempt: AttemptId, said: ReplicaRecord) -> Json:
+def _replica_to_json(attempt: AttemptId, said: ReplicaRecord) -> NodeReplica:
     status = said.status
     return {
         "job": attempt.replica.job,
@@ -124,7 +162,7 @@ def _record_of(seen: NodeSeen) -> str:
     return "earlier" if seen.is_stale else "current"
 
 
-def _load_to_json(load: Load | None) -> Json | None:
+def _load_to_json(load: Load | None) -> LoadPercent | None:
     if load is None:
         return None
     return {
@@ -134,12 +172,17 @@ def _load_to_json(load: Load | None) -> Json | None:
     }
 
 
-def _held_by(stock: NodeStock) -> dict[str, list[Json]]:
-    held: dict[str, list[Json]] = {}
+def _held_by(stock: NodeStock) -> dict[str, list[Holder]]:
+    held: dict[str, list[Holder]] = {}
     for holder in stock.holders:
         replica = holder.assignment.replica
         for part in holder.assignment.devices:
-            told = {"job": replica.job, "name": holder.job_name, "replica": replica.index, "share": share(part.milli)}
+            told: Holder = {
+                "job": replica.job,
+                "name": holder.job_name,
+                "replica": replica.index,
+                "share": share(part.milli),
+            }
             held.setdefault(part.uuid, []).append(told)
     return held
 
@@ -153,7 +196,7 @@ def nodes_by_state(stocks: Iterable[NodeStock]) -> dict[str, int]:
     return {state: counts[state] for state in NODE_STATES if counts[state]}
 
 
-def versions_to_json(table: Table) -> list[Json]:
+def versions_to_json(table: Table) -> list[VersionGroup]:
     """Group the members by the version that they last reported, lowest feature level first."""
     groups: dict[tuple[int, str], list[str]] = {}
     for node in table.nodes.values():
@@ -166,7 +209,7 @@ def versions_to_json(table: Table) -> list[Json]:
     ]
 
 
-def away_to_json(stocks: Iterable[NodeStock]) -> list[Json]:
+def away_to_json(stocks: Iterable[NodeStock]) -> list[AwayNodeJson]:
     """Nodes that should be there and are not alive. One that left took what it had along."""
     return [
         {
@@ -185,7 +228,7 @@ def away_to_json(stocks: Iterable[NodeStock]) -> list[Json]:
 # --- the stock ------------------------------------------------------------------------------------------------------
 
 
-def gpu_stock(stocks: Iterable[NodeStock]) -> list[Json]:
+def gpu_stock(stocks: Iterable[NodeStock]) -> list[GpuCount]:
     """Per model how many there are and how much of them is free; what is unhealthy counts as there and not as free.
     Those on nodes that are not alive are `away` and nothing else."""
     found: dict[str, list[int]] = {}
@@ -203,7 +246,7 @@ def gpu_stock(stocks: Iterable[NodeStock]) -> list[Json]:
     ]
 
 
-def resources_to_json(stocks: Sequence[NodeStock]) -> Json:
+def resources_to_json(stocks: Sequence[NodeStock]) -> ResourcesJson:
     """The stock of the cluster: per model, and per node."""
     stocks = _not_left(stocks)
     # MIG instances carry their profile in their model, so they are a model of their own.
@@ -213,10 +256,7 @@ def resources_to_json(stocks: Sequence[NodeStock]) -> Json:
             kind = (device.model, device.kind, device.vendor, device.memory_mib)
             models.setdefault(kind, []).append((stock, device))
     return {
-        "models": [
-            {"model": model, "kind": kind, "vendor": vendor, "memory_mib": memory_mib} | _stock_of_model(found)
-            for (model, kind, vendor, memory_mib), found in sorted(models.items())
-        ],
+        "models": [_stock_of_model(found) for _, found in sorted(models.items())],
         "nodes": [_stock_of_node(stock) for stock in stocks],
         "away": away_to_json(stocks),
     }
@@ -226,7 +266,7 @@ def _not_left(stocks: Iterable[NodeStock]) -> list[NodeStock]:
     return [stock for stock in stocks if stock.seen.state != "left"]
 
 
-def _stock_of_model(found: Sequence[tuple[NodeStock, Accelerator]]) -> Json:
+def _stock_of_model(found: Sequence[tuple[NodeStock, Accelerator]]) -> ModelCapacity:
     """Each device of a node that is alive counts once: as idle, held (by replicas), foreign, unhealthy, or blocked (it
     is, or its node takes nothing new). What is left of those that somebody holds in part is `share_open`; no whole
     device can be had of it."""
@@ -245,7 +285,12 @@ def _stock_of_model(found: Sequence[tuple[NodeStock, Accelerator]]) -> Json:
         else:
             open_milli += idle_milli
     largest = max(idle_on.values(), default=0)
+    _, first = found[0]
     return {
+        "model": first.model,
+        "kind": first.kind,
+        "vendor": first.vendor,
+        "memory_mib": first.memory_mib,
         "idle": counts["idle"],
         "all": len(found) - counts["away"],
         "held": counts["held"],
@@ -269,7 +314,7 @@ def _use_of(stock: NodeStock, device: Accelerator) -> str:
     return "foreign" if device.foreign else "held"
 
 
-def _stock_of_node(stock: NodeStock) -> Json:
+def _stock_of_node(stock: NodeStock) -> NodeCapacity:
     node = stock.node
     return {
         "name": node.name,

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, cast
 import jsonschema_rs
 import pytest
 
-from gpulayer.api.http.application import make_app
-from gpulayer.api.http.openapi import OPERATIONS, document
+from gpulayer.api.http.application import CLIENT_OPERATIONS as OPERATIONS
+from gpulayer.api.http.application import openapi_document as document
+from gpulayer.api.http.operations import operation as declare
 from gpulayer.model.cluster import ROLES
-from gpulayer.wire.api.bodies import SPEC_KEYS
+from gpulayer.wire.api.job_spec import SPEC_KEYS
 from tests.api.http.test_bad_requests import WRONG_KEYS
 from tests.suite import seed_from
 
@@ -33,13 +34,15 @@ SEED = str(seed_from("GPULAYER_TEST_SCHEMATHESIS_SEED"))
 # --- the document itself ----------------------------------------------------------------------------------------------
 
 
-def test_every_route_is_in_the_document_and_nothing_else() -> None:
-    app = make_app(cast(Any, None), trusted=True)
-    routes = {
-        (method.lower(), route.path) for route in cast(Any, app.routes) for method in route.methods if method != "HEAD"
-    }
-    written = {(method, path) for path, operations in document()["paths"].items() for method in operations}
-    assert routes == written
+def test_an_operation_cannot_be_declared_without_a_role() -> None:
+    with pytest.raises(TypeError, match="role"):
+        declare("GET", "/v1/jobs/{job}/exec")
+
+
+def test_every_operation_has_a_one_line_summary() -> None:
+    for operations in document()["paths"].values():
+        for described in operations.values():
+            assert re.fullmatch(r"[A-Z].+\.", described["summary"]), described["operationId"]
 
 
 def test_every_operation_has_a_name_of_its_own() -> None:
@@ -221,8 +224,8 @@ def test_every_operation_needs_the_role_that_the_document_says(daemon: Daemon) -
         path = with_values(operation.path)
         for role in ("", *ROLES):
             # Words that are wrong, so that nothing happens to whoever may do it.
-            answer = daemon.ask(operation.method.upper(), f"{path}?wrong=1", role=role)
-            is_open = operation.role is None
+            answer = daemon.ask(operation.method, f"{path}?wrong=1", role=role)
+            is_open = operation.role == "public"
             allowed = is_open or (role and ROLES.index(role) <= ROLES.index(cast(Any, operation.role)))
             expected = {200, 400, 404} if allowed else {403} if role else {401}
             assert answer.status in expected, (operation.id, role, answer)
@@ -237,11 +240,13 @@ def test_the_parameters_of_each_operation_are_those_that_it_takes(daemon: Daemon
             continue
         path = operation.path.replace("{job}", job).replace("{token_id}", "t-none")
         body = {"command": ["true"]} if operation.id == "submit" else None
-        answer = daemon.ask(operation.method.upper(), f"{path}?qqqqqqqq=1", body)
+        answer = daemon.ask(operation.method, f"{path}?qqqqqqqq=1", body)
         assert answer.status == 400, (operation.id, answer)
-        hint = answer.json["hint"]
-        known = hint.removeprefix("known here: ").split(", ") if hint.startswith("known here") else []
-        assert sorted(operation.query) == known, operation.id
+        assert answer.json["field"] == "qqqqqqqq"
+        for parameter in document()["paths"][operation.path][operation.method.lower()].get("parameters", ()):
+            if parameter["in"] == "query":
+                answer = daemon.ask(operation.method, f"{path}?{parameter['name']}=%3F&qqqqqqqq=1", body)
+                assert answer.json["field"] in ("qqqqqqqq", "stale"), (operation.id, parameter["name"])
 
 
 GOOD_BODIES: list[Json] = [

@@ -10,7 +10,7 @@ from gpulayer.core.placement.capacity import NodeStock, make_stock
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.node_view import NodeSeen, NodeState
-from gpulayer.wire.api.bodies import Json
+from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.nodes import away_to_json, gpu_stock, node_to_json, nodes_by_state
 
 

@@ -25,7 +25,7 @@ from gpulayer.node.rpc import peer_http
 from gpulayer.node.rpc.peer_http import BulkRequests
 from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.process.replica_logs import LogReader
-from gpulayer.wire.api.bodies import BODY_BYTES_MAX
+from gpulayer.wire.api.fields import BODY_BYTES_MAX
 from gpulayer.wire.peer.messages import RequestHead, ResponseHead, ResponsePart
 from tests.node.nodes import ANSWER_SECONDS_MAX, Node, lines_of, running
 

@@ -22,7 +22,8 @@ from gpulayer.model.errors import (
     Unreachable,
 )
 from gpulayer.model.job import JobSpec, Requirements, sorted_pairs
-from gpulayer.wire.api import bodies
+from gpulayer.wire.api import errors, fields, job_spec
+from tests.wording import pin
 
 text = st.text(st.characters(exclude_categories=("Cs",), exclude_characters="\0"), max_size=20)
 names = st.text(string.ascii_lowercase + string.digits + "-", min_size=1, max_size=63)
@@ -95,12 +96,12 @@ def refusal(call: Callable[[], object]) -> InvalidRequest | None:
 
 @given(specs())
 def test_a_specification_survives_the_way_there_and_back(spec: JobSpec) -> None:
-    sent = bodies.dump(bodies.spec_to_json(spec))
-    asked = bodies.parse_submit(sent)
+    sent = fields.dump(job_spec.spec_to_json(spec))
+    asked = job_spec.parse_submit(sent)
     assert asked.spec == spec
     assert not asked.name_is_derived
-    assert bodies.spec_from_json(json.loads(sent)) == spec
-    assert set(bodies.spec_to_json(spec)) == set(bodies.SPEC_KEYS)
+    assert job_spec.spec_from_json(json.loads(sent)) == spec
+    assert set(job_spec.spec_to_json(spec)) == set(job_spec.SPEC_KEYS)
 
 
 json_values = st.recursive(
@@ -110,21 +111,21 @@ json_values = st.recursive(
 )
 
 
-@given(st.dictionaries(st.sampled_from(bodies.SPEC_KEYS) | st.text(max_size=8), json_values, max_size=6))
+@given(st.dictionaries(st.sampled_from(job_spec.SPEC_KEYS) | st.text(max_size=8), json_values, max_size=6))
 def test_whatever_is_sent_is_a_specification_or_refused_in_words(document: dict[str, object]) -> None:
-    error = refusal(lambda: bodies.parse_submit(json.dumps(document).encode()))
+    error = refusal(lambda: job_spec.parse_submit(json.dumps(document).encode()))
     if error is not None:
         assert error.message
         assert error.hint
         assert len(error.message) < 1000
-        bodies.dump(bodies.error_to_json(error)).decode()
+        fields.dump(errors.error_to_json(error)).decode()
 
 
 @given(st.binary(max_size=200))
 def test_any_bytes_are_json_or_refused_in_words(body: bytes) -> None:
-    error = refusal(lambda: bodies.parse_json(body))
+    error = refusal(lambda: fields.parse_json(body))
     if error is None:
-        assert bodies.parse_json(body) == json.loads(body)
+        assert fields.parse_json(body) == json.loads(body)
     else:
         assert error.hint
 
@@ -133,7 +134,7 @@ def test_any_bytes_are_json_or_refused_in_words(body: bytes) -> None:
 def test_what_is_read_is_what_was_written(document: object) -> None:
     try:
         body = json.dumps(document, allow_nan=False).encode()
-        assert bodies.parse_json(body) == document
+        assert fields.parse_json(body) == document
     except (ValueError, InvalidRequest):
         pass  # a number out of range
 
@@ -143,11 +144,11 @@ def nested(levels: int) -> bytes:
 
 
 def test_the_depth_is_counted_in_levels_and_not_in_brackets() -> None:
-    bodies.parse_json(nested(32))
-    bodies.parse_json(b"[" + b"[]," * 10_000 + b'"' + b"[" * 1000 + b'"]')
+    fields.parse_json(nested(32))
+    fields.parse_json(b"[" + b"[]," * 10_000 + b'"' + b"[" * 1000 + b'"]')
     for body in (nested(33), b'{"a":' * 33 + b"1" + b"}" * 33, b"[1," + nested(32) + b"]"):
         with pytest.raises(InvalidRequest, match="levels"):
-            bodies.parse_json(body)
+            fields.parse_json(body)
 
 
 @pytest.mark.parametrize(
@@ -165,7 +166,7 @@ def test_the_depth_is_counted_in_levels_and_not_in_brackets() -> None:
 def test_the_largest_hostile_bodies_are_refused_in_no_time(body: bytes) -> None:
     started = time.process_time()
     with pytest.raises(InvalidRequest):
-        bodies.parse_json(body)
+        fields.parse_json(body)
     assert time.process_time() - started < 1
 
 
@@ -173,45 +174,45 @@ def test_a_hundred_mebibytes_are_not_looked_at() -> None:
     body = b"[" * (100 * 2**20)
     started = time.process_time()
     with pytest.raises(InvalidRequest) as caught:
-        bodies.parse_json(body)
+        fields.parse_json(body)
     assert caught.value.code == "too_large"
     assert time.process_time() - started < 0.1
 
 
 def test_a_batch_has_no_port_and_is_not_retried_unless_asked_for() -> None:
-    spec = bodies.parse_submit(b'{"command": ["python", "train.py"]}').spec
+    spec = job_spec.parse_submit(b'{"command": ["python", "train.py"]}').spec
     assert (spec.kind, spec.port, spec.restart, spec.retry_max_attempts) == ("batch", False, "never", 0)
-    spec = bodies.parse_submit(b'{"kind": "service", "command": ["a"]}').spec
+    spec = job_spec.parse_submit(b'{"kind": "service", "command": ["a"]}').spec
     assert (spec.port, spec.restart, spec.retry_max_attempts) == (True, "always", 10)
 
 
 def test_a_name_is_made_from_the_command_where_none_is_given() -> None:
-    asked = bodies.parse_submit(b'{"command": ["python", "train.py"]}')
+    asked = job_spec.parse_submit(b'{"command": ["python", "train.py"]}')
     assert (asked.spec.name, asked.name_is_derived) == ("train", True)
-    asked = bodies.parse_submit(b'{"command": ["python", "train.py"], "name": "mine"}')
+    asked = job_spec.parse_submit(b'{"command": ["python", "train.py"], "name": "mine"}')
     assert (asked.spec.name, asked.name_is_derived) == ("mine", False)
 
 
 def test_equal_requests_have_equal_digests_however_they_are_written() -> None:
-    one = bodies.parse_submit(b'{"command":["a"],"gpus":1,"gpu_model":"X"}')
-    same = bodies.parse_submit(b' {"gpu_model": ["X"], "gpus": 1.0, "command": ["a"], "vendor": null}')
-    other = bodies.parse_submit(b'{"command":["a"],"gpus":2,"gpu_model":"X"}')
+    one = job_spec.parse_submit(b'{"command":["a"],"gpus":1,"gpu_model":"X"}')
+    same = job_spec.parse_submit(b' {"gpu_model": ["X"], "gpus": 1.0, "command": ["a"], "vendor": null}')
+    other = job_spec.parse_submit(b'{"command":["a"],"gpus":2,"gpu_model":"X"}')
     assert one.digest == same.digest
     assert one.digest != other.digest
 
 
 def test_a_long_value_is_shown_short() -> None:
     with pytest.raises(InvalidRequest) as caught:
-        bodies.parse_submit(json.dumps({"command": ["a"], "stop_signal": "x" * 10_000}).encode())
+        job_spec.parse_submit(json.dumps({"command": ["a"], "stop_signal": "x" * 10_000}).encode())
     assert len(caught.value.message) < 150
 
 
 @pytest.mark.parametrize("kind", sorted(BY_CODE.values(), key=lambda kind: kind.__name__))
 def test_an_error_is_of_the_same_class_on_the_other_side(kind: type[GpulayerError]) -> None:
-    error = kind("what happened", hint="what to do")
-    found = bodies.error_from_json(bodies.error_to_json(error), bodies.status_of(error))
+    error = kind("what happened", hint="what to do", field="gpus")
+    found = errors.error_from_json(errors.error_to_json(error), errors.status_of(error))
     assert type(found) is kind
-    assert (found.code, found.message, found.hint) == (error.code, "what happened", "what to do")
+    assert (found.code, found.message, found.hint, found.field) == (error.code, "what happened", "what to do", "gpus")
 
 
 @pytest.mark.parametrize(
@@ -230,7 +231,7 @@ def test_an_error_is_of_the_same_class_on_the_other_side(kind: type[GpulayerErro
 def test_a_code_without_a_class_of_its_own_goes_by_the_status(
     status: int, code: str | None, kind: type[GpulayerError]
 ) -> None:
-    found = bodies.error_from_json({"code": code, "message": "m"}, status)
+    found = errors.error_from_json({"code": code, "message": "m"}, status)
     assert type(found) is kind
     if code:
         assert found.code == code
@@ -238,18 +239,18 @@ def test_a_code_without_a_class_of_its_own_goes_by_the_status(
 
 @given(json_values, st.integers(100, 599))
 def test_whatever_a_proxy_answers_is_an_error_in_words(document: object, status: int) -> None:
-    assert bodies.error_from_json(document, status).message
+    assert errors.error_from_json(document, status).message
 
 
 def test_what_answers_without_a_word_of_gpulayer_is_taken_for_something_else() -> None:
     """Of a proxy's 404 it was said that "the node" had answered so."""
-    error = bodies.error_from_json(None, 404)
-    assert "is no gpulayer: status 404" in error.message
-    assert "7450" in error.hint
+    error = errors.error_from_json(None, 404)
+    assert error.code == "not_found"
+    pin(error)
 
 
 @pytest.mark.parametrize("patterns", [["x" * 129], ["x"] * 33])
 def test_model_patterns_are_bounded(patterns: list[str]) -> None:
     """Each is compared with every model, whenever somebody asks why the job waits."""
     with pytest.raises(InvalidRequest, match="gpu_model"):
-        bodies.parse_submit(json.dumps({"command": ["a"], "gpus": 1, "gpu_model": patterns}).encode())
+        job_spec.parse_submit(json.dumps({"command": ["a"], "gpus": 1, "gpu_model": patterns}).encode())

@@ -1,0 +1,218 @@
+"""The JSON Schemas of a job specification, derived from the option declarations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import assert_never
+
+from gpulayer.model import check
+from gpulayer.model.ids import NAME_PATTERN
+from gpulayer.model.job import (
+    GPU_MODEL_CHARS_MAX,
+    GPU_MODELS_MAX,
+    OPTIONS,
+    STRING_BYTES_MAX,
+    TOGETHER_MAX,
+    VOLUMES_MAX,
+    JobKind,
+)
+from gpulayer.model.node import ACCELERATOR_KINDS
+from gpulayer.model.options import Option
+from gpulayer.model.versions import CAPABILITY_PATTERN, RANGE_PATTERN
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.schema import or_null, ref, without_none
+
+
+def record(**keys: Json) -> Json:
+    return {"type": "object", "required": list(keys), "properties": keys}
+
+
+def closed(required: Iterable[str], **keys: Json) -> Json:
+    return without_none(type="object", required=list(required) or None, properties=keys, additionalProperties=False)
+
+
+def array(of: Json, **bounds: object) -> Json:
+    return {"type": "array", "items": of, **bounds}
+
+
+def pairs(of: Json, **bounds: object) -> Json:
+    return {"type": "object", "additionalProperties": of, **bounds}
+
+
+def text(description: str | None = None, **bounds: object) -> Json:
+    return without_none(type="string", description=description, **bounds)
+
+
+def one_of(values: Iterable[str], description: str | None = None) -> Json:
+    return text(description, enum=list(values))
+
+
+def whole(least: int, most: int | None = None, description: str | None = None) -> Json:
+    return without_none(type="integer", description=description, minimum=least, maximum=most)
+
+
+def number(description: str | None = None, **bounds: object) -> Json:
+    return without_none(type="number", description=description, **bounds)
+
+
+# No program can be given a NUL byte.
+_WORD = text(pattern=r"^[^\u0000]*$", maxLength=STRING_BYTES_MAX)
+_NAME = text(pattern=f"^{NAME_PATTERN.pattern}$")
+# Whitespace is what Python's str.isspace accepts.
+_VARIABLE = r"^(?!GPULAYER_|(?:NOTIFY_SOCKET|WATCHDOG_PID|WATCHDOG_USEC)$)[^=\s\u0000\u001c-\u001f\u0085]+$"
+_UNITS = {"seconds": " In seconds.", "size": " In MiB."}
+_CHECK_SECONDS = number("Seconds.", minimum=check.SECONDS_MIN, maximum=check.SECONDS_MAX)
+_CHECK: dict[str, Json] = {
+    "path": or_null(
+        text("The path of an HTTP check.", pattern=f"^{check.PATH_PATTERN}$", maxLength=check.PATH_CHARS_MAX)
+    ),
+    "method": or_null(one_of(check.METHODS, "Default: GET, or POST with a body.")),
+    "body": or_null(text("Not with GET or HEAD.", maxLength=check.TEXT_CHARS_MAX)),
+    "headers": or_null(
+        array(
+            text("Name: value", pattern=f"^{check.HEADER_PATTERN}$", maxLength=check.HEADER_CHARS_MAX),
+            maxItems=check.HEADERS_MAX,
+        )
+    ),
+    "status": or_null(text("The statuses that pass. Default: 200-399.", pattern=f"^{check.STATUS_PATTERN}$")),
+    "command": or_null(
+        text("A command for sh -c, instead of a path.", pattern=r"^[^\u0000]+$", maxLength=check.TEXT_CHARS_MAX)
+    ),
+    "interval_seconds": or_null(_CHECK_SECONDS) | {"default": 5},
+    "timeout_seconds": or_null(_CHECK_SECONDS) | {"default": 10},
+    "unready_after": or_null(whole(1, check.FAILURES_MAX, "Consecutive failures.")) | {"default": 3},
+    "restart_after": or_null(whole(0, check.FAILURES_MAX, "Consecutive failures: at least unready_after, or 0: never."))
+    | {"default": 6},
+}
+_HTTP_OR_COMMAND: list[Json] = [
+    {"title": "HTTP", "required": ["path"], "properties": {"path": text(), "command": {"type": "null"}}},
+    {"title": "command", "required": ["command"], "properties": {"command": text(), "path": {"type": "null"}}},
+]
+_WITH_OR_WITHOUT_GPUS: list[Json] = [
+    {
+        "title": "without GPUs",
+        "properties": {
+            "gpus": {"const": 0},
+            "accelerator": {"enum": [None, "cpu"]},
+            "gpu_model": {"enum": [None, []]},
+            "gpu_memory_mib": {"enum": [None, 0]},
+            "vendor": {"enum": [None, ""]},
+            "compute_capability": {"enum": [None]},
+            "driver": {"enum": [None]},
+            "cuda": {"enum": [None]},
+            "rocm": {"enum": [None]},
+        },
+    },
+    {
+        "title": "with GPUs",
+        "required": ["gpus"],
+        "properties": {
+            "gpus": {"exclusiveMinimum": 0},
+            "accelerator": {"enum": [None, *(kind for kind in ACCELERATOR_KINDS if kind != "cpu")]},
+        },
+    },
+]
+_ALONE_OR_TOGETHER: list[Json] = [
+    {"title": "placed independently", "properties": {"on_worker_loss": {"const": "replica"}}},
+    {"title": "start together", "properties": {"replicas": {"maximum": TOGETHER_MAX}}},
+]
+
+
+def _accepted(option: Option) -> Json:
+    """Return the schema of the values that a request may have."""
+    match option.kind:
+        case "text":
+            return text()
+        case "name":
+            return _NAME
+        case "choice" | "signal":
+            return one_of(option.choices)
+        case "flag":
+            return {"type": "boolean"}
+        case "count" | "retry" | "size":
+            return whole(int(option.least), int(option.most))
+        case "seconds":
+            return number(minimum=option.least, maximum=option.most)
+        case "gpus":
+            return {"anyOf": [whole(0, 1024), number(minimum=0, maximum=1, multipleOf=0.001)]}
+        case "cpus":
+            return number(minimum=0, maximum=100_000, multipleOf=0.001)
+        case "version" | "capability":
+            return text(pattern=f"^{RANGE_PATTERN if option.kind == 'version' else CAPABILITY_PATTERN}$")
+        case "command":
+            return array(_WORD, minItems=1, prefixItems=[_WORD | {"minLength": 1}])
+        case "directory":
+            return text(pattern=r"^/[^\u0000]*$")
+        case "patterns":
+            pattern = text(minLength=1, maxLength=GPU_MODEL_CHARS_MAX)
+            return {"anyOf": [pattern, array(pattern, maxItems=GPU_MODELS_MAX), {"type": "null"}]}
+        case "names":
+            return array(_NAME, maxItems=VOLUMES_MAX)
+        case "labels":
+            return pairs(text())
+        case "env":
+            return pairs(_WORD, propertyNames={"pattern": _VARIABLE, "maxLength": STRING_BYTES_MAX})
+        case "check":
+            return ref("Check")
+        case _:
+            assert_never(option.kind)
+
+
+def _property(option: Option, kind: JobKind) -> Json:
+    default = option.default_for(kind)
+    if kind == "batch" and option.service_only:
+        return (
+            {"type": "null"}
+            if default is None
+            else {"enum": [default, None]}
+            if option.nullable
+            else {"const": default}
+        )
+    schema = _accepted(option)
+    if option.nullable and "anyOf" not in schema:
+        schema = or_null(schema)
+    has_default = option.kind in ("choice", "signal", "flag", "count", "seconds", "gpus") and default is not None
+    default_text = f" Default: {option.default_text}." if option.default_text and not has_default else ""
+    described = {"description": option.help + _UNITS.get(option.kind, "") + default_text}
+    return schema | described | ({"default": default} if has_default else {})
+
+
+def _returned(option: Option) -> Json:
+    """Return the schema of an option in a response. It has no upper bounds, which a later version may raise."""
+    match option.kind:
+        case "choice" | "signal" | "flag":
+            schema = _accepted(option)
+        case "count" | "retry" | "size":
+            schema = whole(int(option.least), 100 if option.attribute == "priority" else None)
+        case "seconds" | "cpus":
+            schema = number()
+        case "gpus":
+            schema = number(minimum=0)
+        case "command" | "patterns" | "names":
+            schema = array(text())
+        case "labels" | "env":
+            schema = pairs(text())
+        case "check":
+            schema = record(**_CHECK)
+        case _:
+            schema = text()
+    return or_null(schema) if option.default in (None, "") else schema
+
+
+def _request(kind: JobKind, required: list[str], kind_schema: Json) -> Json:
+    properties = {each.json: _property(each, kind) for each in OPTIONS.values()}
+    return closed(required, kind=kind_schema, **properties) | {"anyOf": _WITH_OR_WITHOUT_GPUS}
+
+
+JOB_SCHEMAS: dict[str, Json] = {
+    "Specification": {"oneOf": [ref("Service"), ref("Batch")]},
+    "Service": _request("service", ["kind", "command"], {"const": "service"})
+    | {"allOf": [{"anyOf": _ALONE_OR_TOGETHER}]},
+    "Batch": _request("batch", ["command"], {"const": "batch", "default": "batch"}),
+    "Check": closed((), **_CHECK) | {"anyOf": _HTTP_OR_COMMAND},
+    "SpecificationInForce": record(
+        kind=one_of(("service", "batch")),
+        **{each.json: _returned(each) for each in OPTIONS.values()},
+        revision=whole(1),
+    ),
+}

@@ -1,0 +1,119 @@
+"""Declare an API operation once, on its handler. The router and the OpenAPI document are derived from the declarations.
+
+    @operation("POST", "/v1/jobs/{job}/scale", role="submit", status=202, errors=(404, 409))
+    async def scale(request: Request, body: ScaleBody) -> ScaledJson:
+        '''Change a service's number of replicas.'''
+
+The handler's name is the operation id, and the first line of its docstring is the summary. Its optional `query` and
+`body` parameters are Structs, parsed before it is called. Its return type is the JSON response. A handler that returns
+a Response declares `responses` itself.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Literal, TypeAlias, get_type_hints
+
+from msgspec import Struct
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import compile_path
+
+from gpulayer.api.http.request_context import body_of, json_response
+from gpulayer.model.cluster import Role
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.request_structs import NothingBody, parse_body, parse_query
+
+Access: TypeAlias = Role | Literal["public", "peer"]
+"""The least role of a token. `public` needs no token, and `peer` is only for other nodes."""
+ServedBy: TypeAlias = Literal[
+    "leader",  # other nodes forward the request
+    "any_node",  # from its own knowledge, without the log
+    "log_replica",  # any node with the log, once that is current; at once with ?stale=ok
+    "leader_unless_stale",  # needs replica statuses, which the leader learns first (docs/decisions/0028)
+    "leader_if_any",  # without a leader, the receiving node responds with what it knows
+]
+Handler: TypeAlias = Callable[..., Awaitable[Any]]
+
+
+class Content(Struct, frozen=True, kw_only=True):
+    """The forms that one response can take."""
+
+    json: Any = None
+    """The type of a JSON body, or a tuple of alternatives."""
+    stream: Any = None
+    """The type of each document of an NDJSON or SSE stream."""
+    text: str = ""
+    """The media type of a text body."""
+    headers: tuple[str, ...] = ()
+    description: str = ""
+
+
+@dataclass(frozen=True)
+class Operation:
+    method: Literal["GET", "POST", "DELETE"]
+    path: str
+    role: Access
+    handler: Handler
+    served_by: ServedBy = "leader"
+    status: int = 200
+    responses: Mapping[int, Content] = field(default_factory=dict)
+    errors: tuple[int, ...] = ()
+    """Error statuses in addition to those that any request may get."""
+    headers: Mapping[str, Json] = field(default_factory=dict)
+    """The schemas of the request headers that the handler reads."""
+    raw_body: str = ""
+    """The name of the body's schema, if the handler parses the body itself."""
+    ignores_query: bool = False
+
+    @property
+    def id(self) -> str:
+        return self.handler.__name__
+
+    @property
+    def allows_stale(self) -> bool:
+        return self.served_by in ("log_replica", "leader_unless_stale")
+
+    @cached_property
+    def types(self) -> Mapping[str, Any]:
+        """The handler's `query`, `body` and `return` types."""
+        has_body = self.method == "POST" and not self.raw_body
+        return {"query": NothingBody, "body": NothingBody if has_body else None, **self._hints}
+
+    @cached_property
+    def _hints(self) -> Mapping[str, Any]:
+        return get_type_hints(self.handler, include_extras=True)
+
+    @cached_property
+    def _pattern(self) -> re.Pattern[str]:
+        return compile_path(self.path)[0]
+
+    def match(self, path: str) -> dict[str, str] | None:
+        """Return the path parameters, or None if this operation has another path."""
+        found = self._pattern.match(path)
+        return None if found is None else found.groupdict()
+
+    async def respond(self, request: Request) -> Response:
+        """Parse the request, call the handler and encode its result."""
+        parsed = {}
+        if not self.ignores_query:
+            pairs = [pair for pair in request.query_params.multi_items() if pair[0] != "stale" or not self.allows_stale]
+            parsed["query"] = parse_query(self.types["query"], pairs)
+        if self.types["body"] is not None:
+            parsed["body"] = parse_body(self.types["body"], body_of(request))
+        result = await self.handler(request, **{name: parsed[name] for name in parsed if name in self._hints})
+        return result if isinstance(result, Response) else json_response(result, self.status)
+
+
+def operation(
+    method: Literal["GET", "POST", "DELETE"], path: str, *, role: Access, **details: Any
+) -> Callable[[Handler], Operation]:
+    """Declare a handler as an operation. `details` are further fields of Operation."""
+    return lambda handler: Operation(method, path, role, handler, **details)
+
+
+def operations_in(*modules: object) -> tuple[Operation, ...]:
+    return tuple(each for module in modules for each in vars(module).values() if isinstance(each, Operation))

@@ -1,0 +1,227 @@
+"""Explain where a job's replicas are placed, or would be, and why other nodes refuse them."""
+
+from collections.abc import Iterable, Mapping
+from typing import Annotated, TypedDict
+
+from msgspec import Struct
+from msgspec.structs import replace
+from starlette.requests import Request
+
+from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import (
+    moment_of,
+)
+from gpulayer.api.remote.replica_owner import Details
+from gpulayer.core.placement.plan import ReplicaExplained, Verdict
+from gpulayer.core.placement.refusal import code_of, summary
+from gpulayer.core.placement.refusal import explain as explain_refusal
+from gpulayer.core.placement.score import read, told
+from gpulayer.core.views.hints import beside_explanation
+from gpulayer.core.views.job_status import ReplicaView
+from gpulayer.core.views.resolve import resolve_job_or_replica
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+from gpulayer.model.job import JobSpec
+from gpulayer.model.replica import Reason, ReplicaState
+from gpulayer.model.units import MILLI
+from gpulayer.wire.api.jobs import HeldDevice, JobState, Named, ReasonJson, devices_to_json, reason_to_json
+from gpulayer.wire.api.schema import Count, doc
+
+# Each replay recomputes a plan from a state that may be a thousand log entries old.
+REPLAYED_MAX = 8
+
+
+class _Query(Struct, frozen=True):
+    then: Annotated[bool, doc("Also replay the decisions that placed the replicas.")] = False
+
+
+class _Refusal(TypedDict):
+    node: str
+    code: str
+    text: str
+
+
+class _Placement(TypedDict):
+    index: Count
+    node: str | None
+    devices: list[HeldDevice]
+    refusals: list[_Refusal]
+
+
+class DryRunJson(TypedDict):
+    fits: bool
+    replicas: list[_Placement]
+    summary: str
+    warning: ReasonJson | None
+
+
+class _Step(TypedDict):
+    ago_seconds: float
+    text: str
+
+
+class _Alternative(TypedDict):
+    node: str
+    price: float
+
+
+class _Choice(TypedDict):
+    price: Annotated[float, doc("The placement score: its cost to other jobs, in GPUs. Lower is better.")]
+    text: str
+    next_best: list[_Alternative]
+
+
+class _Explained(_Placement):
+    state: ReplicaState
+    reason: ReasonJson | None
+    why: list[str]
+    history: list[_Step]
+    choice: Annotated[_Choice | None, doc("The scores at the time of placement.")]
+    then: Annotated[list[_Refusal] | None, doc("With `then`: the refusals at that time, unless the log was compacted.")]
+
+
+class ExplanationJson(Named):
+    state: JobState
+    reason: ReasonJson | None
+    replicas: list[_Explained]
+
+
+def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
+    """Return where the job would be placed now, without changing anything."""
+    state = node.state
+    job = Job(
+        id=JobId("j-dry-run"),
+        name=spec.name,
+        revision=1,
+        spec=spec,
+        submitted_at_utc=node.now_utc(),
+        submitted_at_index=state.index + 1,
+        replicas=tuple(Replica(index=index) for index in range(spec.replicas)),
+    )
+    explained = node.planner.explain(state, job, node.placeable())
+    refused = [
+        verdict.refusal
+        for each in explained
+        if each.node is None
+        for verdict in each.verdicts
+        if verdict.refusal is not None
+    ]
+    fits = all(each.node is not None for each in explained)
+    if fits:
+        names = sorted({_node_name(state, each.node) for each in explained})
+        said = f"fits now: {len(explained)} on {', '.join(names[:5])}" + (" and others" if len(names) > 5 else "")
+    else:
+        waiting = sum(each.node is None for each in explained)
+        said = f"{waiting} of {len(explained)} would wait: {summary(refused)}"
+    return {
+        "fits": fits,
+        "replicas": [
+            {
+                "index": each.replica,
+                "node": _node_name(state, each.node) or None,
+                "devices": devices_to_json(each.devices),
+                "refusals": _refusals(each.verdicts),
+            }
+            for each in explained
+        ],
+        "summary": said,
+        "warning": _reason_beside_explanation(node.planner.obstacle(node.observed_state, spec)),
+    }
+
+
+@operation("GET", "/v1/jobs/{job}/explain", role="read", served_by="leader_unless_stale", errors=(404,))
+async def explain(request: Request, query: _Query) -> ExplanationJson:
+    """Explain each replica's placement and state, with every node's verdict."""
+    moment = moment_of(request)
+    job, index = resolve_job_or_replica(moment.state, request.path_params["job"])
+    view = moment.view(job)
+    explained = {each.replica: each for each in moment.node.planner.explain(moment.state, job, moment.node.placeable())}
+    chosen = [replica for replica in view.replicas if index in (None, replica.index)]
+    placed = {
+        AttemptId(ReplicaId(job.id, replica.index), replica.attempt): replica for replica in chosen if replica.attempt
+    }
+    details = await moment.owners.details(
+        {attempt: (replica.node_id or moment.node.node_id, None) for attempt, replica in placed.items()}
+    )
+    history = {attempt.replica.index: _history(each) for attempt, each in details.items()}
+    then = {}
+    for attempt in list(placed)[:REPLAYED_MAX] if query.then else ():
+        verdicts = await moment.node.when_placed(attempt)
+        then[attempt.replica.index] = None if verdicts is None else _refusals(verdicts)
+    replicas: list[_Explained] = [
+        {
+            "index": replica.index,
+            "state": replica.state,
+            "reason": _reason_beside_explanation(replica.reason),
+            "node": replica.node or None,
+            "devices": devices_to_json(replica.devices),
+            "why": list(_why(replica, explained.get(replica.index))),
+            "refusals": _refusals(explained[replica.index].verdicts) if replica.index in explained else [],
+            "history": history.get(replica.index, []),
+            "choice": _choice(job.replicas[replica.index], moment.node_names),
+            "then": then.get(replica.index),
+        }
+        for replica in chosen
+    ]
+    return {
+        "id": job.id,
+        "name": job.name,
+        "state": view.state,
+        "reason": _reason_beside_explanation(view.reason),
+        "replicas": replicas,
+    }
+
+
+def _reason_beside_explanation(reason: Reason | None) -> ReasonJson | None:
+    return reason_to_json(replace(reason, hint=beside_explanation(reason.hint)) if reason is not None else None)
+
+
+def _history(details: Details) -> list[_Step]:
+    told = details.history or (((0.0, details.missing),) if details.missing else ())
+    return [{"ago_seconds": round(ago, 3), "text": text} for ago, text in told]
+
+
+def _why(replica: ReplicaView, explained: ReplicaExplained | None) -> Iterable[str]:
+    """Describe where the replica is or would be placed, and what happens next."""
+    if explained is None:
+        yield f"ended{f' on {replica.node}' if replica.node else ''}"
+    elif explained.is_placed:
+        held = ", ".join(device.uuid for device in explained.devices)
+        yield f"placed on {replica.node}" + (f" with {held}" if held else "")
+    elif explained.node is None:
+        yield "waiting: no node can take it now"
+    else:
+        yield "about to be placed"
+    if explained is not None:
+        fitting = [verdict.node_name for verdict in explained.verdicts if verdict.refusal is None]
+        scores = [each.score for each in explained.verdicts if each.node == explained.node and each.score is not None]
+        if not explained.is_placed:  # otherwise `choice` has the score at the time of placement
+            yield from (told(score) for score in scores)
+        if fitting:
+            yield f"fits on {', '.join(fitting[:5])}" + (f" and {len(fitting) - 5} more" if len(fitting) > 5 else "")
+    if replica.warning is not None:
+        yield replica.warning.text
+    if replica.next:
+        yield replica.next
+
+
+def _choice(replica: Replica, names: Mapping[NodeId, str]) -> _Choice | None:
+    """Return the scores that the leader compared when it placed the current attempt."""
+    if not replica.weighed or replica.assignment is None or replica.assignment.attempt != replica.attempts:
+        return None
+    score, next_best = read(replica.weighed)
+    others: list[_Alternative] = [{"node": names.get(node, node), "price": milli / MILLI} for node, milli in next_best]
+    return {"price": score.loss_milli / MILLI, "text": told(score), "next_best": others}
+
+
+def _refusals(verdicts: Iterable[Verdict]) -> list[_Refusal]:
+    return [
+        {"node": verdict.node_name, "code": code_of(verdict.refusal), "text": explain_refusal(verdict.refusal)}
+        for verdict in verdicts
+        if verdict.refusal is not None
+    ]
+
+
+def _node_name(state: ClusterState, node_id: object) -> str:
+    return next((node.name for node in state.nodes.values() if node.id == node_id), "")

@@ -1,0 +1,114 @@
+"""Read a job from a TOML file. Its keys are the names of the command-line options."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from gpulayer.cli.check_options import options_of_table, without_replaced
+from gpulayer.cli.job_options import FLAGS, read_text
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.wire.api.fields import nearest
+
+_NOT_OF_THE_JOB = ("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir")
+_TEXT = ((str,), "text in quotes")
+_WHOLE = ((int,), "a whole number")
+# The TOML types that each kind of option takes. Nothing is guessed: `replicas = "2"` is refused.
+_TYPES_OF_KIND: Mapping[str, tuple[tuple[type, ...], str]] = {
+    "flag": ((bool,), "true or false"),
+    "count": _WHOLE,
+    "retry": _WHOLE,
+    "gpus": ((int, float), "a number"),
+    "cpus": ((int, float), "a number"),
+    "patterns": ((str, list), "a pattern, or an array of them"),
+    "names": ((str, list), "a name, or an array of them"),
+    "labels": ((str, list, dict), 'a table, or an array like ["zone=a"]'),
+    "env": ((dict, list), 'a table, or an array like ["K=V"]'),
+}
+# A file may also use the Python name of these options: `labels`, `volumes`, and `port` for the opposite of `no_port`.
+_ALIASES = {
+    flag.option.python: key
+    for key, flag in FLAGS.items()
+    if flag.option.kind in ("flag", "labels", "names") and flag.option.python != key
+}
+_TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TEXT) for key in (*FLAGS, *_ALIASES)} | {
+    "command": ((list,), 'an array of words, like ["python", "train.py"]'),
+    "service": _TYPES_OF_KIND["flag"],
+    "env_file": ((str, list), "a path, or an array of them"),
+    "check": ((str, dict), "a path, or a table"),
+    "check_header": ((str, list, dict), 'a table, or an array like ["Name: value"]'),
+    "check_status": ((str, int), 'a status, or a range like "200-299"'),
+    "check_command": ((str, list), "a shell command, or an array of words"),
+    "unready_after": _WHOLE,
+    "restart_after": _WHOLE,
+}
+_LISTS = (
+    "command",
+    *(key for key, flag in FLAGS.items() if flag.option.kind in ("patterns", "names", "labels", "env")),
+)
+
+
+def with_file(path: str, flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the file's keys, overridden by `flags`. Variables and labels are overridden one name at a time."""
+    from_file = _read(path)
+    merged = without_replaced(from_file, flags) | dict(flags)
+    for key in from_file.keys() & flags.keys() & FLAGS.keys():
+        if FLAGS[key].option.kind in ("env", "labels"):
+            merged[key] = [*from_file[key], *flags[key]]
+    return merged
+
+
+def _read(path: str) -> dict[str, Any]:
+    import tomllib
+
+    try:
+        table = tomllib.loads(read_text(path, "file"))
+    except tomllib.TOMLDecodeError as error:
+        raise InvalidRequest(f"{path} is not TOML: {error}", hint="fix that line") from error
+    keys: dict[str, Any] = {}
+    for written, value in table.items():
+        key = written.replace("-", "_")
+        if key in _NOT_OF_THE_JOB:
+            hint = f"it is for the command line: --{key.replace('_', '-')}"
+            raise InvalidRequest(f"{path}: {written} is no key of a job", hint=hint)
+        if key not in _TYPES:
+            shown = [known.replace("_", "-") if "-" in written else known for known in _TYPES]
+            raise InvalidRequest(f"{path}: unknown key {written!r}", hint=nearest(written, shown))
+        if key in keys:
+            raise InvalidRequest(f"{path}: {written} is given twice, with - and with _", hint="leave out one of them")
+        types, wanted = _TYPES[key]
+        if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
+            raise InvalidRequest(f"{path}: {written} = {value!r} is not {wanted}", hint=f"{written} takes {wanted}")
+        keys[key] = value
+    return _as_options(keys, path)
+
+
+def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
+    """Convert a file's values to the form that options have. Relative paths count from the file's directory."""
+    directory = os.path.dirname(os.path.abspath(path))
+    if isinstance(keys.get("check"), dict):
+        table = options_of_table(keys.pop("check"), path)
+        for option in table.keys() & keys.keys():
+            raise InvalidRequest(f"{path}: {option} is also given in [check]", hint="remove one of them")
+        keys |= table
+    for alias in _ALIASES.keys() & keys.keys():
+        value = keys.pop(alias)
+        keys[_ALIASES[alias]] = not value if isinstance(value, bool) else value
+    for key in keys.keys() & set(_LISTS):
+        if isinstance(keys[key], dict):
+            keys[key] = [f"{name}={_text(value, f'{path}: {key}.{name}')}" for name, value in keys[key].items()]
+        items = [keys[key]] if isinstance(keys[key], str) else keys[key]
+        keys[key] = [_text(item, f"{path}: {key}") for item in items]
+    if "env_file" in keys:
+        keys["env_file"] = [os.path.join(directory, item) for item in keys["env_file"]]
+    for key in keys.keys() & FLAGS.keys():
+        if FLAGS[key].option.kind == "directory" and keys[key]:
+            keys[key] = os.path.join(directory, os.path.expanduser(keys[key]))
+    return keys
+
+
+def _text(value: object, what: str) -> str:
+    if not isinstance(value, str):
+        raise InvalidRequest(f"{what}: {value!r} is not text", hint=f'write it in quotes, as in "{value}"')
+    return value

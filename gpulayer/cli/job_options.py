@@ -1,0 +1,186 @@
+"""The job options of `submit` and `job update`, derived from the declarations in model/job.py.
+
+Values are passed around as `keys`: a mapping by option name with underscores, as in a job file.
+"""
+
+# No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
+import inspect
+import os
+from collections.abc import Callable, Iterator, Mapping
+from typing import Annotated, Any, Literal
+
+from cyclopts import Group, Parameter
+from msgspec import NODEFAULT, Struct
+
+from gpulayer.cli.check_options import CHECK_FLAGS, CHECK_OPTIONS, whole_check
+from gpulayer.cli.options import key_value
+from gpulayer.client.requests import JobRequest, Retry, request_of
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.job import OPTIONS
+from gpulayer.model.options import Option
+from gpulayer.model.units import format_duration, parse_duration
+
+_GROUPS = {
+    "needs": Group("Resources of each replica", sort_key=10),
+    "policy": Group("Placement and restarts", sort_key=20),
+    "check": Group("Health check", sort_key=25),
+    "process": Group("Process", sort_key=30),
+}
+_REPEATED = tuple[str, ...]
+# Kind -> the type that cyclopts converts to, the placeholder for its value, and an addition to its help.
+_FORMS: Mapping[str, tuple[Any, str, str]] = {
+    "flag": (bool, "", ""),
+    "count": (int, "N", ""),
+    "retry": (int, "N", ""),
+    "gpus": (str, "N", ""),
+    "cpus": (str, "N", ""),
+    "seconds": (str, "DURATION", ""),
+    "size": (str, "SIZE", " A size such as 24GiB."),
+    "version": (str, "VERSION", ""),
+    "capability": (str, "VERSION", ""),
+    "directory": (str, "DIR", " Use . for the current one."),
+    "patterns": (_REPEATED, "PATTERN", " Repeatable."),
+    "names": (_REPEATED, "NAME", " Repeatable."),
+    "labels": (_REPEATED, "K=V", " Repeatable."),
+    "env": (_REPEATED, "K=V", " K alone passes on the value that it has here. Repeatable."),
+}
+
+
+class Flag(Struct, frozen=True, kw_only=True):
+    """One command-line option of a job."""
+
+    key: str
+    option: Option
+    type: Any
+    metavar: str
+    help: str
+    default_text: str = ""
+
+
+def _flags_of(option: Option) -> Iterator[Flag]:
+    if option.kind == "check":
+        for key, (value_type, metavar, help, default) in CHECK_FLAGS.items():
+            yield Flag(key=key, option=option, type=value_type, metavar=metavar, help=help, default_text=default)
+        return
+    value_type, metavar, addition = _FORMS.get(option.kind, (str, "NAME", ""))
+    if option.kind == "choice":
+        value_type, metavar = Literal[option.choices], "CHOICE"
+    help = (option.cli_help or option.help) + addition
+    key = option.cli.replace("-", "_")
+    yield Flag(key=key, option=option, type=value_type, metavar=metavar, help=help, default_text=_default_text(option))
+    if option.kind == "env":
+        help = "File with one variable per line; # begins a comment. --env wins over it. Repeatable."
+        yield Flag(key="env_file", option=option, type=_REPEATED, metavar="FILE", help=help)
+
+
+def _default_text(option: Option) -> str:
+    if option.default_text or option.default is NODEFAULT or not option.default or option.kind == "flag":
+        return option.default_text
+    return format_duration(option.default) if option.kind == "seconds" else str(option.default)
+
+
+FLAGS: Mapping[str, Flag] = {
+    flag.key: flag for option in OPTIONS.values() if option.kind != "command" for flag in _flags_of(option)
+}
+
+
+def add_job_options(command: Callable[..., Any], *, is_update: bool = False) -> None:
+    """Replace the `**options` of a command by the job options, in the signature that cyclopts reads."""
+    signature = inspect.signature(command)
+    parameters = [each for each in signature.parameters.values() if each.kind is not inspect.Parameter.VAR_KEYWORD]
+    for flag in FLAGS.values():
+        if is_update and not flag.option.updatable:
+            continue
+        # An option that an update does not name keeps its value, so it has no default there.
+        help = flag.help + (f" Default: {flag.default_text}." if flag.default_text and not is_update else "")
+        described = Parameter(help=help, group=_GROUPS.get(flag.option.group), metavar=flag.metavar or None)
+        unset: Any = False if flag.type is bool else () if flag.type == _REPEATED else None
+        annotation = Annotated[flag.type | None if unset is None else flag.type, described]  # type: ignore[valid-type]
+        parameters.append(
+            inspect.Parameter(flag.key, inspect.Parameter.KEYWORD_ONLY, default=unset, annotation=annotation)
+        )
+    command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    command.__annotations__ = {each.name: each.annotation for each in parameters}
+
+
+def given_keys(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that were given, in the form that a job file has."""
+    return {
+        key: list(value) if isinstance(value, tuple) else value
+        for key, value in options.items()
+        if value is not None and value is not False and value != ()
+    }
+
+
+def request_from_keys(keys: Mapping[str, Any]) -> JobRequest:
+    """Return the request that options or a job file describe."""
+    if not keys.get("command") or not keys["command"][0]:
+        raise InvalidRequest(
+            "there is no command", hint="write it after --, as in: gpulayer submit --workdir . -- python train.py"
+        )
+    arguments = python_arguments(keys)
+    if keys.get("service"):
+        return request_of("service", arguments | {"check": whole_check(keys)}, "cli")
+    arguments.pop("port", None)  # a batch has no port anyway
+    for key, flag in FLAGS.items():
+        value = arguments.get(flag.option.python, keys.get(key)) if key in keys and key != "no_port" else None
+        if flag.option.service_only and value not in (None, flag.option.default_for("batch")):
+            name = key.replace("_", "-")
+            raise InvalidRequest(f"{name} is for services; a batch runs once", hint="add --service, or leave it out")
+    return request_of("batch", arguments, "cli")
+
+
+def python_arguments(keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the given keys, except those of the health check, as arguments of `gl.service(…)`."""
+    arguments = {"command": keys["command"]} if keys.get("command") else {}
+    for key, flag in FLAGS.items():
+        if keys.get(key) is not None and key not in CHECK_OPTIONS:
+            option, value = flag.option, keys[key]
+            match option.kind:
+                case "flag":
+                    value = value != option.default
+                case "seconds":
+                    value = parse_duration(value, option.cli)
+                case "retry":
+                    value = Retry(max_attempts=value)
+                case "labels":
+                    value = dict(key_value(option.cli, text) for text in value)
+                case "env":
+                    value = _environment(keys)
+            arguments[option.python] = value
+    return arguments
+
+
+def _environment(keys: Mapping[str, Any]) -> dict[str, str]:
+    made: dict[str, str] = {}
+    for path in keys.get("env_file", ()):
+        for number, line in enumerate(read_text(path, "env-file").splitlines(), start=1):
+            text = line.strip()
+            if text and not text.startswith("#"):
+                what = f"env-file {path}, line {number}"
+                name, value = _variable(text, what)
+                if not name or any(char.isspace() for char in name):
+                    raise InvalidRequest(f"{what}: {name!r} is not a variable's name", hint="write NAME=VALUE")
+                made[name] = value[1:-1] if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"" else value
+    made.update(_variable(text, "env") for text in keys.get("env", ()))
+    return made
+
+
+def _variable(text: str, what: str) -> tuple[str, str]:
+    """`K=V`, or `K` for the value that it has here."""
+    name, separator, value = text.partition("=")
+    if separator:
+        return name.strip(), value
+    if text not in os.environ:
+        raise InvalidRequest(f"{what}: {text} is not set here", hint=f"write {text}=VALUE")
+    return text, os.environ[text]
+
+
+def read_text(path: str, what: str) -> str:
+    try:
+        with open(path, encoding="utf-8") as file:
+            return file.read()
+    except OSError as error:
+        raise InvalidRequest(f"{what}: cannot read {path}: {error.strerror}", hint="check the path") from error
+    except UnicodeDecodeError as error:
+        raise InvalidRequest(f"{what}: {path} is not UTF-8", hint="write it in UTF-8") from error

@@ -1,0 +1,171 @@
+"""Declare a job option once, as metadata on its field, and spell it for each surface.
+
+    stop_grace_seconds: Annotated[float, option("seconds", "Time between the stop signal and KILL.", least=0)] = 10.0
+
+The JSON parser and schema, the Python arguments, the job file keys and the command line are all derived from these
+declarations. Each surface knows how to read each `Kind`, and nothing about single options.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, Literal, TypeAlias, get_args, get_origin
+
+from msgspec import UNSET, Meta, Struct
+from msgspec.structs import fields, replace
+
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.units import DURATION_MAX, MIB_MAX
+
+Kind: TypeAlias = Literal[
+    "text",
+    "choice",  # one of the field's Literal values, or of `choices`
+    "flag",
+    "count",
+    "seconds",  # a duration such as 90s on the command line
+    "size",  # stored in MiB; 24GiB on the command line and in Python
+    "gpus",  # this and `cpus` are stored in thousandths
+    "cpus",
+    "version",  # a range of versions; "" means any
+    "capability",
+    "name",
+    "command",
+    "directory",
+    "signal",
+    "patterns",
+    "names",
+    "labels",
+    "env",
+    "retry",  # a count, but a gl.Retry in Python
+    "check",
+]
+Group: TypeAlias = Literal["", "needs", "policy", "check", "process"]
+Surface: TypeAlias = Literal["cli", "python", "json"]
+
+_UNIT_SUFFIXES = {"seconds": "_seconds", "size": "_mib", "gpus": "_milli", "cpus": "_milli"}
+_UPPER_BOUNDS = {"seconds": DURATION_MAX, "size": MIB_MAX}
+
+
+class Option(Struct, frozen=True, kw_only=True):
+    """One job option. `option` takes the first block of fields; `options_of` fills in the rest."""
+
+    kind: Kind
+    help: str
+    cli_help: str = ""
+    """Replaces `help` for a flag that negates its field."""
+    group: Group = ""
+    """The section of the command's help."""
+    least: float = 0
+    most: float = 0
+    choices: tuple[str, ...] = ()
+    default_text: str = ""
+    """The default as the help shows it, where the value alone does not say it."""
+    batch_default: Any = UNSET
+    service_only: bool = False
+    """A batch accepts only its default."""
+    nullable: bool = False
+    """JSON null means the default. Implied if the default is None."""
+    in_place: bool = False
+    """An update that changes only this option restarts nothing."""
+    updatable: bool = True
+    added: bool = False
+    """Added after 0.1.0. Clients omit it at its default, so that older daemons accept every job that they can run."""
+    json: str = ""
+    """This and the next two: its name on that surface. By default they are derived from the field's name."""
+    python: str = ""
+    cli: str = ""
+
+    attribute: str = ""
+    part: str = ""
+    """The field of the outer struct that holds it; empty for a field of the outer struct itself."""
+    default: Any = None
+    """`msgspec.NODEFAULT` if the field is required."""
+
+    def default_for(self, job_kind: str) -> Any:
+        return self.default if job_kind == "service" or self.batch_default is UNSET else self.batch_default
+
+    def value_in(self, spec: Struct) -> Any:
+        return getattr(getattr(spec, self.part) if self.part else spec, self.attribute)
+
+    def spelled(self, surface: Surface) -> str:
+        return self.cli if surface == "cli" else self.python if surface == "python" else self.json
+
+
+def option(kind: Kind, help: str, **details: Any) -> Meta:
+    """Return the metadata that declares a field as a job option. `details` are fields of Option."""
+    return Meta(description=help, extra={"option": Option(kind=kind, help=help, **details)})
+
+
+def options_of(struct: type[Struct], part: str = "") -> Iterator[Option]:
+    """Yield the options that a struct declares, including those of the structs that it holds directly."""
+    for field in fields(struct):
+        if isinstance(field.type, type) and issubclass(field.type, Struct):
+            yield from options_of(field.type, field.name)
+        for meta in getattr(field.type, "__metadata__", ()):
+            declared: Option = meta.extra["option"]
+            bare = field.name.removesuffix(_UNIT_SUFFIXES.get(declared.kind, ""))
+            key = declared.json or (bare if declared.kind in ("gpus", "cpus") else field.name)
+            yield replace(
+                declared,
+                attribute=field.name,
+                part=part,
+                default=field.default,
+                most=declared.most or _UPPER_BOUNDS.get(declared.kind, 0),
+                choices=declared.choices or _literals(field.type),
+                nullable=declared.nullable or field.default is None,
+                json=key,
+                python=declared.python or (bare if declared.kind == "size" else key),
+                cli=declared.cli or (declared.json or bare).replace("_", "-"),
+            )
+
+
+def _literals(hint: Any) -> tuple[str, ...]:
+    if get_origin(hint) is Literal:
+        return get_args(hint)
+    return tuple(value for argument in get_args(hint) for value in _literals(argument))
+
+
+# --- errors -----------------------------------------------------------------------------------------------------------
+
+
+class Setting(Struct, frozen=True):
+    """An option with a value, for a hint: `--gpus 1`, `gpus=1` or `"gpus": 1`."""
+
+    option: Option
+    value: Any
+
+    def spelled(self, surface: Surface) -> str:
+        name, kind, value = self.option.spelled(surface), self.option.kind, self.value
+        if surface == "python":
+            return f"{name}={value if isinstance(value, bool) else json.dumps(value)}"
+        if surface == "json":
+            return f'"{name}": {json.dumps(value)}'
+        if kind == "flag":
+            return f"--{name}"
+        if isinstance(value, dict):
+            return f"--{name} " + " ".join(f"{key}={text}" for key, text in value.items())
+        return f"--{name} {value}{'s' if kind == 'seconds' else ''}"
+
+
+class InvalidOption(InvalidRequest):
+    """A job option has an invalid value.
+
+    `problem` and `hint` are format strings. An Option or Setting among the `parameters` is spelled for the surface that
+    shows the error; `{field}` is the invalid option itself.
+    """
+
+    def __init__(self, option: Option, problem: str, *, hint: str, **parameters: Any) -> None:
+        self._option, self._templates, self.parameters = option, (f"{{field}}{problem}", hint), parameters
+        shown = self.shown_on("cli")
+        super().__init__(shown.message, hint=shown.hint, field=shown.field, parameters=parameters)
+
+    def shown_on(self, surface: Surface) -> InvalidRequest:
+        """Return this error with every option spelled as on `surface`."""
+        field = self._option.spelled(surface)
+        values = {
+            name: value.spelled(surface) if isinstance(value, Option | Setting) else value
+            for name, value in self.parameters.items()
+        }
+        message, hint = (template.format(field=field, **values) for template in self._templates)
+        return InvalidRequest(message, hint=hint, field=field, parameters=values)

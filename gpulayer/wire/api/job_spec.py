@@ -1,0 +1,142 @@
+"""A job specification as JSON, in both directions, derived from the option declarations. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, assert_never, cast
+
+from msgspec import Struct
+
+from gpulayer.model import check
+from gpulayer.model.ids import checked_name, name_from_command
+from gpulayer.model.job import OPTIONS, JobKind, JobSpec, build_spec, checked_gpu_models, checked_volumes
+from gpulayer.model.options import InvalidOption, Option
+from gpulayer.model.units import MILLI, parse_cpus, parse_gpus
+from gpulayer.model.versions import parse_capability, parse_range
+from gpulayer.wire.api.fields import BODY_BYTES_MAX, Fields, Json, invalid, parse_json, shown
+
+SPEC_KEYS: tuple[str, ...] = ("kind", *(each.json for each in OPTIONS.values()))
+IDEMPOTENCY_KEY = re.compile(r"[!-~]{1,128}")
+
+
+class SubmitRequest(Struct, frozen=True, kw_only=True):
+    spec: JobSpec
+    name_is_derived: bool
+    """No name was given. The one in `spec` comes from the command, and may get a suffix."""
+
+    @property
+    def digest(self) -> str:
+        """Equal for requests that describe the same job. Stored with an Idempotency-Key, so it must never change."""
+        import hashlib  # clients do not need it, and start faster without it
+
+        document = request_json(self.spec) | {"name_is_derived": self.name_is_derived}
+        return hashlib.sha256(json.dumps(document, sort_keys=True).encode()).hexdigest()
+
+
+def parse_submit(body: bytes, *, max_bytes: int = BODY_BYTES_MAX) -> SubmitRequest:
+    """Parse the body of POST /v1/jobs. Raises InvalidRequest."""
+    return submit_from_json(parse_json(body, max_bytes))
+
+
+def spec_from_json(document: object) -> JobSpec:
+    """The inverse of `spec_to_json`."""
+    return submit_from_json(document).spec
+
+
+def submit_from_json(document: object) -> SubmitRequest:
+    fields = Fields(document, SPEC_KEYS)
+    kind = cast(JobKind, fields.one_of("kind", ("service", "batch")) if fields.has("kind") else "batch")
+    values = {
+        name: _read(fields, each)
+        for name, each in OPTIONS.items()
+        if (fields.given(each.json) if each.nullable else fields.has(each.json)) or each.kind == "command"
+    }
+    is_derived = "name" not in values
+    if is_derived:
+        values["name"] = name_from_command(values["argv"])
+    try:
+        return SubmitRequest(spec=build_spec(kind, values), name_is_derived=is_derived)
+    except InvalidOption as error:
+        raise error.shown_on("json") from None
+
+
+def _read(fields: Fields, option: Option) -> Any:
+    key = option.json
+    match option.kind:
+        case "text" | "directory":
+            return fields.text(key)
+        case "name":
+            return checked_name(fields.text(key))
+        case "choice" | "signal":
+            return fields.one_of(key, option.choices)
+        case "flag":
+            return fields.flag(key)
+        case "count" | "retry" | "size":
+            return fields.whole(key, int(option.least), int(option.most))
+        case "seconds":
+            return fields.number(key, option.least, option.most)
+        case "gpus":
+            return parse_gpus(fields.number(key, 0, 1024), key)
+        case "cpus":
+            return parse_cpus(fields.number(key, 0, 100_000), key)
+        case "version":
+            return parse_range(fields.text(key), key)
+        case "capability":
+            return parse_capability(fields.text(key), key)
+        case "command":
+            if isinstance(fields.raw(key), str):
+                problem = f"{shown(fields.raw(key))} is a string, not an array of strings"
+                raise invalid(key, problem, 'to run it in a shell, use ["sh", "-c", "…"]')
+            return fields.texts(key) if fields.has(key) else ()
+        case "patterns":
+            is_single = isinstance(fields.raw(key), str)
+            return checked_gpu_models(key, (fields.text(key),) if is_single else fields.texts(key))
+        case "names":
+            return checked_volumes(key, fields.texts(key))
+        case "labels" | "env":
+            return fields.text_pairs(key)
+        case "check":
+            Fields(fields.raw(key), tuple(check.OPTIONS), key)
+            return check.check_from_json(cast(Json, fields.raw(key)), f"{key}.{{}}".format)
+        case _:
+            assert_never(option.kind)
+
+
+def spec_to_json(spec: JobSpec) -> Json:
+    """Return every key of a specification, as POST /v1/jobs takes it."""
+    return {"kind": spec.kind} | {each.json: _written(each, each.value_in(spec)) for each in OPTIONS.values()}
+
+
+def request_json(spec: JobSpec) -> Json:
+    """Return `spec_to_json` without the options that were added after 0.1.0 and have their default."""
+    unused = {each.json for each in OPTIONS.values() if each.added and each.value_in(spec) == each.default}
+    return {key: value for key, value in spec_to_json(spec).items() if key not in unused}
+
+
+def _written(option: Option, value: Any) -> Any:
+    match option.kind:
+        case "gpus" | "cpus":
+            return share(value)
+        case "version" | "capability":
+            return value or None
+        case "command" | "patterns" | "names":
+            return list(value)
+        case "labels" | "env":
+            return dict(value)
+        case "check" if value is not None:
+            return check.check_to_json(value)
+        case _:
+            return value
+
+
+def share(milli: int) -> int | float:
+    """Return thousandths as a plain number: 2, 0.5."""
+    return milli // MILLI if milli % MILLI == 0 else milli / MILLI
+
+
+def checked_idempotency_key(key: str) -> str:
+    if not IDEMPOTENCY_KEY.fullmatch(key):
+        hint = "use 1 to 128 printable ASCII characters without spaces"
+        raise invalid("Idempotency-Key", f"{shown(key)} is malformed", hint)
+    return key

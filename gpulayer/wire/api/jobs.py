@@ -1,0 +1,253 @@
+"""The JSON form of a job's status, and the functions that build it. Pure."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Annotated, Literal, TypeAlias, TypedDict, cast
+
+from msgspec import Meta
+
+from gpulayer.core.views.job_status import JOB_STATES, JobView, ReplicaView, Successor
+from gpulayer.model.check import CheckStage, status_to_json
+from gpulayer.model.job import JobSpec
+from gpulayer.model.replica import DeviceShare, Exit, Reason, ReplicaState
+from gpulayer.wire.api.job_spec import share
+from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one_of
+
+JobState: TypeAlias = Annotated[str, one_of(JOB_STATES)]
+
+
+class Named(TypedDict):
+    id: str
+    name: str
+
+
+class ReasonJson(TypedDict):
+    code: Annotated[str, doc("Stable, for programs.")]
+    text: str
+    hint: str
+
+
+class HeldDevice(TypedDict):
+    uuid: str
+    share: Share
+
+
+class ExitJson(TypedDict):
+    run: Count
+    code: Count | None
+    signal: Count | None
+    ended_by: str
+    ended_at_utc: Utc
+    uptime_seconds: float
+    text: str
+
+
+class _CheckResult(TypedDict):
+    passed: bool
+    at_utc: Utc
+    latency_seconds: float
+    status: Annotated[int | None, doc("The HTTP status, or the command's exit code.")]
+    summary: str
+    output: Annotated[str, doc("The start of the response body, or of the command's output.")]
+
+
+class CheckStatusJson(TypedDict):
+    stage: Annotated[CheckStage, doc("trial: the check was changed and has not passed yet.")]
+    failures: Annotated[Count, doc("Consecutive failures. None are counted during start-up.")]
+    restart_due: bool
+    last: _CheckResult | None
+
+
+class _Successor(TypedDict):
+    revision: Positive
+    state: ReplicaState
+    node: str | None
+    reason: ReasonJson | None
+
+
+class ReplicaJson(TypedDict):
+    index: Count
+    state: ReplicaState
+    reason: ReasonJson | None
+    next: Annotated[str | None, doc("What happens next.")]
+    node: str | None
+    endpoint: Annotated[str | None, doc("address:port, while the replica is ready.")]
+    endpoint_verified: Annotated[bool | None, doc("Whether its node is up and confirms the endpoint.")]
+    attempt: Count
+    run: Count
+    pid: Count | None
+    restarts: Count
+    started_at_utc: Utc | None
+    ready_since_utc: Utc | None
+    next_start_at_utc: Utc | None
+    devices: list[HeldDevice]
+    last_exit: ExitJson | None
+    warning: ReasonJson | None
+    revision: Annotated[Positive | None, doc("The running revision; null if the replica is not placed.")]
+    successor: Annotated[_Successor | None, doc("The instance of a newer revision that takes over when it is ready.")]
+    check: CheckStatusJson | None
+    crash_looping: Annotated[bool, doc("Its runs keep ending early.")]
+    surplus: Annotated[bool, doc("Removed by scaling and still stopping. It does not count towards the job.")]
+    sandbox: Annotated[str | None, doc("A directory on its node.")]
+    last_lines: list[str]
+
+
+class _JobFields(Named):
+    kind: Kind
+    state: JobState
+    reason: ReasonJson | None
+    warning: Annotated[ReasonJson | None, doc("The first warning of any replica, such as an unreachable node.")]
+    crash_looping: Annotated[bool, doc("The runs of a replica keep ending early.")]
+    revision: Positive
+    ready: Count
+    restarts: Count
+    gpus: Share
+    priority: Annotated[int, Meta(ge=0, le=100)]
+    submitted_at_utc: Utc
+    ended_at_utc: Utc | None
+
+
+class JobJson(_JobFields):
+    replicas: Positive
+
+
+class _Rollout(TypedDict):
+    since_utc: Utc
+    max_unavailable: Positive
+    min_healthy_seconds: float
+    back_to: Annotated[Positive | None, doc("The revision to roll back to if the new one fails.")]
+
+
+class _RolledBack(TypedDict):
+    revision: Positive
+    reason: ReasonJson | None
+
+
+class JobStatusJson(_JobFields):
+    command: list[str]
+    on_replica_end: Literal["stop", "keep"]
+    rollout: Annotated[_Rollout | None, doc("Set while an update is in progress.")]
+    rolled_back: Annotated[_RolledBack | None, doc("The failed revision, after an automatic rollback.")]
+    replicas: list[ReplicaJson]
+
+
+def reason_to_json(reason: Reason | None) -> ReasonJson | None:
+    return None if reason is None else {"code": reason.code, "text": reason.text, "hint": reason.hint}
+
+
+def exit_to_json(exit: Exit | None) -> ExitJson | None:
+    if exit is None:
+        return None
+    return {
+        "run": exit.run,
+        "code": exit.code,
+        "signal": exit.signal,
+        "ended_by": exit.ended_by,
+        "ended_at_utc": exit.ended_at_utc,
+        "uptime_seconds": exit.uptime_seconds,
+        "text": _exit_text(exit),
+    }
+
+
+def _exit_text(exit: Exit) -> str:
+    if exit.ended_by == "spawn_failed":
+        return "could not be executed"
+    if exit.code is not None:
+        how = f"exit code {exit.code}"
+    elif exit.signal is not None:
+        how = f"ended by signal {exit.signal_text}"
+    else:
+        return f"exit status unknown ({exit.ended_by.replace('_', ' ')})"
+    why = "" if exit.ended_by == "itself" else f" ({exit.ended_by.removeprefix('stop:').replace('_', ' ')})"
+    return f"{how} after {exit.uptime_seconds:.1f} s{why}"
+
+
+def devices_to_json(devices: Iterable[DeviceShare]) -> list[HeldDevice]:
+    return [{"uuid": device.uuid, "share": share(device.milli)} for device in devices]
+
+
+def job_summary(view: JobView, spec: JobSpec) -> JobJson:
+    return {**_job_fields(view, spec), "replicas": spec.replicas}
+
+
+def _job_fields(view: JobView, spec: JobSpec) -> _JobFields:
+    return {
+        "id": view.id,
+        "name": view.name,
+        "kind": view.kind,
+        "state": view.state,
+        "reason": reason_to_json(view.reason),
+        "warning": reason_to_json(view.warning),
+        "crash_looping": view.crash_loop is not None,
+        "revision": view.revision,
+        "ready": view.ready,
+        "restarts": view.restarts,
+        "gpus": share(spec.requirements.gpus_milli),
+        "priority": spec.priority,
+        "submitted_at_utc": view.submitted_at_utc,
+        "ended_at_utc": view.ended_at_utc,
+    }
+
+
+def full_status(
+    view: JobView, spec: JobSpec, *, sandboxes: Mapping[int, str], last_lines: Mapping[int, Sequence[str]]
+) -> JobStatusJson:
+    """Return a job's full status. `sandboxes` and `last_lines` are by replica index."""
+    rollout, back = view.rollout, view.rolled_back
+    return {
+        **_job_fields(view, spec),
+        "command": list(spec.argv),
+        "on_replica_end": spec.on_replica_end,
+        "rollout": None
+        if rollout is None
+        else {
+            "since_utc": rollout.since_utc,
+            "max_unavailable": rollout.max_unavailable,
+            "min_healthy_seconds": rollout.min_healthy_seconds,
+            "back_to": rollout.back_to,
+        },
+        "rolled_back": None if back is None else {"revision": back.revision, "reason": reason_to_json(back.reason)},
+        "replicas": [
+            replica_status(replica, sandboxes.get(replica.index), last_lines.get(replica.index, ()))
+            for replica in view.replicas
+        ],
+    }
+
+
+def replica_status(view: ReplicaView, sandbox: str | None, last_lines: Sequence[str]) -> ReplicaJson:
+    return {
+        "index": view.index,
+        "state": view.state,
+        "reason": reason_to_json(view.reason),
+        "next": view.next or None,
+        "node": view.node or None,
+        "endpoint": str(view.endpoint) if view.endpoint is not None else None,
+        "endpoint_verified": view.is_verified if view.endpoint is not None else None,
+        "attempt": view.attempt,
+        "run": view.run,
+        "pid": view.pid,
+        "restarts": view.restarts,
+        "started_at_utc": view.started_at_utc,
+        "ready_since_utc": view.ready_since_utc,
+        "next_start_at_utc": view.next_start_at_utc,
+        "devices": devices_to_json(view.devices),
+        "last_exit": exit_to_json(view.last_exit),
+        "warning": reason_to_json(view.warning),
+        "revision": view.revision or None,
+        "successor": _successor_to_json(view.successor),
+        "check": cast(CheckStatusJson | None, status_to_json(view.check)),
+        "crash_looping": view.crash_loop is not None,
+        "surplus": view.is_surplus,
+        "sandbox": sandbox,
+        "last_lines": list(last_lines),
+    }
+
+
+def _successor_to_json(successor: Successor | None) -> _Successor | None:
+    if successor is None:
+        return None
+    return {
+        "revision": successor.revision,
+        "state": successor.state,
+        "node": successor.node or None,
+        "reason": reason_to_json(successor.reason),
+    }

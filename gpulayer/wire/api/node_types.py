@@ -1,0 +1,180 @@
+"""The JSON form of nodes, their devices and the cluster's capacity. nodes.py builds it."""
+
+from typing import Annotated, TypeAlias, TypedDict
+
+from gpulayer.model.node import ACCELERATOR_KINDS, GpuDetect
+from gpulayer.model.node_view import NODE_STATES
+from gpulayer.model.replica import ReplicaState
+from gpulayer.wire.api.jobs import HeldDevice, Named, ReasonJson
+from gpulayer.wire.api.schema import Count, Mib, Positive, Share, Utc, doc, one_of
+
+Marks: TypeAlias = Annotated[list[str], doc("Restrictions: cordoned, draining, drained, blocked, lost.")]
+_DeviceKind: TypeAlias = Annotated[str, one_of(ACCELERATOR_KINDS)]
+
+
+class AcceleratorFields(TypedDict):
+    uuid: str
+    index: Annotated[Count | None, doc("The driver's index.")]
+    kind: _DeviceKind
+    vendor: str
+    model: str
+    memory_mib: Mib
+    compute_capability: str | None
+    pci_bus_id: str | None
+    numa_node: Count | None
+    nvlink_peers: Annotated[list[str], doc("UUIDs.")]
+    parent: Annotated[str | None, doc("For a MIG instance, the UUID of its GPU.")]
+    source: Annotated[str, doc("How it was found: nvml or declared.")]
+    unhealthy: Annotated[str | None, doc("Why nothing is placed on it.")]
+    foreign: Annotated[str | None, doc("Who else uses it.")]
+    foreign_share: Share
+
+
+class Holder(TypedDict):
+    job: str
+    name: str
+    replica: Count
+    share: Share
+
+
+class _Device(AcceleratorFields):
+    blocked: Annotated[str | None, doc("Why it is temporarily excluded from placement.")]
+    share_free: Share
+    held_by: list[Holder]
+
+
+class Block(TypedDict):
+    gpu: Annotated[str | None, doc("A UUID, or null for the whole node.")]
+    since_utc: Utc
+    until_utc: Utc
+    reason: str
+    by_itself: Annotated[bool, doc("Set automatically, because several jobs failed to start there.")]
+    text: str
+
+
+class LoadPercent(TypedDict):
+    cpu_percent: Count
+    memory_percent: Count
+    disk_percent: Count
+
+
+class _NumaNode(TypedDict):
+    id: Count
+    cpus: Annotated[str, doc("In the kernel's notation: 0-15,32-47.")]
+    memory_mib: Mib
+
+
+class _Liveness(TypedDict):
+    state: Annotated[str, one_of(NODE_STATES)]
+    reason: Annotated[str | None, doc("Why the node is not alive.")]
+    age_seconds: Annotated[float, doc("Time since the last contact with the cluster, or with a node that is down.")]
+
+
+class _Capacity(_Liveness):
+    name: str
+    marks: Marks
+    cpus: float
+    memory_mib: Mib
+    disk_mib: Annotated[Count, doc("MiB in the file system of the data directory.")]
+    disk_usable_mib: Annotated[Count, doc("MiB that replicas may request.")]
+    gpu_detect: GpuDetect
+    drivers: Annotated[dict[str, str], doc("Versions by name.")]
+    undetected: Annotated[list[str], doc("What could not be detected, and why.")]
+
+
+class NodeJson(_Capacity):
+    id: str
+    conditions: Annotated[
+        list[str], doc("sluggish, impaired, tcp_impaired, isolated, restarting, duplicate, disk_low.")
+    ]
+    blocks: list[Block]
+    is_self: Annotated[bool, doc("This is the responding node.")]
+    voter: Annotated[bool, doc("The node has a replica of the log.")]
+    record: Annotated[str, one_of(("current", "earlier", "none")), doc("Which run of its daemon reported these facts.")]
+    address: Annotated[str, doc("The address in its endpoints.")]
+    api: Annotated[str | None, doc("host:port of its API; null if other hosts cannot reach it.")]
+    peer_address: Annotated[str | None, doc("host:port for other nodes.")]
+    epoch: Annotated[Count, doc("Increases with every start of its daemon.")]
+    incarnation: Annotated[Count, doc("Increases when it refutes a suspicion.")]
+    gpulayer_version: str | None
+    supported_level: Annotated[Count | None, doc("The highest feature level that its version supports.")]
+    load: LoadPercent | None
+    labels: dict[str, str]
+    cpus_free: float
+    memory_free_mib: Mib
+    disk_free_mib: Annotated[Count, doc("MiB that no replica has requested.")]
+    volumes: Annotated[dict[str, str], doc("Directories by name.")]
+    numa: list[_NumaNode]
+    gpus_excluded: Annotated[Count, doc("GPUs that the configuration excludes.")]
+    devices: list[_Device]
+
+
+class NodeReplica(TypedDict):
+    job: str
+    name: str
+    kind: Annotated[str, one_of(("service", "batch"))]
+    replica: Count
+    attempt: Positive
+    state: ReplicaState
+    reason: ReasonJson | None
+    endpoint: Annotated[str | None, doc("address:port, while the replica is ready.")]
+    pid: Count | None
+    restarts: Count
+    devices: list[HeldDevice]
+    cpus: float
+    memory_mib: Mib
+    disk_mib: Mib
+
+
+class NodeStatusJson(NodeJson):
+    warnings: list[str]
+    replicas: list[NodeReplica]
+
+
+class AwayNodeJson(Named, _Liveness):
+    gpus: Count
+
+
+class VersionGroup(TypedDict):
+    gpulayer_version: str | None
+    supported_level: Count | None
+    nodes: list[str]
+
+
+class GpuCount(TypedDict):
+    model: str
+    free: Share
+    all: Share
+    away: Share
+
+
+class ModelCapacity(TypedDict):
+    model: str
+    kind: _DeviceKind
+    vendor: str
+    memory_mib: Mib
+    idle: Count
+    all: Count
+    held: Count
+    foreign: Count
+    unhealthy: Count
+    blocked: Count
+    away: Annotated[Count, doc("GPUs on nodes that are not alive. They are not included in `all`.")]
+    share_open: Share
+    largest_idle_on_one_node: Count
+    node: Annotated[str | None, doc("The node with the most idle GPUs of this model.")]
+
+
+class NodeCapacity(_Capacity):
+    cpus_idle: float
+    memory_idle_mib: Mib
+    disk_idle_mib: Mib
+    volumes: list[str]
+    gpus: Count
+    gpus_idle: Count
+
+
+class ResourcesJson(TypedDict):
+    models: list[ModelCapacity]
+    nodes: list[NodeCapacity]
+    away: list[AwayNodeJson]

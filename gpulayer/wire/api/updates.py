@@ -1,0 +1,56 @@
+"""The request bodies for updating and rolling back a service. Pure."""
+
+from typing import Annotated, Any, ClassVar, TypeAlias
+
+from msgspec import Meta, Struct
+
+from gpulayer.model import check
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.job import REPLICAS_MAX
+from gpulayer.model.units import DURATION_MAX
+from gpulayer.wire.api.fields import Fields, Json
+from gpulayer.wire.api.job_spec import SPEC_KEYS
+from gpulayer.wire.api.schema import doc
+
+_Revision: TypeAlias = Annotated[int, Meta(ge=1, le=2**53)]
+
+
+class Pace(Struct, frozen=True, kw_only=True):
+    max_unavailable: Annotated[int, Meta(ge=1, le=REPLICAS_MAX), doc("How many replicas are replaced at a time.")] = 1
+    min_healthy_seconds: Annotated[
+        float, Meta(ge=0, le=DURATION_MAX), doc("How long new replicas must stay ready before the next are replaced.")
+    ] = 5.0
+
+
+class UpdateBody(Pace, frozen=True, kw_only=True):
+    SCHEMA: ClassVar[Json] = {
+        "oneOf": [
+            {"required": ["changes"], "properties": {"changes": {"type": "object"}, "spec": {"type": "null"}}},
+            {"required": ["spec"], "properties": {"spec": {"type": "object"}, "changes": {"type": "null"}}},
+        ]
+    }
+
+    changes: Annotated[
+        dict[str, Any] | None, doc("A JSON merge patch (RFC 7396) for the specification. null restores a default.")
+    ] = None
+    spec: Annotated[dict[str, Any] | None, doc("A complete specification, instead of changes. It needs no name.")] = (
+        None
+    )
+    renew: Annotated[bool, doc("Replace the replicas even if nothing differs, for example to reread a file.")] = False
+    revision: Annotated[_Revision | None, doc("Refuse the update unless this is the current revision.")] = None
+
+    def __post_init__(self) -> None:
+        if (self.changes is None) == (self.spec is None):
+            hint = 'for example: {"changes": {"command": ["python", "v2.py"]}}'
+            raise InvalidRequest("exactly one of changes and spec is required", hint=hint, field="changes")
+        if self.changes is not None:
+            # A null for an unknown key would otherwise be ignored silently.
+            Fields(self.changes, SPEC_KEYS, "changes")
+            if self.changes.get("check") is not None:
+                Fields(self.changes["check"], tuple(check.OPTIONS), "check")
+
+
+class RollbackBody(Pace, frozen=True, kw_only=True):
+    to: Annotated[
+        _Revision | None, doc("Default: the revision before the current update, or else the last complete one.")
+    ] = None
