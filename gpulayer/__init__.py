@@ -1,4 +1,4 @@
-"""gpulayer: the hosts you have become one machine.
+"""gpulayer runs services and batch jobs on a cluster of GPU hosts.
 
     import gpulayer as gl
 
@@ -6,15 +6,14 @@
     job = client.submit(gl.service(["python", "serve.py"], replicas=2))
     print(job.endpoints(wait=120))
 
-`gpulayer.aio` has the same for async programs. Public names only. They are imported at first use, so that
-`import gpulayer` and the command line stay fast.
+`gpulayer.aio` is the async client. The public names are imported on first use, to keep start-up fast.
 """
 
 from __future__ import annotations
 
 __version__ = "0.2.0"
 
-# typing.TYPE_CHECKING without the import of typing: type checkers know the name.
+# Type checkers recognize this name, so typing need not be imported.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from gpulayer import aio

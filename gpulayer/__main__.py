@@ -1,4 +1,4 @@
-"""python -m gpulayer: the command line."""
+"""Run the command line as `python -m gpulayer`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The async client: `gpulayer.aio.connect()` is what `gpulayer.connect()` is elsewhere. Public names only."""
+"""The public names of the async client. `gpulayer.aio.connect()` corresponds to `gpulayer.connect()`."""
 
 from __future__ import annotations
 

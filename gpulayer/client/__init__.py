@@ -1,1 +1,1 @@
-"""The Python client. `import gpulayer` offers its public names."""
+"""The Python client. `import gpulayer` exports its public names."""

@@ -24,16 +24,14 @@ class UnixSocket(Struct, frozen=True):
 
 
 class Loopback(Struct, frozen=True):
-    """Plain HTTP, and so loopback only: nothing crosses a network in clear text."""
+    """Plain HTTP, which is allowed on loopback only."""
 
     host: str
     port: int
 
     @property
     def is_local(self) -> bool:
-        """A loopback port may be the end of a tunnel to another host, so it says nothing about whose files are
-        meant.
-        """
+        """False, because a loopback port may be a tunnel to another host."""
         return False
 
     def __str__(self) -> str:
@@ -42,7 +40,7 @@ class Loopback(Struct, frozen=True):
 
 
 class Trust(WithSecrets, frozen=True, kw_only=True):
-    """A certificate authority that is believed, and the token for whoever shows a certificate of it."""
+    """A trusted certificate authority, and the token to send to servers that it has certified."""
 
     secrets: ClassVar = (
         "ca_pem",
@@ -50,19 +48,18 @@ class Trust(WithSecrets, frozen=True, kw_only=True):
     )
 
     cluster: str
-    """Its id; empty where it is not known."""
+    """The cluster id; empty if it is unknown."""
     ca_pem: str
     token: str = ""
 
 
 class Secure(Struct, frozen=True):
-    """TLS. Any node of a cluster is as good as another: which host it is does not matter, who issued its certificate
-    does."""
+    """TLS to any node of a cluster. The certificate's issuer is verified, and its host name is not."""
 
     endpoints: tuple[tuple[str, int], ...]
-    """Host and port of nodes of one cluster; the first that answers is asked."""
+    """The host and port of nodes of one cluster. The first that responds is used."""
     trusts: tuple[Trust, ...] = ()
-    """One where the cluster is known; else those that it may be."""
+    """One if the cluster is known, and otherwise all candidates."""
 
     @property
     def is_local(self) -> bool:
@@ -82,21 +79,21 @@ def https_url(host: str, port: int) -> str:
 
 def not_logged_in(address: Address) -> PermissionDenied:
     return PermissionDenied(
-        f"you are not logged in to a cluster of {address}",
-        hint=f"gpulayer login {address} (or $GPULAYER_CA_FILE, with the cluster's CA in PEM)",
+        f"you are not logged in to the cluster at {address}",
+        hint=f"run gpulayer login {address}, or set $GPULAYER_CA_FILE to the cluster's CA certificate",
         code="not_logged_in",
     )
 
 
 def parse_url(url: str, what: str = "url") -> Address:
-    """`unix:///path`, `http://127.0.0.1:7450` or `https://HOST:7450` (the port may be left out)."""
+    """Parse `unix:///path`, `http://127.0.0.1:7450` or `https://HOST:7450`. The port is optional."""
     if not isinstance(url, str):
-        raise InvalidRequest(f"{what}: {url!r:.80} is not text", hint="write https://HOST:7450 or unix:///path")
+        raise InvalidRequest(f"{what}: {url!r:.80} is not a string", hint="use https://HOST:7450 or unix:///path")
     scheme, separator, rest = url.partition("://")
     if separator and scheme == "unix":
         if not rest.startswith("/"):
             raise InvalidRequest(
-                f"{what}: {url!r} names no absolute path", hint="write it like unix:///path/gpulayer.sock"
+                f"{what}: {url!r} does not have an absolute path", hint="use a URL such as unix:///path/gpulayer.sock"
             )
         return UnixSocket(rest)
     if separator and scheme == "http":
@@ -104,14 +101,14 @@ def parse_url(url: str, what: str = "url") -> Address:
         if not _is_loopback(host):
             raise InvalidRequest(
                 f"{what}: {url!r} would send the token over a network in clear text",
-                hint=f"use {https_url(host, port)}: a daemon that other hosts can reach speaks TLS",
+                hint=f"use {https_url(host, port)}; beyond loopback, daemons accept only TLS",
             )
         return Loopback("127.0.0.1" if host == "localhost" else host, port)
     if separator and scheme == "https":
         return Secure((_host_and_port(rest, url, what),))
     raise InvalidRequest(
-        f"{what}: {url!r} is not a URL of a node",
-        hint="write https://HOST:7450, http://127.0.0.1:7450 or unix:///path/gpulayer.sock",
+        f"{what}: {url!r} is not a node's URL",
+        hint="use https://HOST:7450, http://127.0.0.1:7450 or unix:///path/gpulayer.sock",
     )
 
 
@@ -125,7 +122,9 @@ def _host_and_port(rest: str, url: str, what: str) -> tuple[str, int]:
         host, _, port_text = authority.rpartition(":")
     is_port = not port_text or (port_text.isdecimal() and 1 <= int(port_text[:6]) <= 65535)
     if not host or path or not is_port or "@" in host:
-        raise InvalidRequest(f"{what}: {url!r} is not host and port", hint="write it like https://10.0.0.5:7450")
+        raise InvalidRequest(
+            f"{what}: {url!r} does not have a valid host and port", hint="use a URL such as https://10.0.0.5:7450"
+        )
     return host, int(port_text) if port_text else API_PORT
 
 

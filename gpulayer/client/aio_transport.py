@@ -1,7 +1,7 @@
-"""Sends calls with httpx, on trio or asyncio, with every wait bounded and every failure a GpulayerError.
+"""Send requests with httpx, on trio or asyncio. Every wait is bounded, and every failure is a GpulayerError.
 
-As transport.py does it: a connection is made for each request and closed with it, whatever happens to the task. So
-nothing is kept that belongs to one event loop, and no request meets a connection that the daemon is just closing.
+Each request has its own connection, as in transport.py. Nothing is therefore tied to one event loop, and no request can
+meet a connection that the daemon is closing.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from anyio.abc import SocketAttribute
 
 from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.calls import Call, Feed
-from gpulayer.client.connection_modes import Way, Ways, wrong_authority
+from gpulayer.client.connection_routes import Route, Routes, wrong_authority
 from gpulayer.client.exchange import (
     ANSWER_BYTES_MAX,
     ANSWER_SECONDS_MAX,
@@ -28,81 +28,80 @@ from gpulayer.client.exchange import (
     document_in,
     encoded,
     error_in,
+    expecting_api_response,
     no_answer,
     not_connected,
-    understanding,
 )
-from gpulayer.client.stream import Absence, Following, Lines, StreamLost
+from gpulayer.client.stream import Absence, Lines, StreamLost, StreamState
 from gpulayer.client.transport import pid_behind
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")
 
-# There is no TLS to loopback; httpx would read all of the system's certificates for each transport, which takes 25 ms.
+# Loopback needs no TLS. Without this, httpx would spend 25 ms per request loading the system's certificates.
 _NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-# Far longer than it takes.
 _CLOSE_SECONDS_MAX = 1.0
 
 
 class AsyncTransport:
-    """Where requests go, and as whom. Keeps nothing between them, so tasks, and event loops, may share it."""
+    """Holds an address and a token, but no connections, so tasks and event loops may share it."""
 
     def __init__(self, address: Address, token: str | None) -> None:
         self.address = address
-        self._ways = Ways(address, token)
+        self._routes = Routes(address, token)
 
     async def call(self, call: Call[T]) -> T:
-        """What is answered; raises what the answer says went wrong."""
+        """Send a request and return its result. Raises the error that the response describes."""
         async with self.open(call, call.path) as response:
-            with self._answering():
+            with self._awaiting_response():
                 content = await _whole(response, ANSWER_SECONDS_MAX)
         document = document_in(content, self.address)
-        with understanding(self.address):
+        with expecting_api_response(self.address):
             return call.read(document)
 
     async def follow(self, feed: Feed[T], absence: Absence | None) -> AsyncGenerator[T, None]:
         """Yield the documents of a stream. The connection is closed with the generator."""
-        following = Following(feed, feed.seconds, anyio.current_time(), absence)
+        stream = StreamState(feed, feed.seconds, anyio.current_time(), absence)
         while True:
             try:
-                async with self.open(feed, following.path(), following.patience(anyio.current_time())) as response:
-                    following.opened(anyio.current_time())
-                    async with aclosing(_documents(response, following)) as documents:
+                async with self.open(feed, stream.path(), stream.read_timeout(anyio.current_time())) as response:
+                    stream.opened(anyio.current_time())
+                    async with aclosing(_documents(response, stream)) as documents:
                         async for document in documents:
-                            following.got(document)
-                            with understanding(self.address):
+                            stream.got(document)
+                            with expecting_api_response(self.address):
                                 read, is_last = feed.read(document), feed.is_last(document)
                             yield read
                             if is_last:
                                 return
                 return
             except Unreachable as error:
-                pause_seconds = following.pause_after(error, anyio.current_time())
+                pause_seconds = stream.pause_after(error, anyio.current_time())
             await anyio.sleep(pause_seconds)
 
     @asynccontextmanager
     async def open(
-        self, asked: Call[Any] | Feed[Any], path: str, seconds: float = ANSWER_SECONDS_MAX
+        self, call: Call[Any] | Feed[Any], path: str, seconds: float = ANSWER_SECONDS_MAX
     ) -> AsyncGenerator[httpx.Response, None]:
-        """Ask, and give the answer once it has begun and is a good one; its connection is closed with the block."""
+        """Send a request and yield its successful response, whose connection is closed with the block."""
         async with AsyncExitStack() as stack:
-            response = await self._sent(asked, path, seconds, stack)
+            response = await self._sent(call, path, seconds, stack)
             if response.status_code >= 400:
-                with self._answering():
+                with self._awaiting_response():
                     failed = await _whole(response, seconds)
                 raise error_in(failed, response.status_code)
             yield response
 
     async def _sent(
-        self, asked: Call[Any] | Feed[Any], path: str, seconds: float, stack: AsyncExitStack
+        self, call: Call[Any] | Feed[Any], path: str, seconds: float, stack: AsyncExitStack
     ) -> httpx.Response:
-        """The answer over the first way on which there is one to be had; what it needs is closed with the stack."""
+        """Send a request over the first route that connects. `stack` closes the connection."""
         failed: list[GpulayerError] = []
-        for way, connect_seconds in self._ways:
-            verify = _NO_TLS if way.trust is None else way.context
-            request = self._request(way, asked, path, connect_seconds)
+        for route, connect_seconds in self._routes:
+            verify = _NO_TLS if route.trust is None else route.context
+            request = self._request(route, call, path, connect_seconds)
             try:
-                with self._answering(seconds, way), self._socket_name() as uds:
+                with self._awaiting_response(seconds, route), self._socket_name() as uds:
                     transport = await stack.enter_async_context(httpx.AsyncHTTPTransport(uds=uds, verify=verify))
                     response = await transport.handle_async_request(request)
             except NoAnswer:
@@ -110,28 +109,28 @@ class AsyncTransport:
             except (PermissionDenied, Unreachable) as error:
                 failed.append(error)
                 continue
-            self._ways.led_there(way)
+            self._routes.mark_working(route)
             return response
-        raise self._ways.nowhere(failed)
+        raise self._routes.best_error(failed)
 
     async def peer_pid(self) -> int | None:
-        """The process behind the socket, where there is one."""
+        """Return the pid of the daemon behind a Unix socket, or None for other addresses."""
         if not isinstance(self.address, UnixSocket):
             return None
-        with self._answering(CONNECT_SECONDS_MAX), connectable(self.address.path) as name:
+        with self._awaiting_response(CONNECT_SECONDS_MAX), connectable(self.address.path) as name:
             async with await anyio.connect_unix(name) as stream:
                 return pid_behind(stream.extra(SocketAttribute.raw_socket))
 
-    def _request(self, way: Way, asked: Call[Any] | Feed[Any], path: str, connect_seconds: float) -> httpx.Request:
-        headers = way.headers | {"Connection": "close"} | (dict(asked.headers) if isinstance(asked, Call) else {})
+    def _request(self, route: Route, call: Call[Any] | Feed[Any], path: str, connect_seconds: float) -> httpx.Request:
+        headers = route.headers | {"Connection": "close"} | (dict(call.headers) if isinstance(call, Call) else {})
         content = None
-        if asked.body is not None:
-            content = encoded(asked.body)
+        if call.body is not None:
+            content = encoded(call.body)
             headers["Content-Type"] = "application/json"
-        # `target`: the path as it is; httpx takes `/v1/jobs/..` for `/v1/`.
+        # `target` sends the path unchanged. httpx would normalize `/v1/jobs/..` to `/v1/`.
         extensions = {"target": path.encode("ascii"), "timeout": {"connect": connect_seconds}}
-        base = "http://localhost" if isinstance(way.address, UnixSocket) else str(way.address)
-        return httpx.Request(asked.method, base + path, headers=headers, content=content, extensions=extensions)
+        base = "http://localhost" if isinstance(route.address, UnixSocket) else str(route.address)
+        return httpx.Request(call.method, base + path, headers=headers, content=content, extensions=extensions)
 
     @contextmanager
     def _socket_name(self) -> Iterator[str | None]:
@@ -142,34 +141,34 @@ class AsyncTransport:
             yield None
 
     @contextmanager
-    def _answering(self, seconds: float = math.inf, way: Way | None = None) -> Iterator[None]:
-        """While the daemon owes an answer; says what it means that there is none."""
-        address = self.address if way is None else way.address
+    def _awaiting_response(self, seconds: float = math.inf, route: Route | None = None) -> Iterator[None]:
+        """Bound a wait for the daemon, and convert connection failures to GpulayerError."""
+        address = self.address if route is None else route.address
         try:
             with anyio.fail_after(seconds):
                 yield
         except TimeoutError as error:
             raise no_answer(address, in_time=False) from error
         except (httpx.ConnectError, httpx.ConnectTimeout, OSError) as error:
-            if way is not None and way.trust is not None and _is_of_another(error):
-                raise wrong_authority(way) from error
+            if route is not None and route.trust is not None and _is_untrusted(error):
+                raise wrong_authority(route) from error
             raise not_connected(address, _os_error(error)) from error
         except httpx.TransportError as error:
             raise no_answer(address, in_time=True) from error
 
 
-async def _documents(response: httpx.Response, following: Following) -> AsyncGenerator[Any, None]:
-    """What one connection brings. Ends where the daemon ends it."""
+async def _documents(response: httpx.Response, stream: StreamState) -> AsyncGenerator[Any, None]:
+    """Yield the documents of one connection until the daemon ends the stream."""
     lines = Lines()
     async with _chunks(response) as chunks:
         while True:
-            with anyio.move_on_after(following.patience(anyio.current_time())) as scope:
+            with anyio.move_on_after(stream.read_timeout(anyio.current_time())) as scope:
                 try:
                     chunk = await anext(chunks, None)
                 except httpx.TransportError as error:
                     raise StreamLost() from error
             if scope.cancelled_caught:
-                raise following.silence(anyio.current_time())
+                raise stream.silence(anyio.current_time())
             if chunk is None:
                 break
             for document in lines.documents(chunk):
@@ -179,7 +178,7 @@ async def _documents(response: httpx.Response, following: Following) -> AsyncGen
 
 
 async def _whole(response: httpx.Response, seconds: float) -> bytes:
-    """The body; `seconds` is for each piece of it, as in transport.py, where the socket bounds each read."""
+    """Read the whole body. `seconds` bounds each read, as the socket timeout does in transport.py."""
     parts: list[bytes] = []
     size = 0
     async with _chunks(response) as chunks:
@@ -190,28 +189,28 @@ async def _whole(response: httpx.Response, seconds: float) -> bytes:
                 break
             size += len(chunk)
             if size > ANSWER_BYTES_MAX:
-                raise httpx.RemoteProtocolError(f"the answer is longer than {ANSWER_BYTES_MAX} bytes")
+                raise httpx.RemoteProtocolError(f"the response exceeds {ANSWER_BYTES_MAX} bytes")
             parts.append(chunk)
     return b"".join(parts)
 
 
 @asynccontextmanager
 async def _chunks(response: httpx.Response) -> AsyncGenerator[AsyncIterator[bytes], None]:
-    """The body as it comes; its connection is closed with the block."""
+    """Yield an iterator over the body, and close the connection with the block."""
     chunks = response.aiter_raw()
     try:
         yield chunks
     finally:
-        # httpx nests generators that close nothing below them. A connection that is gone ends all of them, now, and not
-        # when the garbage collector comes by. Also for a task that was cancelled: nothing of it waits for a peer.
+        # httpx nests generators that do not close each other. Closing the connection and draining them ends them all
+        # now, not at garbage collection. This does not wait for the peer, so it is safe after a cancellation.
         with anyio.move_on_after(_CLOSE_SECONDS_MAX, shield=True), suppress(httpx.TransportError):
             await response.extensions["network_stream"].aclose()
             async for _ in chunks:
                 pass
 
 
-def _is_of_another(error: BaseException) -> bool:
-    """Whether its certificate was issued by somebody else."""
+def _is_untrusted(error: BaseException) -> bool:
+    """Return whether the error is a failed certificate verification."""
     found: BaseException | None = error
     while found is not None and not isinstance(found, ssl.SSLCertVerificationError):
         found = found.__cause__ or found.__context__
@@ -219,11 +218,11 @@ def _is_of_another(error: BaseException) -> bool:
 
 
 def _os_error(error: BaseException) -> OSError:
-    """What the kernel said, below what each library made of it."""
+    """Return the operating system's error from beneath the libraries' wrappers."""
     found: BaseException | None = error
     while found is not None:
         if isinstance(found, OSError) and found.errno is not None:
             return found
-        # trio groups what each address of a host came to; there is one.
+        # trio groups the errors for a host's addresses. There is only one here.
         found = found.exceptions[0] if isinstance(found, BaseExceptionGroup) else found.__cause__ or found.__context__
     return OSError("timed out" if isinstance(error, httpx.ConnectTimeout) else str(error))

@@ -128,8 +128,8 @@ def body_of(request: JobRequest) -> Document:
 
     if not isinstance(request, JobRequest):
         raise InvalidRequest(
-            f"request: {request!r:.80} is no job that can be submitted",
-            hint='make one with gl.service(["python", "serve.py"]) or gl.batch(["python", "train.py"])',
+            f"request: {request!r:.80} is not a job request",
+            hint='create one with gl.service(["python", "serve.py"]) or gl.batch(["python", "train.py"])',
         )
     return request.body()
 
@@ -151,9 +151,7 @@ def segment(name: str, what: str) -> str:
     """Quote the name of a job, node or token as one path segment."""
     if not _text(name, what):
         # An empty segment would turn the path of one object into that of the list.
-        raise NotFound(
-            f"no {what} is named by an empty word", hint=f"give its name or id; gpulayer {what} list shows them"
-        )
+        raise NotFound(f"the {what} name is empty", hint=f"give its name or id; gpulayer {what} list shows them")
     return quote(name, safe="", errors=_RAW_BYTES)
 
 
@@ -176,5 +174,5 @@ def _job_document(response: Any) -> Document:
 
 def _text(value: str, what: str) -> str:
     if not isinstance(value, str):
-        raise InvalidRequest(f"{what}: {value!r:.80} is not text", hint="write it in quotes")
+        raise InvalidRequest(f"{what}: {value!r:.80} is not a string", hint="put it in quotes")
     return value

@@ -15,15 +15,15 @@ _CA_CHARS_MAX = 64 * 1024
 
 
 def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, environ: Mapping[str, str]) -> Address:
-    """What is said wins over the environment, a URL over a data directory; else the socket where this user's daemon
-    has it; else, where there is none, the cluster that this user is logged in to.
+    """Return the daemon's address.
 
-    Raises InvalidRequest for a URL that is none, or that would send a token over a network in clear text;
-    PermissionDenied for an https one of a cluster that nobody has logged in to.
+    Arguments take precedence over the environment, and a URL over a data directory. The fallbacks are this user's local
+    socket, and then the only saved login. Raises InvalidRequest for an invalid or insecure URL, and PermissionDenied
+    for an https URL without a login.
     """
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
         raise InvalidRequest(
-            f"data_dir: {data_dir!r:.80} is not a path", hint='write it like data_dir="/var/lib/gpulayer"'
+            f"data_dir: {data_dir!r:.80} is not a path", hint='use a path such as data_dir="/var/lib/gpulayer"'
         )
     if url:
         return _trusted(url, "url", environ)
@@ -42,7 +42,7 @@ def _is_absent(path: str) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return True
     except OSError:
-        pass  # it is not for us to see: whoever asks there hears why
+        pass  # connecting will report the permission problem
     return False
 
 
@@ -53,13 +53,13 @@ def _only_login(environ: Mapping[str, str]) -> Address | None:
     if len(logins) > 1:
         raise InvalidRequest(
             f"no daemon runs here, and you are logged in to {len(logins)} clusters",
-            hint="say which: " + " or ".join(f"--url {login.address}" for login in logins[:5]),
+            hint="choose one: " + " or ".join(f"--url {login.address}" for login in logins[:5]),
         )
     return logins[0].address if logins else None
 
 
 def _trusted(url: str, what: str, environ: Mapping[str, str]) -> Address:
-    """The address, with whom to believe there. A cluster's id stands for all of its nodes."""
+    """Parse a URL and attach the CAs to trust. A cluster id stands for all known nodes of that cluster."""
     if isinstance(url, str) and "://" not in url:
         from gpulayer.client.logins import read_logins
 
@@ -74,7 +74,7 @@ def _trusted(url: str, what: str, environ: Mapping[str, str]) -> Address:
     from gpulayer.client.logins import read_logins
 
     logins = read_logins(environ)
-    # Of a node that is not known, its certificate says whose it is.
+    # For an unknown node, try every login: its certificate shows which cluster it belongs to.
     known = [login for login in logins if address.endpoints[0] in login.endpoints] or logins
     if not known:
         raise not_logged_in(address)
@@ -87,4 +87,6 @@ def _ca_in(path: str) -> str:
             return file.read(_CA_CHARS_MAX)
     except (OSError, ValueError) as error:
         why = (error.strerror if isinstance(error, OSError) else None) or "it is not PEM"
-        raise InvalidRequest(f"$GPULAYER_CA_FILE: cannot read {path}: {why}", hint="name a file in PEM") from error
+        raise InvalidRequest(
+            f"$GPULAYER_CA_FILE: cannot read {path}: {why}", hint="set it to a PEM certificate file"
+        ) from error

@@ -139,9 +139,13 @@ def cancel(self: Handle) -> Call[Document]:
 def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[Document]:
     """Start a new run of each of `replicas` (default: all) on the same node."""
     if replicas is not None and (isinstance(replicas, str | bytes) or not isinstance(replicas, Sequence)):
-        raise InvalidRequest(f"replicas: {replicas!r} is not a list of indexes", hint="write [0], or leave it out")
+        raise InvalidRequest(
+            f"replicas: {replicas!r} is not a list of indexes", hint="use a list such as [0], or omit it"
+        )
     if replicas is not None and not replicas:
-        raise InvalidRequest("replicas: it is empty", hint="write [0], or leave it out for all of them")
+        raise InvalidRequest(
+            "replicas: the list is empty", hint="use a list such as [0], or omit it to restart all replicas"
+        )
     return post(f"{job_path(self.id)}/restart", {} if replicas is None else {"replicas": list(replicas)})
 
 
@@ -185,13 +189,13 @@ def update(
     changed = changes_of(changes) if changes or request is None else {}
     if request is None and not changed and not renew:
         raise InvalidRequest(
-            "nothing was named that is to change",
-            hint='write job.update(env={"MODEL": "v2"}), or job.update(gl.service(["python", "serve.py"]))',
+            "the update names no change",
+            hint='use job.update(env={"MODEL": "v2"}) or job.update(gl.service(["python", "serve.py"]))',
         )
     if request is not None and changed.keys() - {"replicas"}:
         raise InvalidRequest(
-            f"{next(iter(changed.keys() - {'replicas'}))}: it is named beside a whole service",
-            hint="write it into the service; replicas alone may be named, else there are as many as before",
+            f"{next(iter(changed.keys() - {'replicas'}))} cannot be combined with a whole request",
+            hint="set it in the request; only replicas may be passed separately, and it defaults to the current number",
         )
     # A request's default of one replica must not scale the service down.
     whole = {} if request is None else {key: each for key, each in body_of(request).items() if key != "replicas"}
@@ -220,5 +224,5 @@ def _pace(max_unavailable: int, min_healthy: float) -> Document:
 
 def _whole(value: int, what: str) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise InvalidRequest(f"{what}: {value!r:.80} is not a whole number", hint=f"write it like {what}=2")
+        raise InvalidRequest(f"{what}: {value!r:.80} is not a whole number", hint=f"use a number such as {what}=2")
     return value

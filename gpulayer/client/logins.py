@@ -1,7 +1,7 @@
-"""What `gpulayer login` keeps for this user: of each cluster its CA, a token, and where its nodes are.
+"""Store what `gpulayer login` learns about a cluster: its CA, a token and its nodes' addresses.
 
-One file for each cluster in $XDG_CONFIG_HOME/gpulayer/logins, for its owner alone. Standard library only: every command
-of a laptop reads it.
+Each cluster has one owner-only file in $XDG_CONFIG_HOME/gpulayer/logins. Keep the imports light: on a laptop, every
+command reads these files.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ class Login(WithSecrets, frozen=True, kw_only=True):
     )
 
     cluster: str
-    """Its id."""
+    """The cluster id."""
     endpoints: tuple[tuple[str, int], ...]
-    """Host and port of the API of its nodes; the one that was logged in to first."""
+    """The API addresses of its nodes, starting with the one that was used to log in."""
     ca_pem: str
     token: str
 
@@ -46,12 +46,12 @@ class Login(WithSecrets, frozen=True, kw_only=True):
 
 
 def fingerprint(ca_pem: str) -> str:
-    """`sha256:…` of the certificate, as join tokens name it, too. InvalidRequest: it is none."""
+    """Return the certificate's `sha256:…` fingerprint, as in join tokens. Raises InvalidRequest."""
     try:
         return "sha256:" + hashlib.sha256(ssl.PEM_cert_to_DER_cert(ca_pem.strip())).hexdigest()
     except ValueError as error:
         raise InvalidRequest(
-            f"not a certificate in PEM: {error}", hint="it begins with -----BEGIN CERTIFICATE"
+            f"not a PEM certificate: {error}", hint="a certificate starts with -----BEGIN CERTIFICATE"
         ) from error
 
 
@@ -61,20 +61,22 @@ def logins_directory(environ: Mapping[str, str]) -> str:
 
 
 def read_logins(environ: Mapping[str, str]) -> list[Login]:
-    """All of them, by cluster. PermissionDenied for a file that others could have read or written."""
+    """Return all logins, sorted by cluster. Raises PermissionDenied if others can access one of the files."""
     directory = logins_directory(environ)
     try:
         names = sorted(name for name in os.listdir(directory) if name.endswith(".json"))
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as error:
-        raise StorageFailed(f"cannot read {directory}: {error.strerror}", hint="is HOME right?") from error
+        raise StorageFailed(
+            f"cannot read {directory}: {error.strerror}", hint="check $HOME and $XDG_CONFIG_HOME"
+        ) from error
     return [_read(os.path.join(directory, name)) for name in names]
 
 
 def _read(path: str) -> Login:
     try:
-        # Not through a link that somebody else made.
+        # Do not follow a symlink that another user may have planted.
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
         with open(descriptor, "rb") as file:
             found = os.fstat(descriptor)
@@ -82,7 +84,7 @@ def _read(path: str) -> Login:
     except OSError as error:
         raise StorageFailed(f"cannot read {path}: {error.strerror}", hint="log in again: gpulayer login URL") from error
     if stat.S_IMODE(found.st_mode) & 0o077 or found.st_uid != os.geteuid():
-        raise PermissionDenied(f"{path} has a token in it, and others may read or write it", hint=f"chmod 600 {path}")
+        raise PermissionDenied(f"{path} holds a token, but other users can access it", hint=f"chmod 600 {path}")
     try:
         document = json.loads(content)
         return Login(
@@ -96,11 +98,11 @@ def _read(path: str) -> Login:
 
 
 def _nothing() -> tuple[tuple[str, int], ...]:
-    raise ValueError("no node is named")
+    raise ValueError("it lists no node")
 
 
 def save(login: Login, environ: Mapping[str, str]) -> str:
-    """Instead of what was kept of that cluster; the path. Never readable by others, not for an instant."""
+    """Replace the cluster's login atomically and return its path. The file is never readable by others."""
     directory = logins_directory(environ)
     path = _path_of(login.cluster, environ)
     document = {
@@ -127,7 +129,7 @@ def save(login: Login, environ: Mapping[str, str]) -> str:
             raise
     except OSError as error:
         raise StorageFailed(
-            f"cannot write {path}: {error.strerror}", hint="is there room, and is HOME right?"
+            f"cannot write {path}: {error.strerror}", hint="check the free disk space, $HOME and $XDG_CONFIG_HOME"
         ) from error
     return path
 
@@ -143,11 +145,13 @@ def forget(login: Login, environ: Mapping[str, str]) -> None:
 
 
 def _path_of(cluster: str, environ: Mapping[str, str]) -> str:
-    # It came from a server, and becomes a name of a file.
+    # The id comes from a server and becomes a file name.
     if (
         not cluster
         or len(cluster) > 100
         or not all(letter.isascii() and (letter.isalnum() or letter in "-_") for letter in cluster)
     ):
-        raise InvalidRequest(f"{cluster!r:.120} is no id of a cluster", hint="what answers there is no gpulayer daemon")
+        raise InvalidRequest(
+            f"{cluster!r:.120} is not a cluster id", hint="check that the URL is that of a gpulayer daemon"
+        )
     return os.path.join(logins_directory(environ), f"{cluster}.json")

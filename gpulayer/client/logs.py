@@ -1,4 +1,4 @@
-"""A line of a replica's log, as the client hands it out."""
+"""The log lines that `Job.logs` yields."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from msgspec import Struct
 
 
 class LogLine(Struct, frozen=True, kw_only=True):
-    """One line of a replica's output, or one that its supervisor wrote about it. `str(line)` is its text."""
+    """One line of a replica's output, or a note from its shim. `str(line)` is the text."""
 
     at_utc: float
     replica: int
     attempt: int
     run: int
     stream: str
-    """stdout, stderr, or supervisor."""
+    """stdout, stderr, or supervisor for the shim's notes."""
     kind: str
     """output, run_started, run_ended, supervisor, gap (lines were lost), rotated."""
     text: str
     offset: str
-    """Where it is; `logs(after=…)` goes on behind it."""
+    """Pass this as `logs(after=…)` to resume after this line."""
     revision: int | None = None
-    """Of the job, whose copy wrote it: while a service is updated a replica has two. None: not known any more."""
+    """The job revision that wrote the line; None if it is no longer known."""
 
     def __str__(self) -> str:
         return self.text
 
 
 def log_line(document: Mapping[str, Any]) -> LogLine:
-    """The line that the API's LOG_LINE says."""
+    """Convert a log line from the API."""
     return LogLine(
         at_utc=document["at_utc"],
         replica=document["replica"],

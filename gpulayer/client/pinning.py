@@ -1,5 +1,7 @@
-"""The CA of a cluster, from a node of it that is not believed yet. Nothing secret is sent; whether it is the right one
-its fingerprint says, to a person or a program that knows it from elsewhere."""
+"""Fetch a cluster's CA certificate from a node that is not trusted yet.
+
+Nothing secret is sent. The caller must verify the certificate against a fingerprint from another source.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ CA_BYTES_MAX = 64 * 1024
 
 
 def fetch_ca(address: Secure) -> str:
-    """PEM. Unreachable; GpulayerError where something else than a gpulayer daemon answers."""
+    """Return the certificate as PEM. Raises Unreachable, or GpulayerError if the server is not gpulayer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -31,13 +33,13 @@ def fetch_ca(address: Secure) -> str:
         content = response.read(CA_BYTES_MAX)
     except ssl.SSLError as error:
         raise Unreachable(
-            f"what answers at {address} does not speak TLS as a gpulayer daemon does ({error.reason or error})",
-            hint="is it the API port (7450) of a daemon that was started with --bind?",
+            f"the TLS handshake with {address} failed ({error.reason or error})",
+            hint="use the API port (7450) of a daemon that was started with --bind",
         ) from error
     except OSError as error:
         raise not_connected(address, error) from error
     except http.client.HTTPException as error:
-        raise GpulayerError(f"what answers at {address} is not a gpulayer daemon ({error!r:.80})") from error
+        raise GpulayerError(f"the server at {address} is not a gpulayer daemon ({error!r:.80})") from error
     finally:
         connection.close()
     if response.status >= 400:
@@ -45,4 +47,4 @@ def fetch_ca(address: Secure) -> str:
     try:
         return content.decode("ascii")
     except ValueError as error:
-        raise GpulayerError(f"what answers at {address} is not a gpulayer daemon", hint="check the URL") from error
+        raise GpulayerError(f"the server at {address} is not a gpulayer daemon", hint="check the URL") from error

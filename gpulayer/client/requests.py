@@ -1,7 +1,6 @@
-"""What a program asks for: `service(…)` and `batch(…)` make a request that was checked when it was made.
+"""Build validated job requests with `service(…)` and `batch(…)`.
 
-Pure but for one thing: a relative `workdir` is read from the caller's current directory. Sending is sync.py's and
-aio.py's.
+The only I/O is resolving a relative `workdir` against the current directory.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ class Retry(Struct, frozen=True, kw_only=True):
         if not 0 <= whole("max_attempts", self.max_attempts) <= _ATTEMPTS_MAX:
             raise InvalidRequest(
                 f"max_attempts: {self.max_attempts} is not between 0 and {_ATTEMPTS_MAX}",
-                hint="write it like gl.Retry(max_attempts=3)",
+                hint="use a value such as gl.Retry(max_attempts=3)",
             )
 
 
@@ -71,14 +70,14 @@ RETRY_OF_BATCH = Retry(max_attempts=0)
 
 
 class JobRequest(Struct, frozen=True, kw_only=True):
-    """A job that can be submitted: made by `service(…)` or `batch(…)`, valid by then, never changed."""
+    """A valid, immutable job request from `service(…)` or `batch(…)`."""
 
     spec: JobSpec
     is_named: bool
-    """False: the name in `spec` was made from the command, and the node adds a suffix where it is in use."""
+    """If false, the name in `spec` was derived from the command, and gets a suffix if it is in use."""
 
     def __repr__(self) -> str:
-        # Short, and without the environment, which may hold secrets.
+        # Omit the environment, which may hold secrets.
         return f"<JobRequest {self.spec.kind} {self.spec.name}: {' '.join(self.spec.argv):.60}>"
 
     def body(self) -> dict[str, Any]:
@@ -149,16 +148,20 @@ def service(
     gpu_ids: GpuIds | None = None,
     ports: int = 1,
 ) -> JobRequest:
-    """A service: copies of a command that are kept running.
+    """Describe a service: replicas of a command that are kept running.
 
-    The keys are those of `gpulayer submit --service`. `command` is the program and its arguments, no shell between.
-    `gpus` and `cpus` are numbers per replica (0.5 is a share), `gpu_memory`, `memory` and `disk` sizes such as "24GiB",
-    `gpu_model` one pattern or several, `volumes` one name or several, `env` and `labels` text by name.
-    `compute_capability`, `driver`, `cuda` and `rocm` are versions: "12.4" is that one or a newer one, ">=12.4,<13" a
-    range. With `port`, the node picks a free port and sets $PORT; the service must listen on it. `ports` reserves that
-    many consecutive ports from $PORT on. `check` is a health check: a path such as "/health", or a `gl.Check`.
-    `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs. A relative `workdir` counts from the current directory.
-    Raises InvalidRequest, naming the key.
+    The arguments match the options of `gpulayer submit --service`. Raises InvalidRequest, whose `field` is the
+    argument.
+
+    - `command` is the program and its arguments. No shell interprets them.
+    - `gpus` and `cpus` are numbers per replica, where 0.5 is a share.
+    - `gpu_memory`, `memory` and `disk` are sizes such as "24GiB".
+    - `gpu_model` and `volumes` take one string or several. `env` and `labels` map names to strings.
+    - `compute_capability`, `driver`, `cuda` and `rocm` take a minimum version ("12.4") or a range (">=12.4,<13").
+    - With `port`, the node sets $PORT and the service must listen on it. `ports` reserves a range from $PORT on.
+    - `check` is a health check: a path such as "/health", or a `gl.Check`.
+    - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
+    - A relative `workdir` is resolved against the current directory.
     """
     return request_of("service", locals())
 
@@ -197,10 +200,9 @@ def batch(
     stop_grace_seconds: float = 10.0,
     gpu_ids: GpuIds | None = None,
 ) -> JobRequest:
-    """A batch: a command that runs to its end, once per replica; it succeeds when every replica exited 0.
+    """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 
-    The keys are those of `gpulayer submit`, as in `service(…)`; a batch has no port and is not restarted.
-    Raises InvalidRequest, naming the key.
+    The arguments are those of `service(…)`, except that a batch has no port and is not restarted.
     """
     return request_of("batch", locals())
 
@@ -263,20 +265,20 @@ def _read(option: Option, key: str, value: Any) -> Any:
 
 def _retry(value: Retry) -> int:
     if not isinstance(value, Retry):
-        raise wrong("retry", value, "a gl.Retry", "write it like retry=gl.Retry(max_attempts=3)")
+        raise wrong("retry", value, "a gl.Retry", "use a value such as retry=gl.Retry(max_attempts=3)")
     return value.max_attempts
 
 
 def _absolute(workdir: str | os.PathLike[str]) -> str:
     given = path("workdir", workdir)
     if not given:
-        raise InvalidRequest("workdir: it is empty", hint="leave it out for a sandbox")
+        raise InvalidRequest("workdir: the path is empty", hint="omit it to use the replica's sandbox")
     return os.path.abspath(os.path.expanduser(given))
 
 
 def _signal(value: str | Signals) -> str:
-    """`signal.SIGTERM`, "SIGTERM" and "term" are what people write for TERM."""
+    """Normalize `signal.SIGTERM`, "SIGTERM" and "term" to TERM."""
     name = getattr(value, "name", value)
     if not isinstance(name, str):
-        raise wrong("stop_signal", value, "text", 'write "TERM", or signal.SIGTERM')
+        raise wrong("stop_signal", value, "a string", 'use "TERM" or signal.SIGTERM')
     return name.upper().removeprefix("SIG")

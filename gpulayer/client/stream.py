@@ -1,7 +1,7 @@
-"""Streams of documents: how bytes become documents, how long one waits for them, and when one asks again.
+"""Split a stream into documents, and decide how long to wait and when to reconnect.
 
-A daemon may be restarted while somebody follows a log; replicas go on, and so does the stream, from the last offset.
-Pure: transport.py and aio_transport.py read, sleep, and say what time it is.
+A stream survives a daemon restart by resuming from its last offset. Pure: the transports do the reading and sleeping,
+and supply the time.
 """
 
 from __future__ import annotations
@@ -15,73 +15,71 @@ from gpulayer.client.calls import Feed
 from gpulayer.client.exchange import NoAnswer
 from gpulayer.model.errors import GpulayerError, Unreachable, WaitTimeout
 
-# The daemon sends an empty line after 15 s without a document; three of them missing is a peer that is gone.
+# The daemon sends a keepalive every 15 s. Three missed ones mean that it is gone.
 IDLE_SECONDS_MAX = 45.0
 LINE_BYTES_MAX = 16 * 2**20
 
-# Whoever waits for no time at all asks how it is now, and the daemon of a busy host needs seconds to say it.
+# Even a timeout of zero gets the first document, for which a busy daemon may need seconds.
 FIRST_SECONDS_LEAST = 5.0
-# A daemon that is restarted or upgraded is back in seconds; one that is not after a minute needs a person.
+# A restart or an upgrade takes seconds. A daemon that is gone for a minute needs an operator.
 RECONNECT_SECONDS_MAX = 60.0
-# A connection that lasted so long was no failed try of one.
+# A connection that lasted this long does not count as a failed attempt.
 _LASTED_SECONDS = 1.0
 _RECONNECT_DELAY_SECONDS = 0.1
 _RECONNECT_DELAY_SECONDS_MAX = 2.0
-# Never zero: that would make a socket non-blocking.
-_PATIENCE_SECONDS_LEAST = 0.001
+# A timeout of zero would make the socket non-blocking.
+_READ_TIMEOUT_SECONDS_MIN = 0.001
 
-# A restart of the daemon takes about a second; what takes longer is worth a word to whoever waits.
-ABSENCE_TOLD_AFTER_SECONDS = 2.0
+# A daemon restart takes about a second, so only longer outages are reported.
+OUTAGE_REPORTED_AFTER_SECONDS = 2.0
 
 
 class Absence:
-    """Tells once that no daemon answers for a while, and once that one does again. The streams of a client share it,
-    so that two of them do not say it twice.
-    """
+    """Reports a daemon's outage and its return, once each for all streams of a client."""
 
     def __init__(self, tell: Callable[[bool], None]) -> None:
-        """`tell(True)`: it is away; `tell(False)`: it is back. Called in the thread of the stream that notices."""
-        self._tell = tell
-        self._is_told = False
+        """`tell` gets True for an outage and False for the return, in the thread of the stream that notices."""
+        self._notify = tell
+        self._is_reported = False
         self._lock = threading.Lock()
 
     def lasts(self, seconds: float) -> None:
         with self._lock:
-            if seconds >= ABSENCE_TOLD_AFTER_SECONDS and not self._is_told:
-                self._is_told = True
-                self._tell(True)
+            if seconds >= OUTAGE_REPORTED_AFTER_SECONDS and not self._is_reported:
+                self._is_reported = True
+                self._notify(True)
 
     def is_over(self) -> None:
         with self._lock:
-            if self._is_told:
-                self._is_told = False
-                self._tell(False)
+            if self._is_reported:
+                self._is_reported = False
+                self._notify(False)
 
 
 class StreamLost(Unreachable):
     """The connection ended before the stream did."""
 
-    def __init__(self, message: str = "the daemon went away") -> None:
+    def __init__(self, message: str = "the connection to the daemon was lost") -> None:
         super().__init__(message, hint="see its log")
 
 
 class Lines:
-    """The documents in what one connection brings. An empty line only says that the daemon is there."""
+    """Splits the bytes of one connection into documents. Empty lines are keepalives."""
 
     def __init__(self) -> None:
         self._pending = b""
 
     def documents(self, chunk: bytes) -> Iterator[Any]:
-        """Those that are complete with this chunk."""
+        """Yield the documents that this chunk completes."""
         *lines, self._pending = (self._pending + chunk).split(b"\n")
         for line in lines:
             if line.strip():
                 yield _document(line)
         if len(self._pending) > LINE_BYTES_MAX:
-            raise GpulayerError(f"a line of the stream is longer than {LINE_BYTES_MAX} bytes", hint="report this")
+            raise GpulayerError(f"a line of the stream exceeds {LINE_BYTES_MAX} bytes", hint="report this as a bug")
 
     def rest(self) -> Iterator[Any]:
-        """What the daemon ended without a newline."""
+        """Yield a last document that has no newline."""
         if self._pending.strip():
             yield _document(self._pending)
 
@@ -93,12 +91,12 @@ def _document(line: bytes) -> Any:
         raise GpulayerError(f"a line of the stream is not JSON ({line[:60]!r})", hint="check --url") from error
 
 
-class Following:
-    """One feed over any number of connections: where to go on, until when, and whether once more.
+class StreamState:
+    """Tracks one feed across reconnections.
 
-    The first connection is tried once, so that a daemon that is not there is said at once; a later one for a minute.
-    WaitTimeout after `seconds`, but not before there was time for the first document. `now` is on any monotonic clock,
-    always the same one.
+    The first connection is tried once, so that a missing daemon is reported immediately. Later ones are retried for a
+    minute. WaitTimeout is raised after `seconds`, but not before the first document has had time to arrive. `now` must
+    always come from the same monotonic clock.
     """
 
     def __init__(self, feed: Feed[Any], seconds: float, now: float, absence: Absence | None) -> None:
@@ -112,7 +110,7 @@ class Following:
         self._delay_seconds = _RECONNECT_DELAY_SECONDS
 
     def path(self) -> str:
-        """Where to ask now."""
+        """Return the path for the next connection."""
         self._opened_at = None
         return self._feed.path_after(self._last)
 
@@ -124,34 +122,34 @@ class Following:
     def got(self, document: Any) -> None:
         self._last, self._lost_at, self._delay_seconds = document, None, _RECONNECT_DELAY_SECONDS
 
-    def patience(self, now: float) -> float:
-        """Seconds that one wait may take. Raises WaitTimeout where none is left."""
+    def read_timeout(self, now: float) -> float:
+        """Return the timeout for the next read. Raises WaitTimeout if the deadline has passed."""
         if now >= self._until and self._opened_at is not None:
-            raise _waited()
-        return max(_PATIENCE_SECONDS_LEAST, min(IDLE_SECONDS_MAX, self._until - now))
+            raise _timeout_error()
+        return max(_READ_TIMEOUT_SECONDS_MIN, min(IDLE_SECONDS_MAX, self._until - now))
 
     def silence(self, now: float) -> GpulayerError:
-        """What it means that nothing came for as long as there was patience."""
-        return _waited() if now >= self._until else StreamLost("the daemon has been silent for too long")
+        """Return the error for a read that timed out."""
+        return _timeout_error() if now >= self._until else StreamLost("the daemon has sent nothing for too long")
 
     def pause_after(self, error: Unreachable, now: float) -> float:
-        """Seconds until the next try. Raises the error where there is to be none, WaitTimeout where time is over."""
+        """Return the seconds until the next try. Raises `error` if there is none, or WaitTimeout after the deadline."""
         if isinstance(error, NoAnswer) and now >= self._until:
-            raise _waited() from None
+            raise _timeout_error() from None
         was_open, is_first = self._opened_at is not None, self._lost_at is None and self._last is None
         if not self._feed.is_resumed or (is_first and not was_open):
             raise error
         if self._lost_at is None or (self._opened_at is not None and now - self._opened_at > _LASTED_SECONDS):
-            # It was there for a while, silent: what is lost now is lost anew.
+            # The connection worked for a while, so this is a new outage.
             self._lost_at, self._delay_seconds = now, _RECONNECT_DELAY_SECONDS
         away_seconds = now - self._lost_at
         if away_seconds > RECONNECT_SECONDS_MAX:
             raise error
         if now >= self._deadline:
-            raise _waited() from None
+            raise _timeout_error() from None
         if self._absence is not None:
             self._absence.lasts(away_seconds)
-        pause_seconds = min(_until_told(self._delay_seconds, away_seconds), self._deadline - now)
+        pause_seconds = min(_until_report(self._delay_seconds, away_seconds), self._deadline - now)
         self._delay_seconds = min(self._delay_seconds * 2, _RECONNECT_DELAY_SECONDS_MAX)
         return pause_seconds
 
@@ -160,11 +158,11 @@ class Following:
         return self._first_by if self._last is None else self._deadline
 
 
-def _until_told(delay_seconds: float, away_seconds: float) -> float:
-    """Until the next try, or until it is time to say that there is nobody."""
-    left_seconds = ABSENCE_TOLD_AFTER_SECONDS - away_seconds
+def _until_report(delay_seconds: float, away_seconds: float) -> float:
+    """Shorten a delay so that it ends when the outage is due to be reported."""
+    left_seconds = OUTAGE_REPORTED_AFTER_SECONDS - away_seconds
     return min(delay_seconds, left_seconds) if left_seconds > 0 else delay_seconds
 
 
-def _waited() -> WaitTimeout:
-    return WaitTimeout("waited long enough", hint="what was waited for goes on")
+def _timeout_error() -> WaitTimeout:
+    return WaitTimeout("the timeout expired", hint="the job is not affected")

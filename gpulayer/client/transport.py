@@ -1,8 +1,7 @@
-"""Sends calls with http.client, over a unix socket, loopback or TLS, with every wait bounded and every failure a
-GpulayerError.
+"""Send requests with http.client. Every wait is bounded, and every failure is a GpulayerError.
 
-http.client, because a command line is over sooner than httpx is imported. A connection is made per request; on one host
-that costs a tenth of a millisecond, and nothing has to be shared between threads.
+httpx takes longer to import than most commands take to run. Each request has its own connection, which costs 0.1 ms
+locally and leaves nothing to share between threads.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from msgspec import Struct
 
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.client.calls import Call, Feed
-from gpulayer.client.connection_modes import Way, Ways, wrong_authority
+from gpulayer.client.connection_routes import Route, Routes, wrong_authority
 from gpulayer.client.exchange import (
     ANSWER_BYTES_MAX,
     ANSWER_SECONDS_MAX,
@@ -30,11 +29,11 @@ from gpulayer.client.exchange import (
     document_in,
     encoded,
     error_in,
+    expecting_api_response,
     no_answer,
     not_connected,
-    understanding,
 )
-from gpulayer.client.stream import Absence, Following, Lines, StreamLost
+from gpulayer.client.stream import Absence, Lines, StreamLost, StreamState
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")
@@ -42,8 +41,8 @@ T = TypeVar("T")
 _READ_BYTES = 256 * 1024
 
 
-class Open(Struct, frozen=True):
-    """An answer whose body is still coming. `socket` is there so that a reader can bound each of its waits."""
+class OpenResponse(Struct, frozen=True):
+    """A response whose body is still arriving. Readers use `socket` to set a timeout for each read."""
 
     response: http.client.HTTPResponse
     socket: socket.socket
@@ -55,14 +54,14 @@ class Open(Struct, frozen=True):
 
 
 class Transport:
-    """Where requests go, and as whom. Keeps nothing between them, so threads may share it."""
+    """Holds an address and a token, but no connections, so threads may share it."""
 
     def __init__(self, address: Address, token: str | None) -> None:
         self.address = address
-        self._ways = Ways(address, token)
+        self._routes = Routes(address, token)
 
     def call(self, call: Call[T]) -> T:
-        """What is answered; raises what the answer says went wrong."""
+        """Send a request and return its result. Raises the error that the response describes."""
         opened = self.open(call, call.path)
         try:
             content = _whole(opened.response)
@@ -71,45 +70,45 @@ class Transport:
         finally:
             opened.close()
         document = document_in(content, self.address)
-        with understanding(self.address):
+        with expecting_api_response(self.address):
             return call.read(document)
 
     def follow(self, feed: Feed[T], absence: Absence | None) -> Generator[T, None, None]:
         """Yield the documents of a stream. The connection is closed with the generator."""
-        following = Following(feed, feed.seconds, time.monotonic(), absence)
+        stream = StreamState(feed, feed.seconds, time.monotonic(), absence)
         while True:
             try:
-                opened = self.open(feed, following.path(), following.patience(time.monotonic()))
-                following.opened(time.monotonic())
-                with closing(_documents(opened, following)) as documents:
+                opened = self.open(feed, stream.path(), stream.read_timeout(time.monotonic()))
+                stream.opened(time.monotonic())
+                with closing(_documents(opened, stream)) as documents:
                     for document in documents:
-                        following.got(document)
-                        with understanding(self.address):
+                        stream.got(document)
+                        with expecting_api_response(self.address):
                             read, is_last = feed.read(document), feed.is_last(document)
                         yield read
                         if is_last:
                             return
                 return
             except Unreachable as error:
-                pause_seconds = following.pause_after(error, time.monotonic())
+                pause_seconds = stream.pause_after(error, time.monotonic())
             time.sleep(pause_seconds)
 
-    def open(self, asked: Call[Any] | Feed[Any], path: str, seconds: float = ANSWER_SECONDS_MAX) -> Open:
-        """Ask, and return once the answer has begun and is a good one; the caller reads and closes."""
-        connection, way = self._connected()
+    def open(self, call: Call[Any] | Feed[Any], path: str, seconds: float = ANSWER_SECONDS_MAX) -> OpenResponse:
+        """Send a request and return once a successful response has begun. The caller reads and closes it."""
+        connection, route = self._connected()
         try:
             connection.sock.settimeout(seconds)
             connected = connection.sock
-            headers = way.headers | (dict(asked.headers) if isinstance(asked, Call) else {})
+            headers = route.headers | (dict(call.headers) if isinstance(call, Call) else {})
             content = None
-            if asked.body is not None:
-                content = encoded(asked.body)
+            if call.body is not None:
+                content = encoded(call.body)
                 headers["Content-Type"] = "application/json"
             try:
-                connection.request(asked.method, path, body=content, headers=headers)
+                connection.request(call.method, path, body=content, headers=headers)
                 response = connection.getresponse()
                 if response.status < 400:
-                    return Open(response, connected, connection)
+                    return OpenResponse(response, connected, connection)
                 content = _whole(response)
             except (OSError, http.client.HTTPException) as error:
                 raise self._no_answer(error) from error
@@ -120,7 +119,7 @@ class Transport:
         raise error_in(content, response.status)
 
     def peer_pid(self) -> int | None:
-        """The process behind the socket, where there is one: the kernel says it (SO_PEERCRED, unix(7))."""
+        """Return the pid of the daemon behind a Unix socket, or None for other addresses."""
         if not isinstance(self.address, UnixSocket):
             return None
         connection, _ = self._connected()
@@ -129,45 +128,45 @@ class Transport:
         finally:
             connection.close()
 
-    def _connected(self) -> tuple[http.client.HTTPConnection, Way]:
+    def _connected(self) -> tuple[http.client.HTTPConnection, Route]:
         failed: list[GpulayerError] = []
-        for way, seconds in self._ways:
+        for route, seconds in self._routes:
             try:
-                connected = _connect(way, seconds)
+                connected = _connect(route, seconds)
             except (PermissionDenied, Unreachable) as error:
                 failed.append(error)
                 continue
-            self._ways.led_there(way)
-            # The name is only for http.client, which puts it nowhere: the Host header is our own.
+            self._routes.mark_working(route)
+            # http.client does not use this name, because the Host header is set explicitly.
             connection = http.client.HTTPConnection("localhost", timeout=CONNECT_SECONDS_MAX)
             connection.sock = connected
-            return connection, way
-        raise self._ways.nowhere(failed)
+            return connection, route
+        raise self._routes.best_error(failed)
 
     def _no_answer(self, error: Exception) -> NoAnswer:
         return no_answer(self.address, in_time=not isinstance(error, TimeoutError))
 
 
 def pid_behind(connected: socket.socket) -> int | None:
-    """The process at the other end of a unix socket."""
+    """Return the pid at the other end of a unix socket (SO_PEERCRED)."""
     credentials = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     pid: int = struct.unpack("3i", credentials)[0]
-    # 0: a process of another pid namespace.
+    # 0 means that the process is in another pid namespace.
     return pid or None
 
 
-def _documents(opened: Open, following: Following) -> Generator[Any, None, None]:
-    """What one connection brings. Ends where the daemon ends it."""
+def _documents(opened: OpenResponse, stream: StreamState) -> Generator[Any, None, None]:
+    """Yield the documents of one connection until the daemon ends the stream."""
     lines = Lines()
     try:
         while True:
-            opened.socket.settimeout(following.patience(time.monotonic()))
+            opened.socket.settimeout(stream.read_timeout(time.monotonic()))
             try:
                 chunk = opened.response.read1(_READ_BYTES)
             except TimeoutError:
-                raise following.silence(time.monotonic()) from None
+                raise stream.silence(time.monotonic()) from None
             except (OSError, http.client.HTTPException, ValueError) as error:
-                # ValueError: http.client's words for a chunk whose length was cut off.
+                # http.client raises ValueError for a truncated chunk length.
                 raise StreamLost() from error
             if not chunk:
                 break
@@ -178,28 +177,28 @@ def _documents(opened: Open, following: Following) -> Generator[Any, None, None]
 
 
 def _whole(response: http.client.HTTPResponse) -> bytes:
-    """The body. http.client says nothing of one that breaks off, where it was told how much to read."""
+    """Read the whole body. With a size limit, http.client does not report a truncated one by itself."""
     content = response.read(ANSWER_BYTES_MAX)
     if response.length:
         raise http.client.IncompleteRead(content, response.length)
     return content
 
 
-def _connect(way: Way, seconds: float) -> socket.socket:
+def _connect(route: Route, seconds: float) -> socket.socket:
     try:
-        match way.address:
+        match route.address:
             case UnixSocket(path=path):
                 return _connect_unix(path, seconds)
             case Loopback(host=host, port=port):
                 return _connect_tcp(host, port, seconds)
             case Secure():
-                return _connect_tls(way, seconds)
+                return _connect_tls(route, seconds)
             case _:
-                assert_never(way.address)
+                assert_never(route.address)
     except ssl.SSLCertVerificationError as error:
-        raise wrong_authority(way) from error
+        raise wrong_authority(route) from error
     except OSError as error:
-        raise not_connected(way.address, error) from error
+        raise not_connected(route.address, error) from error
 
 
 def _connect_tcp(host: str, port: int, seconds: float) -> socket.socket:
@@ -208,11 +207,11 @@ def _connect_tcp(host: str, port: int, seconds: float) -> socket.socket:
     return connected
 
 
-def _connect_tls(way: Way, seconds: float) -> socket.socket:
-    context = way.context  # a CA that is none is said before anything is tried
-    connected = _connect_tcp(*way.endpoint, seconds)
+def _connect_tls(route: Route, seconds: float) -> socket.socket:
+    context = route.context  # report an invalid CA before connecting
+    connected = _connect_tcp(*route.endpoint, seconds)
     try:
-        return context.wrap_socket(connected, server_hostname=way.endpoint[0])
+        return context.wrap_socket(connected, server_hostname=route.endpoint[0])
     except BaseException:
         connected.close()
         raise

@@ -14,15 +14,15 @@ _SHOWN_CHARS_MAX = 80
 
 
 def words_of(command: Any) -> tuple[str, ...]:
-    """The words of a command; a path is one."""
+    """Return a command's arguments as strings. Paths are accepted."""
     if isinstance(command, str | bytes | os.PathLike | Mapping) or not isinstance(command, Iterable):
         raise wrong(
             "command",
             command,
-            "a list of words",
-            'write it like ["python", "serve.py"], or ["sh", "-c", "…"] to have a shell read it',
+            "a list of arguments",
+            'use a list such as ["python", "serve.py"], or ["sh", "-c", "…"] to run it in a shell',
         )
-    return tuple(path(f"command[{place}]", word, "text") for place, word in enumerate(command))
+    return tuple(path(f"command[{place}]", word, "a string") for place, word in enumerate(command))
 
 
 def path(key: str, value: Any, what: str = "a path") -> str:
@@ -34,28 +34,28 @@ def path(key: str, value: Any, what: str = "a path") -> str:
 
 def text(key: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise wrong(key, value, "text", _quoted(value))
+        raise wrong(key, value, "a string", _quoted(value))
     return value
 
 
 def text_pairs(key: str, mapping: Any) -> tuple[tuple[str, str], ...]:
-    """Sorted by name."""
+    """Return the items of a mapping of strings, sorted by name."""
     if not isinstance(mapping, Mapping):
-        raise wrong(key, mapping, "a dict of text", f'write it like {key}={{"NAME": "value"}}')
+        raise wrong(key, mapping, "a dict of strings", f'use a dict such as {key}={{"NAME": "value"}}')
     for name, value in mapping.items():
         if not isinstance(name, str):
-            raise wrong(f"{key}: the name", name, "text", _quoted(name))
+            raise wrong(f"{key}: the name", name, "a string", _quoted(name))
         if not isinstance(value, str):
-            raise wrong(f"{key}[{name!r}]", value, "text", _quoted(value))
+            raise wrong(f"{key}[{name!r}]", value, "a string", _quoted(value))
     return sorted_pairs(mapping)
 
 
 def texts(key: str, value: Any, what: str, example: str) -> tuple[str, ...]:
-    """One or several. `what` one of them is, and how it is written."""
+    """Accept one string or several. `what` and `example` describe one of them in errors."""
     if isinstance(value, str):
         return (value,)
     if isinstance(value, bytes | Mapping) or not isinstance(value, Iterable):
-        raise wrong(key, value, f"{what} or a list of them", f"write it like {key}={example}")
+        raise wrong(key, value, f"{what} or a list of them", f"use a value such as {key}={example}")
     return tuple(text(key, each) for each in value)
 
 
@@ -67,34 +67,34 @@ def flag(key: str, value: Any, hint: str) -> bool:
 
 def whole(key: str, value: Any) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
-        raise wrong(key, value, "a whole number", f"write it like {key}=2")
+        raise wrong(key, value, "a whole number", f"use a number such as {key}=2")
     return value
 
 
 def quantity(key: str, value: Any) -> int | float | str:
-    """What the model reads a number from: one, or the text of one."""
+    """Accept a number, or a string that the model will parse as one."""
     if isinstance(value, bool) or not isinstance(value, int | float | str):
-        raise wrong(key, value, "a number", f"write it like {key}=2 or {key}=0.5")
+        raise wrong(key, value, "a number", f"use a number such as {key}=2 or {key}=0.5")
     return value
 
 
 def seconds(key: str, value: Any) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise wrong(key, value, "a number of seconds", f"write it like {key}=90")
+        raise wrong(key, value, "a number of seconds", f"use a number such as {key}=90")
     return value
 
 
 def size_mib(key: str, value: Any) -> int:
     if not isinstance(value, str):
-        raise wrong(key, value, "a size", f'write it with its unit, like {key}="24GiB"')
+        raise wrong(key, value, "a size", f'use a string with a unit, such as {key}="24GiB"')
     return parse_size(value, key)
 
 
 def wrong(key: str, value: Any, wanted: str, hint: str) -> InvalidRequest:
     shown = repr(value)
     shown = shown if len(shown) <= _SHOWN_CHARS_MAX else shown[: _SHOWN_CHARS_MAX - 1] + "…"
-    return InvalidRequest(f"{key}: {shown} is not {wanted}", hint=hint)
+    return InvalidRequest(f"{key}: {shown} is not {wanted}", hint=hint, field=key)
 
 
 def _quoted(value: Any) -> str:
-    return f'write "{value}"' if isinstance(value, int | float) else "give a str"
+    return f'use "{value}"' if isinstance(value, int | float) else "pass a str"

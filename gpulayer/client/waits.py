@@ -1,4 +1,4 @@
-"""What a client that watches a job concludes from each status, and says when it has waited long enough. Pure."""
+"""Decide from each job status whether a wait is over, and describe the state when it times out. Pure."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ _ENDED_AS = {"succeeded": "has ended", "failed": "failed", "cancelled": "was can
 
 
 class JobWaits(UserWarning):
-    """A job was accepted, and will wait until a person does something."""
+    """A job was accepted, but cannot start until a user intervenes."""
 
 
 class UntilReady:
-    """Waiting for every replica to serve."""
+    """Waits until every replica is ready."""
 
     def __init__(self, job_name: str, seconds: float) -> None:
         self._job_name = job_name
@@ -26,13 +26,14 @@ class UntilReady:
         self._status: Mapping[str, Any] | None = None
 
     def endpoints(self, status: Mapping[str, Any]) -> list[str] | None:
-        """Those of every replica, or None while it is not so. Raises JobEnded."""
+        """Return the endpoints once every replica is ready, and None before. Raises JobEnded."""
         self._status = status
         if status["state"] in ENDED_STATES:
             error = ended(status)
             if status["state"] == "succeeded" and status["kind"] == "batch":
                 error.hint = (
-                    f"a batch serves nowhere; job.wait(), or gpulayer job wait {self._job_name}, waits for its end"
+                    f"a batch has no endpoints; use job.wait() or gpulayer job wait {self._job_name} to wait for "
+                    "its end"
                 )
             raise error
         if not is_all_ready(status):
@@ -42,12 +43,12 @@ class UntilReady:
     def timeout(self) -> WaitTimeout:
         return WaitTimeout(
             f"job {self._job_name} is not ready after {format_duration(self._seconds)}: {waiting_for(self._status)}",
-            hint=f"it goes on; see gpulayer job explain {self._job_name}",
+            hint=f"the job is not affected; see gpulayer job explain {self._job_name}",
         )
 
 
 class UntilEnded:
-    """Waiting for the end of a job."""
+    """Waits until a job has ended."""
 
     def __init__(self, job_name: str, seconds: float) -> None:
         self._job_name = job_name
@@ -61,22 +62,22 @@ class UntilEnded:
     def timeout(self) -> WaitTimeout:
         return WaitTimeout(
             f"job {self._job_name} is still {self._state} after {format_duration(self._seconds)}",
-            hint=f"it goes on; see gpulayer job status {self._job_name}",
+            hint=f"the job is not affected; see gpulayer job status {self._job_name}",
         )
 
 
 def forgotten(job_name: str) -> NotFound:
-    """Where a watch ended without saying how the job did: it had ended long ago when it was to be told."""
-    return NotFound(f"job {job_name} ended, and is not kept any more", hint="see gpulayer events")
+    """Return the error for a watch that ended without a final status, because the job was evicted."""
+    return NotFound(f"job {job_name} has ended and is no longer retained", hint="see gpulayer events")
 
 
 def seconds_at_most(timeout: float | None) -> float:
-    """Until when something is followed; None: to its end."""
+    """Validate a timeout. None means no limit."""
     return math.inf if timeout is None else _seconds("timeout", timeout)
 
 
 def seconds_to_wait(wait: float | bool | None) -> float | None:
-    """How long something is waited for; None and False: not at all, True: however long it takes."""
+    """Validate a `wait` argument. None and False mean no wait, and True means no limit."""
     if wait is None or wait is False:
         return None
     return math.inf if wait is True else _seconds("wait", wait)
@@ -84,21 +85,21 @@ def seconds_to_wait(wait: float | bool | None) -> float | None:
 
 def _seconds(what: str, value: float) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float) or math.isnan(value):
-        raise InvalidRequest(f"{what}: {value!r:.80} is not a number of seconds", hint=f"write it like {what}=120")
-    if value < 0:
         raise InvalidRequest(
-            f"{what}: {value} is less than nothing", hint=f"write it like {what}=120, or 0 not to wait"
+            f"{what}: {value!r:.80} is not a number of seconds", hint=f"use a number such as {what}=120"
         )
+    if value < 0:
+        raise InvalidRequest(f"{what}: {value} is negative", hint=f"use a number such as {what}=120, or 0 for no wait")
     return float(value)
 
 
 def is_all_ready(status: Mapping[str, Any]) -> bool:
-    """Whether every replica of a live job serves; what was scaled away may end meanwhile."""
+    """Return whether every replica is ready, ignoring those that scaling has removed."""
     return all(replica["state"] == "ready" or replica.get("surplus") for replica in status["replicas"])
 
 
 def ended(status: Mapping[str, Any]) -> JobEnded:
-    """The error for a job that ended while something else was waited for."""
+    """Return the error for a job that ended during a wait for something else."""
     reason = status["reason"] or {}
     text = f": {reason['text'] or reason['code']}" if reason else ""
     return JobEnded(
@@ -110,16 +111,16 @@ def ended(status: Mapping[str, Any]) -> JobEnded:
 
 
 def waiting_for(status: Mapping[str, Any] | None) -> str:
-    """What keeps a job from being ready, in one sentence of a few replicas."""
+    """Describe the first few replicas that are not ready."""
     if status is None:
-        return "the daemon did not say how it is"
+        return "the daemon sent no status"
     held = [replica for replica in status["replicas"] if replica["state"] != "ready" or replica["successor"]]
     said = [f"replica {replica['index']} is {replica_words(replica)}" for replica in held[:3]]
     return "; ".join(said) + (f"; and {len(held) - 3} more" if len(held) > 3 else "")
 
 
 def replica_words(replica: Mapping[str, Any]) -> str:
-    """State and reason of one replica, as people read it behind `replica 0 is`."""
+    """Describe a replica's state and reason, to follow `replica 0 is`."""
     if replica["state"] == "ready" and replica["successor"]:
         newer = replica["successor"]
         return f"being replaced by revision {newer['revision']}, which is {replica_words(newer | {'successor': None})}"

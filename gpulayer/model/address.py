@@ -1,4 +1,4 @@
-"""Where a peer is reached: an IP address and a port. Names are resolved before they become one."""
+"""Peer addresses: an IP address and a port. Host names are resolved before an Address is created."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ class Address(Struct, frozen=True, order=True):
 
     @property
     def is_usable_elsewhere(self) -> bool:
-        """Whether another host could reach it: not loopback, not link-local, not "any address"."""
+        """Whether another host could reach it, which excludes loopback, link-local and unspecified addresses."""
         address = ip_address(self.host)
         return not (address.is_loopback or address.is_link_local or address.is_unspecified)
 
 
 def shares_family(bind: str, host: str) -> bool:
-    """Whether who listens on `bind` can be reached at `host` at all: `::` is of both families, others of their own."""
+    """Return whether a listener on `bind` accepts the address family of `host`. `::` accepts both."""
     return bind == "::" or (":" in bind) == (":" in host)
 
 
 def split_host_port(text: str, default_port: int, what: str) -> tuple[str, int]:
-    """`HOST`, `HOST:PORT`, `[V6]`, `[V6]:PORT` or a bare V6 -> (host, port); InvalidRequest naming `what`."""
+    """Split `HOST`, `HOST:PORT`, `[V6]`, `[V6]:PORT` or a bare IPv6 address. Errors name the option `what`."""
     bracketed = re.fullmatch(r"\[([0-9A-Fa-f:.]+)\](?::(\d{1,5}))?", text)
     plain = re.fullmatch(r"([^\s:\[\]/@]{1,253})(?::(\d{1,5}))?", text)
     if match := bracketed or plain:
@@ -41,16 +41,20 @@ def split_host_port(text: str, default_port: int, what: str) -> tuple[str, int]:
         host, port = text, default_port
     if (bracketed or not plain) and not _is_address(host):
         raise InvalidRequest(
-            f"{what}: {text!r:.300} is not HOST:PORT", hint="write it like 10.0.0.5:7451 or [fd00::5]:7451"
+            f"{what}: {text!r:.300} is not HOST:PORT",
+            hint="use a form such as 10.0.0.5:7451 or [fd00::5]:7451",
+            field=what,
         )
     if not bracketed and not plain and text.endswith(f":{default_port}"):
         host = text.removesuffix(f":{default_port}")
         raise InvalidRequest(
-            f"{what}: {text} may end with a port or not", hint=f"write it like [{host}]:{default_port}"
+            f"{what}: {text} is ambiguous, because its last part may be a port",
+            hint=f"use [{host}]:{default_port}",
+            field=what,
         )
     if not 1 <= port <= 65535:
         raise InvalidRequest(
-            f"{what}: port {port} of {text!r:.300} is not between 1 and 65535", hint="7451 is the usual one"
+            f"{what}: port {port} of {text!r:.300} is not between 1 and 65535", hint="the default is 7451", field=what
         )
     return host, port
 

@@ -1,4 +1,4 @@
-"""ClusterState: everything agreed, one frozen value with its log index. Changed only by core/cluster's apply."""
+"""The replicated state: one frozen value with its log index. Only `apply` in core/cluster changes it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gpulayer.model.trust import Authority, JoinToken, KeyRing
 Role = Literal["admin", "submit", "read"]
 ROLES: tuple[str, ...] = ("admin", "submit", "read")
 
-# After so long without one, the losses of a service are forgotten.
+# A service's count of lost nodes is reset after this long without a loss.
 LOSSES_COUNT_SECONDS = 24 * 3600.0
 # For this long the planner avoids a node on which a replica kept failing.
 FAILED_PLACEMENTS_SECONDS = 24 * 3600.0
@@ -31,31 +31,30 @@ class FailedPlacement(Struct, frozen=True, kw_only=True):
 
 
 class Replica(Struct, frozen=True, kw_only=True):
-    """One copy of a job as the log knows it: waiting (no assignment, no outcome), assigned, or ended."""
+    """One replica of a job: waiting (no assignment and no outcome), assigned, or ended."""
 
     index: int
     attempts: int = 0
-    """Attempts made so far; the next one is this + 1."""
+    """The number of attempts so far."""
     assignment: Assignment | None = None
     outcome: Outcome | None = None
-    """Ended for good. With an assignment still here its capacity is not released yet."""
+    """Set when it has ended permanently. Its capacity stays reserved while it has an assignment."""
     restart_serial: int = 0
     last_node: NodeId | None = None
-    """Where its newest attempt was placed; still known after the release, for its logs are there."""
+    """The node of its newest attempt. Kept after the release, because the logs are there."""
     others: tuple[Assignment, ...] = ()
-    """Further copies, each of which holds its place until its node has released it: what is told to stop, and what may
-    yet take over (KeepCopy)."""
+    """Other instances that hold capacity until released: those that are stopping, and those that may take over."""
     lost: tuple[Assignment, ...] = ()
-    """Given up with their nodes, the oldest first. They hold nothing until the node is back and says what it has."""
+    """Instances on lost nodes, oldest first. They hold no capacity until the node returns and reports them."""
     losses: int = 0
-    """How often it was placed again for a lost node."""
+    """How often it was placed again because a node was lost."""
     lost_at_utc: float = 0.0
-    """When that was last, of a service."""
+    """The time of a service's latest loss."""
     retired: bool = False
-    """Scaled away: none of the job's any more. Its index is free for the next one that is added, and its attempts are
-    counted on, so that no two have the same name."""
+    """Removed by scaling. A later replica reuses the index and continues the attempt count, so attempt ids stay
+    unique."""
     weighed: str = ""
-    """When its newest attempt was placed; as placement/score.py writes it."""
+    """The scores of its latest placement, as encoded by core/placement/score.py."""
     failed_placements: tuple[FailedPlacement, ...] = ()
     carried_restarts: int = 0
     """Restarts so far of a replica that is being moved for failing; its next assignment takes them over."""
@@ -65,25 +64,29 @@ class Replica(Struct, frozen=True, kw_only=True):
         return [each.node for each in self.failed_placements if each.at_utc + FAILED_PLACEMENTS_SECONDS > time_utc]
 
     def losses_at(self, time_utc: float) -> int:
-        """Those that count against its retries. They are to end what loses one host after the other, and not a service
-        that lives for years."""
+        """Return the losses that count against its retries.
+
+        The limit is meant for a job that loses one host after another, not for a service that runs for years.
+        """
         return 0 if 0.0 < self.lost_at_utc <= time_utc - LOSSES_COUNT_SECONDS else self.losses
 
     @property
     def copies(self) -> tuple[Assignment, ...]:
-        """All that hold a place, its own assignment first."""
+        """All instances that hold capacity, its own assignment first."""
         return self.others if self.assignment is None else (self.assignment, *self.others)
 
     @property
     def is_to_move(self) -> bool:
-        """It is to run elsewhere, and no other copy of it is on its way. One that is to leave its place as well, for a
-        second node may be drained before the first is empty, is none that could stay."""
+        """Whether it must move and has no replacement yet.
+
+        A replacement that must itself move does not count: a second node may be drained before the first is empty.
+        """
         own = self.assignment
         return own is not None and own.leaving and all(other.withdrawn or other.leaving for other in self.others)
 
     @property
     def current_attempt(self) -> int:
-        """What is meant where nobody says which: mostly the newest."""
+        """The attempt that commands use by default."""
         return self.attempts if self.assignment is None else self.assignment.attempt
 
     def copy(self, attempt: int) -> Assignment | None:
@@ -91,29 +94,29 @@ class Replica(Struct, frozen=True, kw_only=True):
 
 
 class PastRevision(Struct, frozen=True, kw_only=True):
-    """What a service was before it was updated."""
+    """An earlier revision of a service."""
 
     number: int
     spec: JobSpec
     since_utc: float
     failed: Reason | None = None
-    """Why it was rolled back by itself; None: a person wanted another one."""
+    """Why it was rolled back automatically; None if a user replaced it."""
     was_complete: bool = True
-    """Every replica was of it. Else it was replaced before, and whether it works was never seen."""
+    """Whether all replicas ran it. Otherwise it was replaced in mid-update, and may never have worked."""
 
 
 class Rollout(Struct, frozen=True, kw_only=True):
-    """A service on its way to its newest revision. What runs of an older one goes on until its turn has come."""
+    """A rolling update in progress. Replicas of older revisions keep running until their turn."""
 
     since_utc: float
     max_unavailable: int = 1
-    """So many are replaced at a time, and may be missing."""
+    """How many replicas are replaced at a time, and may be unavailable."""
     min_healthy_seconds: float = 5.0
-    """So long one has to be ready before it is the turn of the next."""
+    """How long a new replica must stay ready before the next one is replaced."""
     back_to: int | None = None
-    """The revision that is gone back to by itself when the new one fails; None: it is one that was gone back to."""
+    """The revision to roll back to if the new one fails; None if this update is itself a rollback."""
     moving: tuple[int, ...] = ()
-    """Replicas whose turn has come, sorted."""
+    """The sorted indexes of the replicas that are being replaced."""
 
 
 class Job(Struct, frozen=True, kw_only=True):
@@ -125,13 +128,13 @@ class Job(Struct, frozen=True, kw_only=True):
     submitted_at_index: int
     replicas: tuple[Replica, ...]
     stopping: Outcome | None = None
-    """Set once the job shall end: what its outcome will be when every replica is released."""
+    """Set while the job is stopping: the outcome that it gets when every replica is released."""
     outcome: Outcome | None = None
     ended_at_utc: float | None = None
     revised_at_utc: float | None = None
-    """Since when it has this revision; None: since it was submitted."""
+    """When the current revision was created; None for the first."""
     past: tuple[PastRevision, ...] = ()
-    """The earlier revisions that are remembered, the oldest first: all of which something may run, and some more."""
+    """Retained revisions, oldest first. They include every revision that may still be running."""
     rollout: Rollout | None = None
     recovering: int | None = None
     """The replica that a health check restarted last. Checks restart no other replica until it is back."""
@@ -141,7 +144,7 @@ class Job(Struct, frozen=True, kw_only=True):
         return self.outcome is None
 
     def spec_of(self, revision: int) -> JobSpec:
-        """What a copy of that revision runs."""
+        """Return the specification of a revision, or the current one if that revision is not retained."""
         if revision == self.revision:
             return self.spec
         return next((past.spec for past in self.past if past.number == revision), self.spec)
@@ -154,32 +157,35 @@ class Job(Struct, frozen=True, kw_only=True):
         return self.spec.check not in (None, self.spec_of(self.rollout.back_to).check)
 
     def is_outdated(self, copy: Assignment) -> bool:
-        """It is of an older revision, and its turn to be replaced has come."""
+        """Return whether an instance runs an older revision and is due to be replaced."""
         if copy.revision == self.revision or self.spec.kind == "batch":
             return False
         return self.rollout is None or copy.replica.index in self.rollout.moving
 
     @property
     def wanted(self) -> tuple[Replica, ...]:
-        """Without those that were scaled away: as many as its specification says."""
+        """The replicas that have not been removed by scaling."""
         if len(self.replicas) == self.spec.replicas:
             return self.replicas
         return tuple(replica for replica in self.replicas if not replica.retired)
 
     @property
     def starts_together(self) -> bool:
-        """Its replicas are one: those that wait are all placed at once, or not at all."""
+        """Whether the waiting replicas are placed all at once or not at all."""
         return self.spec.on_worker_loss == "service"
 
     def in_the_way_of(self, replica: Replica) -> Assignment | None:
-        """What has to be gone before this one, which has no place, is given one. What runs alone does so nowhere before
-        its last attempt is released, nor does a service that is to run as one: their copies must not meet."""
+        """Return an instance that must be released before this unplaced replica is placed.
+
+        An at-most-once replica waits for its previous attempt. A service that starts together waits for all old
+        instances.
+        """
         if self.starts_together:
             return next((other for each in (replica, *self.replicas) for other in each.others), None)
         return replica.others[0] if replica.others and self.spec.runs_alone else None
 
     def waiting_replicas(self) -> list[int]:
-        """Those that are to be placed, and nothing is in their way."""
+        """Return the indexes of the replicas that need a placement and are not blocked."""
         if self.stopping is not None:
             return []
         is_one = self.starts_together and any(replica.others for replica in self.replicas)
@@ -193,18 +199,18 @@ class Job(Struct, frozen=True, kw_only=True):
 
 
 class Token(Struct, frozen=True, kw_only=True):
-    """An API token; the secret itself is known only to whoever was given it."""
+    """An API token. Its secret is not stored."""
 
     id: TokenId
     role: Role
     digest: str
-    """sha256 of the secret, hex. The secret has 256 bits of chance, so a slow hash would add nothing."""
+    """The SHA-256 of the secret in hex. The secret has 256 random bits, so a slow hash would add nothing."""
     label: str = ""
     created_at_utc: float
 
 
 class KeyedAnswer(Struct, frozen=True, kw_only=True):
-    """The first answer given under an Idempotency-Key, and the digest of what was asked."""
+    """The result that is stored for an Idempotency-Key, with the digest of its request."""
 
     at_utc: float
     request_digest: str
@@ -212,29 +218,31 @@ class KeyedAnswer(Struct, frozen=True, kw_only=True):
 
 
 class ClusterState(Struct, frozen=True, kw_only=True):
+    """Everything that Raft replicates."""
+
     cluster_id: str = ""
     index: int = 0
     term: int = 0
     time_utc: float = 0.0
-    """Cluster time: the highest committed stamp."""
+    """Cluster time: the highest committed timestamp."""
     nodes: Mapping[NodeId, Node] = {}
     jobs: Mapping[JobId, Job] = {}
     tokens: Mapping[TokenId, Token] = {}
     answers: Mapping[str, KeyedAnswer] = {}
     authority: Authority | None = None
-    """None: a log from before nodes could join; the first start founds one."""
+    """None in a log that predates joining. The next daemon start creates one."""
     key_ring: KeyRing = msgspec.field(default_factory=KeyRing)
     join_tokens: Mapping[TokenId, JoinToken] = {}
     generation: int = 1
-    """cluster_generation: rises only when the cluster is recovered by hand."""
+    """Increases only when the cluster is recovered or restored."""
     voters: frozenset[NodeId] = frozenset()
-    """Who votes on this log: its founder, from the entry that admits it on, and later whoever was agreed on."""
+    """The Raft voters. Initially the founding node, from the entry that admits it."""
     outgoing: frozenset[NodeId] = frozenset()
-    """While the voters change: those before."""
+    """The previous voters, during a joint configuration."""
     standbys: frozenset[NodeId] = frozenset()
-    """They have the log and do not vote."""
+    """Non-voters that replicate the log."""
     planned_at: int = 0
-    """`based_on` of the newest plan that was applied: how a leader knows that its plan is through."""
+    """`based_on` of the latest applied plan, from which the leader learns that its plan has committed."""
     feature_level: int = 0
     """Every member supports this level (model/features.py). It never decreases."""
 
@@ -251,8 +259,5 @@ class ClusterState(Struct, frozen=True, kw_only=True):
         ]
 
     def holding_nodes(self) -> frozenset[NodeId]:
-        """All on which anything has a place: one look, where assignments() would take one for each."""
+        """Return the nodes that have any assignment, in one pass over the jobs."""
         return frozenset(copy.node for job in self.jobs.values() for replica in job.replicas for copy in replica.copies)
-
-
-__all__ = ["ROLES", "ClusterState", "Job", "KeyedAnswer", "Reason", "Replica", "Role", "Token"]

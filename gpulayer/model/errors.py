@@ -1,7 +1,7 @@
-"""What can go wrong, one class per thing a caller would treat differently.
+"""The errors that users see, with one class for each case that a caller would handle differently.
 
-Raised where the facts are. Turned into HTTP in api/http/problems.py and into text and exit code in cli/errors.py,
-nowhere else. Expected refusals (a plan that found no place) are values, not errors.
+api/http/problems.py renders them as HTTP responses, and cli/errors.py as text and exit codes. Expected outcomes, such
+as a plan that finds no node, are values and not errors.
 """
 
 from __future__ import annotations
@@ -40,52 +40,52 @@ class GpulayerError(Exception):
 
 
 class InvalidRequest(GpulayerError):
-    """The words were wrong: an option, a unit, a body, a configuration key. Nothing was changed."""
+    """An option, unit, request body or configuration key is invalid. Nothing was changed."""
 
     default_code = "invalid_request"
 
 
 class NotFound(GpulayerError):
-    """No job, replica, node or token of that name."""
+    """The job, replica, node or token does not exist."""
 
     default_code = "not_found"
 
 
 class Refused(GpulayerError):
-    """Understood and declined: a name in use, a job that ended, something that would break."""
+    """The request is valid but conflicts with the current state, such as a name in use or a job that has ended."""
 
     default_code = "refused"
 
 
 class PermissionDenied(GpulayerError):
-    """No token, a wrong one, or one whose role does not allow this."""
+    """The token is missing or unknown, or its role does not allow the request."""
 
     default_code = "permission_denied"
 
 
 class Unreachable(GpulayerError):
-    """No node answers, or the node has no leader to ask."""
+    """No node responds, or the cluster has no leader."""
 
     default_code = "unreachable"
 
 
 class WaitTimeout(GpulayerError, TimeoutError):
-    """Waited as long as was asked for; what was waited for goes on."""
+    """The timeout expired. The job or operation continues."""
 
     default_code = "wait_timeout"
 
 
 class StorageFailed(GpulayerError):
-    """The disk refused: full, read-only, damaged, or of another version."""
+    """The disk is full, read-only or damaged, or holds data of an incompatible version."""
 
     default_code = "storage_failed"
 
 
 class JobEnded(GpulayerError):
-    """The job ended while something else of it was waited for.
+    """The job ended during a wait for something else.
 
-    `state` says how (succeeded, failed, cancelled, lost), `reason` why: `code`, `text`, `hint`; None where nothing went
-    wrong, or where it is not known.
+    `state` is succeeded, failed, cancelled or lost. `reason` has the keys `code`, `text` and `hint`, or is None if the
+    job succeeded or the reason is unknown.
     """
 
     default_code = "job_ended"

@@ -1,4 +1,4 @@
-"""One line of the cluster's event feed."""
+"""The entries of the cluster's event feed."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from msgspec import Struct
 
 
 class Event(Struct, frozen=True, kw_only=True):
-    """A change, said once. Ordered per source: the log (by index), or a node (by epoch and seq)."""
+    """One change. Events are ordered per source: by index for the log, and by epoch and seq for a node."""
 
     source: str
-    """`log`, or the id of the node that reports."""
+    """`log`, or the id of the reporting node."""
     epoch: int
     seq: int
     at_utc: float

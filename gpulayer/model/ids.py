@@ -1,4 +1,4 @@
-"""Names and numbers that identify things. Making them needs chance, which the caller hands in."""
+"""Ids and names. The caller supplies the randomness for new ids."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 
 
 class ReplicaId(Struct, frozen=True, order=True):
-    """One copy of a job: `j-abc.0`."""
+    """One replica of a job: `j-abc.0`."""
 
     job: JobId
     index: int
@@ -29,7 +29,7 @@ class ReplicaId(Struct, frozen=True, order=True):
 
 
 class AttemptId(Struct, frozen=True, order=True):
-    """One placement of a replica: `j-abc.0.1`. Names the sandbox."""
+    """One placement of a replica: `j-abc.0.1`. It also names the sandbox."""
 
     replica: ReplicaId
     attempt: int
@@ -39,7 +39,7 @@ class AttemptId(Struct, frozen=True, order=True):
 
 
 def job_id(entropy: bytes) -> JobId:
-    """`j-` and ten base32 letters from at least 50 bits of chance."""
+    """Return `j-` followed by ten base32 characters, from 50 random bits."""
     number = int.from_bytes(entropy[:8].ljust(8, b"\0"), "big")
     return JobId("j-" + "".join(_BASE32[(number >> (5 * place)) & 31] for place in range(10)))
 
@@ -49,14 +49,16 @@ def node_id(entropy: bytes) -> NodeId:
 
 
 def checked_name(text: str, what: str = "name") -> str:
-    """The name itself, or InvalidRequest: names are `[a-z0-9-]{1,63}`."""
+    """Return `text` if it is a valid name. Raises InvalidRequest."""
     if not NAME_PATTERN.fullmatch(text):
-        raise InvalidRequest(f"{what}: {text!r} is not a name", hint="use 1 to 63 of a-z, 0-9 and -")
+        raise InvalidRequest(
+            f"{what}: {text!r} is not a valid name", hint="use 1 to 63 characters from a-z, 0-9 and -", field=what
+        )
     return text
 
 
 def name_from_command(argv: tuple[str, ...]) -> str:
-    """A name for a job that was given none: the program, or the script that an interpreter runs."""
+    """Derive a job name from the program, or from the script if the program is an interpreter."""
     words = [word.rsplit("/", 1)[-1] for word in argv if word]
     chosen = words[0] if words else "job"
     if re.fullmatch(r"(python[0-9.]*|bash|sh|node|ruby|perl)", chosen):

@@ -1,4 +1,4 @@
-"""What a driver says of the devices of this host at one moment: read by a shell, judged by core/agent/gpu_health.py."""
+"""Readings from a GPU driver. The runtime collects them, and core/agent/gpu_health.py evaluates them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-# The driver takes a moment to give back what a killed process had; after this it is a fault.
+# The driver needs time to release a killed process's memory. Taking longer than this is a fault.
 CONFIRM_SECONDS: Final = 30.0
 
 
@@ -15,16 +15,16 @@ class DeviceProcess(Struct, frozen=True, kw_only=True):
 
     pid: int
     memory_mib: int | None = None
-    """None: the driver does not tell (WSL, MIG without the right to see others')."""
+    """None if the driver does not report it, as under WSL or for other users' processes on MIG."""
 
 
 class DeviceReading(Struct, frozen=True, kw_only=True):
-    """One device, or MIG instance, as it answered. Only `index` is always there."""
+    """The reading of one device or MIG instance. Only `index` is always known."""
 
     index: int
-    """The driver's number; a MIG instance has that of its GPU."""
+    """The driver's index. A MIG instance has that of its GPU."""
     uuid: str = ""
-    """Empty: not even that could be read, see `problems`."""
+    """Empty if it could not be read; see `problems`."""
     model: str = ""
     memory_mib: int = 0
     compute_capability: str = ""
@@ -32,35 +32,33 @@ class DeviceReading(Struct, frozen=True, kw_only=True):
     numa_node: int | None = None
     nvlink_peers: tuple[str, ...] = ()
     parent: str = ""
-    """Of a MIG instance: the UUID of its GPU."""
+    """For a MIG instance, the UUID of its GPU."""
     is_split: bool = False
-    """MIG mode is on: nothing runs on the GPU itself, only on its instances."""
+    """MIG mode is on, so only the GPU's instances can run work."""
     processes: tuple[DeviceProcess, ...] | None = None
-    """Up to PROCESSES_MAX, without those that only draw and hold next to nothing (runtime/accelerators/nvml_child.py);
-    None: the driver cannot tell."""
+    """Up to PROCESSES_MAX processes, without small graphics-only ones; None if the driver cannot list them."""
     process_count: int = 0
-    """How many it lists, also where that is more than `processes` holds."""
+    """The total number of processes, which may exceed the length of `processes`."""
     problems: tuple[str, ...] = ()
-    """Why it is not well, in a sentence each: lost, ECC errors, pages to retire, answers that cannot be true."""
+    """Why the device is unhealthy: it is lost, has ECC errors or pages to retire, or reports impossible values."""
     is_lost: bool = False
-    """Nothing can run on it before it is reset, or there again."""
+    """The device is unusable until it is reset or reappears."""
 
 
 class Reading(Struct, frozen=True, kw_only=True):
-    """One whole answer of a driver."""
+    """One complete reading of a driver."""
 
     driver_version: str = ""
     cuda_version: str = ""
     devices: tuple[DeviceReading, ...] = ()
     notes: tuple[str, ...] = ()
-    """What it could not tell, and why; for people."""
+    """What could not be read, and why."""
 
 
 class ReadingFailed(Struct, frozen=True, kw_only=True):
-    """There was no answer that could be used."""
+    """The driver gave no usable reading."""
 
     code: str
-    """`no_driver` (there is no library), `failed` (it said why), `hangs` (no answer in time), `crashed` (its process
-    ended), `garbage` (an answer that is none)."""
+    """`no_driver` (no library), `failed` (an error), `hangs` (a timeout), `crashed` or `garbage` (malformed output)."""
     text: str
     hint: str = ""

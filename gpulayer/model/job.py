@@ -1,4 +1,4 @@
-"""What a user submits: a service that is kept running, or a batch that runs to its end.
+"""The job specification: a service that is kept running, or a batch that runs to completion.
 
 Each field that a user sets declares its option here (options.py), and every surface derives from OPTIONS.
 """
@@ -23,26 +23,26 @@ JobKind = Literal["service", "batch"]
 RestartWhen = Literal["always", "on_failure", "never"]
 GpuIds = Literal["auto", "uuid", "index"]
 GPU_IDS: tuple[str, ...] = ("auto", "uuid", "index")
-# Patience with a daemon that is gone while its host is up, and with a host of which nothing answers.
+# The failover delays for a daemon that is down on a running host, and for an unreachable host.
 LOST_AFTER_SECONDS = 60.0
 LOST_AFTER_SILENT_SECONDS = 10.0
-# A lease is renewed once a second, and an election takes two.
+# A lease is renewed once a second, and an election can take two seconds.
 STOP_AFTER_SECONDS_MIN = 5.0
 
-# What the kernel takes in one execve is 2 MiB for arguments and environment together, and 128 KiB for one string
-# (execve(2), MAX_ARG_STRLEN); a quarter of it leaves room for what the node adds and keeps log entries small.
+# execve(2) accepts 2 MiB of arguments and environment, and 128 KiB per string. A quarter of the total leaves room for
+# the node's variables and keeps log entries small.
 COMMAND_BYTES_MAX = 512 * 1024
 STRING_BYTES_MAX = 128 * 1024 - 1
 REPLICAS_MAX = 10_000
-# One plan has room for so many, and what starts together is in one (placement/plan.py).
+# Replicas that start together must fit into one plan (core/placement/plan.py).
 TOGETHER_MAX = 500
-# Each is compared with every model there is, whenever somebody asks why the job waits.
+# Explaining why a job waits matches every pattern against every GPU model.
 GPU_MODELS_MAX = 32
 GPU_MODEL_CHARS_MAX = 128
 VOLUMES_MAX = 32
 PORTS_MAX = 64
 
-# What gpulayer alone says to a run. Refused rather than overridden in silence: whoever sets one means it.
+# gpulayer controls these variables. Setting one is an error, because overriding it silently would hide a mistake.
 RESERVED_PREFIX = "GPULAYER_"
 RESERVED_WITH_PORT = ("PORT", "HOST")
 RESERVED_ALWAYS = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")
@@ -79,10 +79,10 @@ class Requirements(Struct, frozen=True, kw_only=True):
     gpu_memory_mib: Annotated[
         int,
         option(
-            "size", "Least memory of each GPU. For a share, the memory of that share.", group="needs", nullable=True
+            "size", "Minimum memory of each GPU. For a share, the memory of that share.", group="needs", nullable=True
         ),
     ] = 0
-    vendor: Annotated[str | None, option("text", "Maker of the device: nvidia, amd or apple.", group="needs")] = None
+    vendor: Annotated[str | None, option("text", "Vendor of the device: nvidia, amd or apple.", group="needs")] = None
     compute_capability: Annotated[
         str,
         option(
@@ -134,24 +134,24 @@ class Requirements(Struct, frozen=True, kw_only=True):
         _validate_declared(self, _OF_REQUIREMENTS)
         gpus, gpus_milli = OPTIONS["gpus_milli"], self.gpus_milli
         if not 0 <= gpus_milli <= 1024 * MILLI or (gpus_milli > MILLI and gpus_milli % MILLI):
-            problem = ": {value:g} is not a share or a whole number"
-            raise InvalidOption(gpus, problem, hint="write 1, 2, or 0.5", value=gpus_milli / MILLI)
+            problem = ": {value:g} is neither a share below 1 nor a whole number"
+            raise InvalidOption(gpus, problem, hint="use a number such as 1, 2 or 0.5", value=gpus_milli / MILLI)
         if not gpus_milli and (which := next((each for each in _WHICH_GPUS if getattr(self, each)), None)):
             hint = "add {one} (or a share such as 0.5)"
-            raise InvalidOption(OPTIONS[which], " says which GPUs, but gpus is 0", hint=hint, one=Setting(gpus, 1))
+            raise InvalidOption(OPTIONS[which], " selects GPUs, but gpus is 0", hint=hint, one=Setting(gpus, 1))
         for what, wanted in self.versions:
             if parse_range(wanted, what) != wanted:
                 raise InvalidRequest(f"{what}: {wanted!r} is not in its stored form", hint="use parse_range()")
         if self.accelerator not in (None, "cpu") and not gpus_milli:
-            problem, one = " {value} is asked for, but gpus is 0", Setting(gpus, 1)
+            problem, one = " {value} needs a GPU, but gpus is 0", Setting(gpus, 1)
             raise InvalidOption(OPTIONS["accelerator"], problem, hint="add {one}", value=self.accelerator, one=one)
         if self.accelerator == "cpu" and gpus_milli:
-            raise InvalidOption(
-                OPTIONS["accelerator"], " cpu and gpus exclude each other", hint="leave out one of them"
-            )
+            raise InvalidOption(OPTIONS["accelerator"], " cpu cannot be combined with gpus", hint="remove one of them")
         if not 0 <= self.cpus_milli <= 100_000 * MILLI:
             problem = ": {value:g} is not between 0 and 100000"
-            raise InvalidOption(OPTIONS["cpus_milli"], problem, hint="write 4 or 0.5", value=self.cpus_milli / MILLI)
+            raise InvalidOption(
+                OPTIONS["cpus_milli"], problem, hint="use a number such as 4 or 0.5", value=self.cpus_milli / MILLI
+            )
 
     @property
     def versions(self) -> list[tuple[str, str]]:
@@ -386,8 +386,8 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         if self.on_worker_loss == "service" and self.replicas > TOGETHER_MAX:
             raise InvalidOption(
                 OPTIONS["replicas"],
-                ": {value} are more than can start together, {most}",
-                hint="leave out {together}, and each is placed by itself",
+                ": at most {most} replicas can start together, not {value}",
+                hint="remove {together} to place each replica independently",
                 value=self.replicas,
                 most=TOGETHER_MAX,
                 together=Setting(OPTIONS["on_worker_loss"], "service"),
@@ -405,19 +405,19 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             )
         if self.ports > 1 and not self.port:
             problem = ": only a service with a port can reserve ports"
-            raise InvalidOption(OPTIONS["ports"], problem, hint="leave out {field}")
+            raise InvalidOption(OPTIONS["ports"], problem, hint="remove {field}")
 
     def named(self, name: str) -> "JobSpec":
         return replace(self, name=name)
 
     @property
     def runs_alone(self) -> bool:
-        """Whether two copies of a replica may never run at a time: a batch, and what has a lease."""
+        """Whether a replica must never have two instances at once: true for batches and for services with a lease."""
         return self.kind == "batch" or self.stop_after_seconds is not None
 
     @property
     def patience_with_silence(self) -> float:
-        """Seconds until it is placed again once its host is silent."""
+        """The seconds for which a host may be unreachable before the job's replicas on it are placed again."""
         if self.lost_after_silent_seconds is not None:
             return self.lost_after_silent_seconds
         return 0.0 if self.kind == "service" and self.port else LOST_AFTER_SILENT_SECONDS
@@ -444,7 +444,7 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
 
 
 def for_services_only(declared: Option) -> InvalidOption:
-    hint = "submit a service, or leave out {field}"
+    hint = "submit a service, or remove {field}"
     return InvalidOption(declared, " is for services; a batch runs once", hint=hint)
 
 
@@ -460,13 +460,13 @@ def _validate_declared(struct: Struct, options: Iterable[Option]) -> None:
         if not each.choices and not each.least <= value <= each.most:
             unit = {"seconds": " seconds", "size": " MiB"}.get(each.kind, "")
             bounds = f"{each.least:.10g} and {each.most:.10g}{unit}"
-            hint = f"write a number from {each.least:.10g} to {each.most:.10g}{unit}"
+            hint = f"use a number from {each.least:.10g} to {each.most:.10g}{unit}"
             raise InvalidOption(each, ": {value!s:.40} is not between " + bounds, hint=hint, value=value)
 
 
 def _validate_command(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
     if not argv or not argv[0]:
-        raise InvalidOption(OPTIONS["argv"], ": there is no program in it", hint='write it like ["python", "train.py"]')
+        raise InvalidOption(OPTIONS["argv"], ": it names no program", hint='use a list such as ["python", "train.py"]')
     total = 0
     for word in argv:
         _validate_string("the command", word)
@@ -474,14 +474,14 @@ def _validate_command(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -
     for key, value in env:
         if not key or "=" in key or any(char.isspace() for char in key):
             example = Setting(OPTIONS["env"], {"NAME": "VALUE"})
-            problem = ": {key!r} is not a variable's name"
-            raise InvalidOption(OPTIONS["env"], problem, hint="write {example}", key=key[:80], example=example)
+            problem = ": {key!r} is not a valid variable name"
+            raise InvalidOption(OPTIONS["env"], problem, hint="use {example}", key=key[:80], example=example)
         _validate_string(f"env {key[:80]}", key)
         _validate_string(f"env {key[:80]}", value)
         total += len(key.encode("utf-8", "surrogateescape")) + len(value.encode("utf-8", "surrogateescape")) + 2
     if total > COMMAND_BYTES_MAX:
         raise InvalidRequest(
-            f"command and environment are {total // 1024} KiB together, {COMMAND_BYTES_MAX // 1024} KiB at most",
+            f"the command and environment have {total // 1024} KiB, and the limit is {COMMAND_BYTES_MAX // 1024} KiB",
             hint="put large values into a file and pass its path",
         )
 
@@ -492,45 +492,45 @@ def _validate_reserved(env: tuple[tuple[str, str], ...], *, has_port: bool) -> N
             raise InvalidOption(
                 OPTIONS["env"],
                 ": {key} is set by gpulayer for every run",
-                hint="listen on $HOST:$PORT; a service that listens nowhere takes {no_port}",
+                hint="listen on $HOST:$PORT, or use {no_port} for a service without a port",
                 key=key,
                 no_port=Setting(OPTIONS["port"], False),
             )
         if key.startswith(RESERVED_PREFIX) or key in RESERVED_ALWAYS:
-            raise InvalidRequest(
-                f"env: {key} is reserved: gpulayer sets it, or keeps it from runs", hint="use another name"
-            )
+            raise InvalidRequest(f"env: {key} is reserved by gpulayer", hint="use another name")
 
 
 def _validate_string(what: str, text: str) -> None:
     if "\0" in text:
-        raise InvalidRequest(f"{what} contains a NUL byte", hint="no program can be given one; remove it")
+        raise InvalidRequest(f"{what} contains a NUL byte", hint="remove it; programs cannot receive one")
     if any(0xD800 <= ord(char) <= 0xDFFF for char in text):
-        raise InvalidRequest(f"{what} is not valid UTF-8", hint="write it in UTF-8")
+        raise InvalidRequest(f"{what} is not valid UTF-8", hint="encode it as UTF-8")
     if len(text.encode()) > STRING_BYTES_MAX:
         raise InvalidRequest(
-            f"{what} has a string of {len(text.encode()) // 1024} KiB, 128 KiB at most",
+            f"{what} has a string of {len(text.encode()) // 1024} KiB, and the limit is 128 KiB",
             hint="put it into a file and pass its path",
         )
 
 
 def checked_gpu_models(key: str, patterns: tuple[str, ...]) -> tuple[str, ...]:
-    """Of a request. Not judged by Requirements, which also come from the logs of versions that took any."""
+    """Validate the patterns of a request. Requirements cannot, because older logs may hold any patterns."""
     if "" in patterns:
-        raise InvalidRequest(f"{key}: an empty pattern matches no GPU", hint="leave it out, or write it like *A100*")
+        raise InvalidRequest(
+            f"{key}: an empty pattern matches no GPU", hint="remove it, or use a pattern such as *A100*"
+        )
     if len(patterns) > GPU_MODELS_MAX or any(len(pattern) > GPU_MODEL_CHARS_MAX for pattern in patterns):
         raise InvalidRequest(
-            f"{key}: more than {GPU_MODELS_MAX} patterns, or one of more than {GPU_MODEL_CHARS_MAX} characters",
-            hint="use * for the part that may be anything",
+            f"{key}: the limit is {GPU_MODELS_MAX} patterns of {GPU_MODEL_CHARS_MAX} characters each",
+            hint="use * to match several models with one pattern",
         )
     return patterns
 
 
 def checked_volumes(key: str, names: Iterable[str]) -> tuple[str, ...]:
-    """Of a request: sorted, each once."""
+    """Validate the volume names of a request, and return them sorted and without duplicates."""
     found = tuple(sorted({checked_name(name, key) for name in names}))
     if len(found) > VOLUMES_MAX:
-        raise InvalidRequest(f"{key}: {len(found)} names, {VOLUMES_MAX} at most", hint="leave out some")
+        raise InvalidRequest(f"{key}: {len(found)} names are too many", hint=f"use at most {VOLUMES_MAX}")
     return found
 
 

@@ -1,14 +1,11 @@
-"""Where a daemon keeps its things, as far as its clients must know too.
-
-No I/O: the caller hands in who and which environment.
-"""
+"""The paths and ports that both the daemon and its clients need. The caller supplies the environment and user id."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 SOCKET_NAME = "gpulayer.sock"
-# There from the moment that a node has left its cluster until all that it had of it is removed.
+# Exists from the moment a node has left its cluster until its cluster data has been removed.
 LEFT_NAME = "cluster-left.json"
 API_PORT = 7450
 PEER_PORT = 7451
@@ -16,7 +13,7 @@ CONFIG_PATH = "/etc/gpulayer/gpulayer.toml"
 
 
 def default_data_dir(environ: Mapping[str, str], uid: int) -> str:
-    """`$GPULAYER_DATA_DIR`, else /var/lib/gpulayer for root, else the user's state directory (XDG)."""
+    """Return `$GPULAYER_DATA_DIR`, or else /var/lib/gpulayer for root and the XDG state directory for other users."""
     named = environ.get("GPULAYER_DATA_DIR")
     if named:
         return named

@@ -1,4 +1,4 @@
-"""Gossip's view of a node, in the words that everything above gossip uses too."""
+"""The gossip membership state of a node."""
 
 from __future__ import annotations
 
@@ -10,27 +10,30 @@ from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 
 MemberState: TypeAlias = Literal["alive", "suspect", "dead", "left"]
-# Of a death: `daemon`: its host refused us, so it is up and its replicas may be; `silent`: nothing answered at all.
+# `daemon`: the host refused a connection, so it is up and its replicas may be. `silent`: the host did not respond.
 DeathCause: TypeAlias = Literal["daemon", "silent"]
 
-# Flags of a member about itself (Alive.flags), as bits.
+# The bits of Alive.flags, which a member sets for itself.
 SLUGGISH = 1
-"""Its supervision does not turn: nothing new may be placed on it."""
+"""Its supervision loop is stalled, so nothing new may be placed on it."""
 RESTARTING = 2
-"""Its daemon was told to stop; its replicas go on."""
+"""Its daemon is stopping, and its replicas keep running."""
 IMPAIRED = 4
-"""It hears or is heard only in part, for long: nothing new may be placed on it."""
+"""It has had only partial connectivity for some time, so nothing new may be placed on it."""
 TCP_IMPAIRED = 8
-"""Datagrams reach it, connections do not."""
+"""UDP reaches it, but TCP does not."""
 DUPLICATE = 16
-"""Two live runs claim its id, or two members its address."""
+"""Two running daemons claim its id, or two members claim its address."""
 DISK_LOW = 32
-"""The disk of its data directory is nearly full: nothing new may be placed on it."""
+"""Its data directory's disk is nearly full, so nothing new may be placed on it."""
 
 
 class Run(Struct, frozen=True, order=True):
-    """One process of a node's daemon. `epoch` rises with every start; `run_id` is 64 bits of chance, so that a copied
-    data directory, which has the same node and may have the same epoch, is told apart."""
+    """One run of a node's daemon.
+
+    `epoch` increases with every start. `run_id` has 64 random bits, which distinguishes a cloned data directory with
+    the same node id and epoch.
+    """
 
     node: NodeId
     epoch: int
@@ -38,27 +41,27 @@ class Run(Struct, frozen=True, order=True):
 
 
 class Member(Struct, frozen=True, kw_only=True):
-    """What one node holds of another (or of itself) at a moment."""
+    """One node's view of a member, which may be itself."""
 
     run: Run
     incarnation: int
     state: MemberState
     addresses: tuple[Address, ...]
-    """Peer addresses, the preferred one first; four at most."""
+    """Up to four peer addresses, the preferred one first."""
     flags: int = 0
     cause: DeathCause | None = None
-    """Of a dead one."""
+    """Set if it is dead."""
     key_ids: tuple[int, ...] = ()
-    """Gossip keys that it can open."""
+    """The gossip keys that it can decrypt with."""
     protocol: tuple[int, int] = (1, 1)
     version: tuple[int, int] = (0, 0)
-    """(gc_version, max_version) of its record, as far as announced."""
+    """The announced (gc_version, max_version) of its record."""
     heard_at: float = 0.0
-    """Instant of the last authenticated packet or frame that came directly from this run; 0.0: never."""
+    """When the last authenticated packet or frame arrived directly from this run; 0.0 if none has."""
     changed_at: float = 0.0
-    """Instant of the last change of state here."""
+    """When its state last changed on this node."""
     doubted_at: float = 0.0
-    """Instant at which it was suspected last: of one that is suspect or dead, since when it has not answered at all."""
+    """When it was last suspected. For a suspect or dead member, this is the start of its silence."""
 
     @property
     def id(self) -> NodeId:

@@ -1,4 +1,4 @@
-"""The cluster as one node sees it, without asking anybody: what gossip and the nodes' records have told it."""
+"""One node's local view of the cluster, built from gossip and node records."""
 
 from __future__ import annotations
 
@@ -12,29 +12,30 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node import Block
 from gpulayer.model.record import Load, NodeFacts, ReplicaRecord
 
-# suspect: may not answer any more. unsupervised: its host is up, its daemon is not (or says that it is restarting).
-# silent: nothing of it answers. lost: its replicas were given up. left: by its own will.
+# suspect: it may have stopped responding. unsupervised: its host is up, but its daemon is down or restarting. silent:
+# its host does not respond. lost: its replicas were declared lost. left: it left the cluster.
 NodeState: TypeAlias = Literal["alive", "suspect", "unsupervised", "silent", "lost", "left"]
 NODE_STATES: tuple[NodeState, ...] = ("alive", "suspect", "unsupervised", "silent", "lost", "left")
 
 
 class NodeSeen(Struct, frozen=True, kw_only=True):
+    """One node, as another node or the node itself sees it."""
+
     id: NodeId
     name: str
     state: NodeState
     reason: str = ""
-    """Why it is not alive, in a sentence."""
+    """Why it is not alive."""
     age_seconds: float
-    """How old this is: 0 for oneself; of a living node the time since anything at all was heard from the cluster, of
-    any other the time since it was heard itself."""
+    """0 for this node. For an alive node, the time since any contact with the cluster; otherwise, with that node."""
     facts: NodeFacts | None
-    """None while its record is not here yet (or was never)."""
+    """None until its record has arrived."""
     load: Load | None = None
     replicas: Mapping[AttemptId, ReplicaRecord] = {}
     conditions: tuple[str, ...] = ()
     """sluggish, impaired, tcp_impaired, isolated, restarting, duplicate, disk_low."""
     marks: tuple[str, ...] = ()
-    """cordoned, draining, blocked, lost: by the word of the node that leads, as the next."""
+    """cordoned, draining, blocked, lost. This and `blocks` come from the leader's record."""
     blocks: tuple[Block, ...] = ()
     is_self: bool = False
     is_voter: bool = False
@@ -44,28 +45,30 @@ class NodeSeen(Struct, frozen=True, kw_only=True):
     incarnation: int = 0
     peer_address: Address | None = None
     is_stale: bool = False
-    """Its record is that of the run before, or none: this run's is not here yet."""
+    """The record of its current run has not arrived."""
     announced_version: int = 0
-    """Of its record, the newest one that was announced and is not here yet; 0: nothing is missing."""
+    """The newest announced version of its record that has not arrived; 0 if none is missing."""
 
     @property
     def troubles(self) -> tuple[str, ...]:
-        """The conditions that keep new work from it: all but `isolated`, which a node says about the others."""
+        """The conditions that exclude it from placement. `isolated` describes its view of others and does not count."""
         return tuple(condition for condition in self.conditions if condition != "isolated")
 
     @property
     def is_verified(self) -> bool:
-        """Whether what it says of its endpoints still holds, as far as anybody knows."""
+        """Whether the endpoints that it reported are believed to be current."""
         return self.state in ("alive", "suspect") and not self.is_stale
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether that is all that it has said, too. A newer word that is on its way may be that an endpoint moved."""
+        """Whether it is verified and no newer record, which might move an endpoint, is pending."""
         return self.is_verified and not self.announced_version
 
 
 class Table(Struct, frozen=True, kw_only=True):
+    """All nodes, as one node sees them."""
+
     seen_by: NodeId
     nodes: Mapping[NodeId, NodeSeen]
     leader: NodeId | None
-    """The voter, if it is believed to be there."""
+    """The leader, if it is believed to be up."""

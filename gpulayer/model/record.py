@@ -1,10 +1,10 @@
-"""A node's observed state: what gossip carries about it. Its node is the only writer; everybody has a copy.
+"""A node's observed state, which only that node writes and gossip replicates to all others.
 
-A record is a small map from key to value, each value with the version at which its owner set it. The keys:
+A record is a small map in which each value carries the version at which it was set:
 
     node            NodeFacts
     load            Load
-    r/<attempt>     ReplicaRecord, one for each attempt that its daemon knows
+    r/<attempt>     ReplicaRecord, one for each attempt that the daemon knows
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from gpulayer.model.replica import DeviceShare, ReplicaStatus
 NODE_KEY = "node"
 LOAD_KEY = "load"
 REPLICA_KEYS = "r/"
-# Above these the owner is told; nothing is cut silently.
+# Exceeding these limits produces a warning. Nothing is truncated silently.
 RECORD_BYTES_MAX = 256 * 1024
 RECORDS_BYTES_MAX = 64 * 1024 * 1024
 
@@ -32,26 +32,26 @@ class MarkedNode(Struct, frozen=True, kw_only=True):
 
 
 class NodeFacts(Struct, frozen=True, kw_only=True):
-    """What changes rarely."""
+    """The part of a record that rarely changes."""
 
     name: str
     advertise: str
-    """The address that its endpoints carry."""
+    """The address in its endpoints."""
     capabilities: Capabilities
     api: Address | None = None
-    """Where its API is reached from other hosts; None where it is not."""
+    """The address of its API for other hosts; None if they cannot reach it."""
     gpulayer_version: str = ""
     is_voter: bool = False
-    """Whether its vote counts."""
+    """Whether it is a Raft voter."""
     voter: str = "auto"
-    """Whether it wishes to vote: yes, no, auto."""
+    """Its configured preference: yes, no or auto."""
     warnings: tuple[str, ...] = ()
     marked: tuple[MarkedNode, ...] = ()
-    """Of the node that leads: which nodes people, or it, have marked. Others do not have the log."""
+    """Set by the leader: the restrictions on nodes, for the nodes that have no log."""
     hosts_up: tuple[NodeId, ...] = ()
-    """Of the node that leads: who is dead to gossip while something on its host answers."""
+    """Set by the leader: nodes that gossip considers dead, but whose host responds."""
     hosts_silent: tuple[NodeId, ...] = ()
-    """Of the node that leads: who is dead to gossip, and nothing on its host answers any more."""
+    """Set by the leader: nodes that gossip considers dead, and whose host does not respond."""
     supported_level: int = 0
     """The highest feature level that its version supports."""
     pinned_level: int = 0
@@ -59,7 +59,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
 
 
 class Load(Struct, frozen=True, kw_only=True):
-    """In steps of 10 %, so that it is not told with every tremor."""
+    """Utilization in steps of 10 %, so that small changes cause no gossip."""
 
     cpu_percent: int = 0
     memory_percent: int = 0
@@ -67,7 +67,7 @@ class Load(Struct, frozen=True, kw_only=True):
 
 
 class ReplicaRecord(Struct, frozen=True, kw_only=True):
-    """One attempt, with what is needed to find it and to count what it holds without the log."""
+    """One attempt, with enough detail to find it and account for its resources without the log."""
 
     status: ReplicaStatus
     job_name: str
@@ -81,9 +81,9 @@ class ReplicaRecord(Struct, frozen=True, kw_only=True):
 
 
 class NodeRecord(Struct, frozen=True, kw_only=True):
-    """A whole record, read."""
+    """A decoded record."""
 
     facts: NodeFacts | None = None
-    """None until the owner's first complete copy is here."""
+    """None until the first complete record has arrived."""
     load: Load | None = None
     replicas: dict[AttemptId, ReplicaRecord] = {}

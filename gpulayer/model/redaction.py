@@ -1,4 +1,4 @@
-"""Records with a field that no log may show."""
+"""A base class for structs whose secret fields must not reach logs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec import Struct
 
 
 class WithSecrets(Struct, frozen=True):
-    """The text of one leaves out the fields that `secrets` names."""
+    """Omits the fields that `secrets` names from its repr."""
 
     secrets: ClassVar[tuple[str, ...]] = ()
 

@@ -1,4 +1,4 @@
-"""A replica where it is placed: assignment, runs, phase, endpoint, outcome, and the reasons people see."""
+"""A placed replica: its assignment, status, endpoint and outcome, and the reasons that users see."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ REASON_CODES: tuple[str, ...] = (
 )
 
 
-# Of a start that came to nothing: nothing of the job was executed, and the cause is the host's.
+# The reasons for a failed start in which the host is at fault and the job never ran.
 CAUSES_OF_THE_HOST = ("spawn_failed", "disk_full")
 # A replica is crash-looping after this many short runs in a row, until a run has been ready for STEADY_SECONDS.
 CRASH_LOOP_RUNS = 3
@@ -73,7 +73,7 @@ STEADY_SECONDS = 60.0
 
 
 class Reason(Struct, frozen=True, kw_only=True):
-    """Why something is as it is: a stable code, a sentence with numbers, and what to do about it."""
+    """An explanation of a state: a stable code, a description, and a hint."""
 
     code: str
     text: str = ""
@@ -81,13 +81,13 @@ class Reason(Struct, frozen=True, kw_only=True):
 
 
 class Exit(Struct, frozen=True, kw_only=True):
-    """How one run ended: exactly one of `code` and `signal`, or neither when nobody saw it (supervisor killed)."""
+    """How one run ended. Exactly one of `code` and `signal` is set, or neither if the shim was killed."""
 
     run: int
     code: int | None = None
     signal: int | None = None
     ended_by: str = "itself"
-    """itself, stop:<why>, timeout, shim_terminated, spawn_failed, interrupted, supervisor_killed (shim/protocol.py)."""
+    """itself, stop:<why>, timeout, shim_terminated, spawn_failed, interrupted or supervisor_killed."""
     ended_at_utc: float = 0.0
     uptime_seconds: float = 0.0
     left_background: int = 0
@@ -99,12 +99,12 @@ class Exit(Struct, frozen=True, kw_only=True):
 
     @property
     def is_its_own(self) -> bool:
-        """It ended for what it did, or did not do. Else it was stopped for another reason, or its host went down."""
+        """Whether the run itself is to blame, as opposed to an unrelated stop or a host shutdown."""
         return self.ended_by in ("itself", "timeout", "supervisor_killed", "stop:never_ready", "stop:unhealthy")
 
     @property
     def signal_text(self) -> str:
-        """`9 (SIGKILL)`; empty where no signal ended it."""
+        """A description such as `9 (SIGKILL)`; empty if no signal ended the run."""
         if self.signal is None:
             return ""
         try:
@@ -114,7 +114,7 @@ class Exit(Struct, frozen=True, kw_only=True):
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
-    """The end of a replica, or of a job, for good."""
+    """The final result of a replica or a job."""
 
     result: Literal["succeeded", "failed", "cancelled", "lost"]
     reason: Reason
@@ -123,14 +123,14 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
 
 class DeviceShare(Struct, frozen=True, kw_only=True):
-    """What a replica holds of one device: 1000 is all of it."""
+    """A replica's share of one device. 1000 is the whole device."""
 
     uuid: str
     milli: int
 
 
 class Assignment(Struct, frozen=True, kw_only=True):
-    """Replica -> node: the order that one attempt of it shall run there."""
+    """The assignment of one attempt of a replica to a node."""
 
     replica: ReplicaId
     attempt: int
@@ -141,20 +141,23 @@ class Assignment(Struct, frozen=True, kw_only=True):
     memory_mib: int = 0
     disk_mib: int = 0
     restart_serial: int = 0
-    """Raised by `job restart`; a run started under a lower one is to be replaced by a new run."""
+    """Increased by `job restart`. A run that started under a lower serial is replaced."""
     withdrawn: Reason | None = None
-    """Set: stop it. The assignment stays, and holds its capacity, until its node reports it released."""
+    """Set when the attempt must stop. It holds its capacity until its node reports the release."""
     recalled: Reason | None = None
-    """Set: do not begin with it any more. A node that has not begun refuses it, and the replica waits again; one that
-    has says so (ReplicaAccepted), and this is None again."""
+    """Set when the attempt must not start any more.
+
+    A node that has not started it refuses it, and the replica waits again. Otherwise the node reports ReplicaAccepted,
+    which clears this.
+    """
     leaving: bool = False
-    """Of a service that is to run elsewhere (core/cluster/eviction.py): it goes on until another copy is ready."""
+    """The service replica must move (core/cluster/eviction.py), and keeps running until its replacement is ready."""
     start_failed: bool = False
-    """It could not be started there, and that was counted against its node."""
+    """It failed to start, and that was counted as a failure of its node."""
     device_fault: Reason | None = None
-    """A GPU that it holds has failed."""
+    """Set if one of its GPUs has failed."""
     was_adopted: bool = False
-    """Begun for an earlier revision that runs the same as this one."""
+    """It was started for an earlier revision that runs identically."""
     restart_permit: int = 0
     """The run that its node may restart if the health check still fails; 0: none."""
     carried_restarts: int = 0
@@ -184,7 +187,7 @@ class Streaks(Struct, frozen=True, kw_only=True):
 
 
 class ReplicaStatus(Struct, frozen=True, kw_only=True):
-    """What a node says about one assignment of its own: observed, not agreed. Part of the node's record."""
+    """A node's report about one of its assignments. It is observed state, gossiped in the node's record."""
 
     attempt: AttemptId
     state: ReplicaState
@@ -193,17 +196,17 @@ class ReplicaStatus(Struct, frozen=True, kw_only=True):
     pid: int | None = None
     port: int | None = None
     endpoint: Endpoint | None = None
-    """Listed: the replica's own process listens there, as verified at most a second ago."""
+    """Set if the replica's own process was seen listening there within the last second."""
     restarts: int = 0
     next_start_at_utc: float | None = None
-    """While backing off: when the next run starts."""
+    """When the next run starts, during a backoff."""
     ready_since_utc: float | None = None
     started_at_utc: float | None = None
     last_exit: Exit | None = None
     start_failed: str = ""
-    """While no run of the attempt has been ready: the code of why the last one was not."""
+    """The reason code of the last failed run, as long as no run of this attempt has been ready."""
     warning: Reason | None = None
-    """Something the user should know although it runs (left_background_processes, a cgroup that could not be used)."""
+    """A problem that does not stop the replica, such as left_background_processes or cgroup_unavailable."""
     check: CheckStatus | None = None
     """None without a health check. Updated when the outcome changes, so `last` may not be the latest result."""
     streaks: Streaks = msgspec.field(default_factory=Streaks)

@@ -1,4 +1,4 @@
-"""What makes a cluster a closed circle: its certificate authority, its gossip keys, its join tokens."""
+"""The credentials of a cluster: its certificate authority, gossip keys and join tokens."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec import Struct
 from gpulayer.model.ids import NodeId, TokenId
 from gpulayer.model.redaction import WithSecrets
 
-# Of a join token.
+# Limits and defaults for join tokens.
 JOIN_USES_MAX = 1000
 JOIN_SECONDS = 3600.0
 JOIN_SECONDS_MAX = 30 * 86400.0
@@ -18,7 +18,8 @@ Rotation: TypeAlias = Literal["", "installing", "using"]
 
 
 class Authority(WithSecrets, frozen=True, kw_only=True):
-    """The cluster's CA, made once. Held by voters only, in the log; never shown, never in an API answer."""
+    """The cluster's CA, created once. Its private key is stored in the log, so only nodes with a log replica have
+    it."""
 
     secrets: ClassVar = ("private_key_pem",)
 
@@ -27,37 +28,36 @@ class Authority(WithSecrets, frozen=True, kw_only=True):
 
 
 class GossipKey(WithSecrets, frozen=True, kw_only=True):
-    """`id` is derived from the secret (its first four bytes of sha256, big endian), so it needs no agreement."""
+    """A gossip encryption key. `id` is the first four bytes of the secret's SHA-256, big endian."""
 
     secrets: ClassVar = ("secret",)
 
     id: int
     secret: bytes
-    """32 bytes of chance."""
+    """32 random bytes."""
     installed_at_utc: float = 0.0
 
 
 class KeyRing(Struct, frozen=True, kw_only=True):
-    """The first key seals, all of them open. `version` rises with every change."""
+    """The first key encrypts, and all keys decrypt. `version` increases with every change."""
 
     version: int = 0
     keys: tuple[GossipKey, ...] = ()
     rotation: Rotation = ""
-    """`installing`: the newest key is last and nobody seals with it; `using`: it is first, the old one opens still."""
+    """`installing`: the new key is last and not used yet. `using`: it is first, and the old key still decrypts."""
     changed_at_utc: float = 0.0
 
 
 class JoinToken(Struct, frozen=True, kw_only=True):
-    """Lets `uses_left` more hosts in until it expires; one with a `node` lets that member in again, and nobody else.
-    The secret is known only to whoever was given it."""
+    """Admits `uses_left` more hosts until it expires, or readmits only the member `node`. Its secret is not stored."""
 
     id: TokenId
     digest: str
-    """sha256 of the secret, hex."""
+    """The SHA-256 of the secret in hex."""
     uses_left: int
     created_at_utc: float
     expires_at_utc: float
     spent: tuple[tuple[NodeId, str], ...] = ()
-    """(node, digest of its public key) of each use."""
+    """The node and the digest of its public key, for each use."""
     node: NodeId | None = None
-    """For whom it is, as long as the registry has that node; None: for new hosts."""
+    """The member that it readmits, while that node is registered; None if it admits new hosts."""

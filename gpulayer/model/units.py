@@ -1,6 +1,6 @@
-"""Quantities as people write them and as the program keeps them: durations in seconds, sizes in MiB, GPUs in milli-GPU.
+"""Parse and format quantities. Internally, durations are seconds, sizes are MiB and GPUs are thousandths.
 
-Every parser raises InvalidRequest that names the value and shows a right one.
+Every parser raises an InvalidRequest that names the value and gives a valid example.
 """
 
 from __future__ import annotations
@@ -41,21 +41,25 @@ MIB_MAX = Mib(2**40)
 
 
 def parse_duration(text: str, what: str = "duration") -> Duration:
-    """`90s`, `15m`, `1h30m`, `250ms` as seconds. A bare number is refused: its unit would be a guess."""
+    """Parse `90s`, `15m`, `1h30m` or `250ms`. A bare number is rejected, because its unit would be a guess."""
     cleaned = text.strip().lower()
     parts = re.findall(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)", cleaned)
     if not parts or "".join(number + unit for number, unit in parts) != cleaned:
         raise InvalidRequest(
-            f"{what}: {text!r} is not a duration", hint="write it like 90s, 15m, 24h or 1h30m; units are ms, s, m, h, d"
+            f"{what}: {text!r} is not a duration",
+            hint="use a form such as 90s, 15m, 24h or 1h30m; the units are ms, s, m, h and d",
+            field=what,
         )
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
     if seconds > DURATION_MAX:
-        raise InvalidRequest(f"{what}: {text!r} is longer than ten years", hint="write it like 90s, 15m or 24h")
+        raise InvalidRequest(
+            f"{what}: {text!r} is longer than ten years", hint="use a form such as 90s, 15m or 24h", field=what
+        )
     return Duration(seconds)
 
 
 def format_duration(seconds: float) -> str:
-    """The shortest of `0.5s`, `90s`, `15m`, `1h30m` that says it; for people, so two units are enough."""
+    """Format a duration with at most two units: `0.5s`, `90s`, `15m`, `1h30m`."""
     if seconds < 0:
         return "-" + format_duration(-seconds)
     if seconds < 10 and seconds != int(seconds):
@@ -72,7 +76,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_moment(at_utc: float, *, seen_from_utc: float) -> str:
-    """`14:02 UTC`, with its date where that is more than a day away."""
+    """Format a time as `14:02 UTC`, with the date if it is more than a day away."""
     days, second = divmod(int(at_utc), 86400)
     clock = f"{second // 3600:02d}:{second // 60 % 60:02d} UTC"
     if abs(at_utc - seen_from_utc) <= 86400:
@@ -82,8 +86,7 @@ def format_moment(at_utc: float, *, seen_from_utc: float) -> str:
 
 
 def _date(days: int) -> tuple[int, int, int]:
-    """Year, month and day so many days after 1970-01-01 (Howard Hinnant, chrono-compatible low-level date algorithms:
-    years begin in March there, so that a leap day is the last of its year)."""
+    """Convert days since 1970-01-01 to year, month and day, by Howard Hinnant's civil-from-days algorithm."""
     era, day_of_era = divmod(days + 719_468, 146_097)
     year_of_era = (day_of_era - day_of_era // 1460 + day_of_era // 36_524 - day_of_era // 146_096) // 365
     day_of_year = day_of_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
@@ -94,22 +97,23 @@ def _date(days: int) -> tuple[int, int, int]:
 
 
 def parse_size(text: str, what: str = "size") -> Mib:
-    """`24GiB`, `512MiB`, `80GB` as MiB, rounded up. A bare number is refused: its unit would be a guess."""
+    """Parse `24GiB`, `512MiB` or `80GB` as MiB, rounded up. A bare number is rejected."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)\s*([a-z]+)", text.strip().lower())
     factor = _MIB.get(match[2]) if match else None
     if match is None or factor is None:
         raise InvalidRequest(
             f"{what}: {text!r} is not a size",
-            hint="write it like 24GiB, 512MiB or 80GB; units are KiB, MiB, GiB, TiB, KB, MB, GB, TB",
+            hint="use a form such as 24GiB, 512MiB or 80GB; the units are KiB, MiB, GiB, TiB, KB, MB, GB and TB",
+            field=what,
         )
     mib = float(match[1]) * factor
-    if mib > MIB_MAX:  # before it is rounded: infinity cannot be
-        raise InvalidRequest(f"{what}: {text!r:.80} is more than 1 EiB", hint="write it like 24GiB")
+    if mib > MIB_MAX:  # check first, because infinity cannot be rounded
+        raise InvalidRequest(f"{what}: {text!r:.80} is more than 1 EiB", hint="use a size such as 24GiB", field=what)
     return Mib(math.ceil(mib))
 
 
 def format_size(mib: int) -> str:
-    """`24GiB` when it is whole, else `1.5GiB` or `512MiB`. Never more than it is: what is shown can be asked for."""
+    """Format a size as `24GiB`, `1.5GiB` or `512MiB`, rounded down so that the displayed amount can be requested."""
     if mib >= 1024 and mib % 1024 == 0:
         return f"{mib // 1024}GiB"
     if mib >= 1024:
@@ -119,23 +123,33 @@ def format_size(mib: int) -> str:
 
 
 def parse_gpus(value: str | int | float, what: str = "gpus") -> int:
-    """GPUs per replica as milli-GPU: a share below one, or a whole number (a share of several would fit nobody)."""
+    """Parse GPUs per replica as thousandths. The value must be a share below 1 or a whole number."""
     try:
         number = float(value)
     except (ValueError, OverflowError):
         raise InvalidRequest(
-            f"{what}: {value!r:.80} is not a number", hint="write 1, 2, or a share such as 0.5"
+            f"{what}: {value!r:.80} is not a number", hint="use 1, 2, or a share such as 0.5", field=what
         ) from None
     if not math.isfinite(number) or number < 0 or number > 1024:
-        raise InvalidRequest(f"{what}: {value} is not between 0 and 1024", hint="write 1, 2, or a share such as 0.5")
+        raise InvalidRequest(
+            f"{what}: {value} is not between 0 and 1024", hint="use 1, 2, or a share such as 0.5", field=what
+        )
     if number == 0 and isinstance(value, str) and "." in value:
-        raise InvalidRequest(f"{what}: {value} is a share of nothing", hint="write 0 for none, or a share such as 0.5")
+        raise InvalidRequest(
+            f"{what}: {value} is an empty share", hint="use 0 for no GPU, or a share such as 0.5", field=what
+        )
     milli = round(number * MILLI)
     if abs(milli - number * MILLI) > 1e-6 or (milli == 0 and number > 0):
-        raise InvalidRequest(f"{what}: {value} is finer than a thousandth of a GPU", hint="write 0.5, 0.25 or 0.125")
+        raise InvalidRequest(
+            f"{what}: {value} is finer than a thousandth of a GPU",
+            hint="use a number such as 0.5, 0.25 or 0.125",
+            field=what,
+        )
     if number > 1 and not number.is_integer():
         raise InvalidRequest(
-            f"{what}: {value} is more than one GPU and not whole", hint="write a whole number, or a share below 1"
+            f"{what}: {value} is above 1 and not a whole number",
+            hint="use a whole number, or a share below 1",
+            field=what,
         )
     return milli
 
@@ -145,12 +159,18 @@ def parse_cpus(value: str | int | float, what: str = "cpus") -> int:
     try:
         number = float(value)
     except (ValueError, OverflowError):
-        raise InvalidRequest(f"{what}: {value!r:.80} is not a number", hint="write 4 or 0.5") from None
+        raise InvalidRequest(
+            f"{what}: {value!r:.80} is not a number", hint="use a number such as 4 or 0.5", field=what
+        ) from None
     if not 0 <= number <= 100_000:
-        raise InvalidRequest(f"{what}: {value} is not between 0 and 100000", hint="write 4 or 0.5")
+        raise InvalidRequest(
+            f"{what}: {value} is not between 0 and 100000", hint="use a number such as 4 or 0.5", field=what
+        )
     milli = round(number * MILLI)
     if abs(milli - number * MILLI) > 1e-6 or (milli == 0 and number > 0):
-        raise InvalidRequest(f"{what}: {value} is finer than a thousandth", hint="write 4 or 0.5")
+        raise InvalidRequest(
+            f"{what}: {value} is finer than a thousandth", hint="use a number such as 4 or 0.5", field=what
+        )
     return milli
 
 
@@ -159,15 +179,17 @@ def format_gpus(milli: int) -> str:
 
 
 def parse_count(value: str | int, what: str, *, least: int = 0, most: int = 1_000_000) -> int:
-    """A whole number within bounds that are named when they are broken."""
+    """Parse a whole number within bounds."""
     try:
         number = int(str(value).strip())
     except ValueError:
         raise InvalidRequest(
-            f"{what}: {value!r} is not a whole number", hint=f"write a number from {least} to {most}"
+            f"{what}: {value!r} is not a whole number", hint=f"use a number from {least} to {most}", field=what
         ) from None
     if not least <= number <= most:
         raise InvalidRequest(
-            f"{what}: {number} is not between {least} and {most}", hint=f"write a number from {least} to {most}"
+            f"{what}: {number} is not between {least} and {most}",
+            hint=f"use a number from {least} to {most}",
+            field=what,
         )
     return number

@@ -1,6 +1,6 @@
-"""Versions of drivers and of what devices can do, and which of them a job accepts: `>=12.4,<13`.
+"""Parse and match version ranges, such as `>=12.4,<13`, for drivers and compute capabilities.
 
-A version is compared as far as it is written: `<=12` takes 12.8, and `==12.4` takes 12.4.1.
+Only the components that a bound states are compared: `<=12` accepts 12.8, and `==12.4` accepts 12.4.1.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ _SIGN = r"(?:(?:>=|<=|==|!=|=|<|>) ?)?"
 _TERM = rf"{_SIGN}[0-9]{{1,9}}(?:\.[0-9]{{1,9}}){{0,3}}"
 RANGE_PATTERN = rf"{_TERM}(?:, ?{_TERM}){{0,7}}"
 _RANGE = re.compile(RANGE_PATTERN)
-# No GPU is of version 20 or more: who writes 90 means 9.0.
+# No compute capability is 20 or more, so 90 is a mistake for 9.0.
 _CAPABILITY = rf"{_SIGN}(?:1?[0-9]|[0-9]{{1,9}}(?:\.[0-9]{{1,9}}){{1,3}})"
 CAPABILITY_PATTERN = rf"{_CAPABILITY}(?:, ?{_CAPABILITY}){{0,7}}"
 _CAPABILITIES = re.compile(CAPABILITY_PATTERN)
-# As compilers write it: sm_90, sm_90a, compute_120; or its digits alone, where they are no version.
+# The compilers' notation (sm_90, sm_90a, compute_120), or its digits alone where they cannot be a version.
 _WITHOUT_DOT = re.compile(
     r"(?:(?:sm|compute)_?|(?<![0-9.])(?!1[0-9](?![0-9])))([0-9]{1,2})([0-9])[a-z]?(?![0-9.])", re.IGNORECASE
 )
@@ -27,31 +27,31 @@ _VERSION = re.compile(r"[0-9]{1,9}(?:\.[0-9]{1,9})*")
 
 
 def parse_range(text: str, what: str) -> str:
-    """A range as it is kept. `8.9` alone is `>=8.9`: what is built for a version runs on the ones after it, too."""
+    """Return a range in its stored form. A bare `8.9` means `>=8.9`, because newer versions are compatible."""
     if not _RANGE.fullmatch(text):
         raise InvalidRequest(
-            f"{what}: {text!r:.80} is not a version, nor a range of them",
-            hint="write 12.4 for that one or a newer one, ==12.4 for it alone, or a range like >=12.4,<13",
+            f"{what}: {text!r:.80} is not a version or a version range",
+            hint="use 12.4 for that version or newer, ==12.4 for exactly that version, or a range such as >=12.4,<13",
         )
     terms = [term if term[0] in "<>=!" else f">={term}" for term in text.replace(" ", "").split(",")]
     return ",".join(re.sub(r"^=(?!=)", "==", term) for term in terms)
 
 
 def parse_capability(text: str, what: str) -> str:
-    """As parse_range(), of compute capabilities; what people write for one elsewhere is answered with the version."""
+    """Parse a range of compute capabilities. For a notation such as sm_90, the hint gives the version."""
     if _CAPABILITIES.fullmatch(text):
         return parse_range(text, what)
     meant = _WITHOUT_DOT.sub(r"\1.\2", text[:80])
     raise InvalidRequest(
-        f"{what}: {text!r:.80} is no compute capability, nor a range of them",
+        f"{what}: {text!r:.80} is not a compute capability or a range of them",
         hint=f"did you mean {meant}?"
         if _CAPABILITIES.fullmatch(meant)
-        else "write 9.0 for that one or a newer one, ==9.0 for it alone, or a range like >=8.0,<9.0",
+        else "use 9.0 for that capability or newer, ==9.0 for exactly that one, or a range such as >=8.0,<9.0",
     )
 
 
 def accepts(wanted: str, version: str) -> bool:
-    """Whether a version is in a range of parse_range(). One that is not known is in none."""
+    """Return whether a version is in a stored range. An unknown version is in no range."""
     match = _VERSION.match(version)
     if match is None:
         return False

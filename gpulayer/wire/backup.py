@@ -1,6 +1,6 @@
-"""The file of `gpulayer cluster backup`: all that was agreed at one moment, with its secrets.
+"""The file format of `gpulayer cluster backup`: the replicated state at one index, including its secrets.
 
-JSON around the state as the log's snapshots have it: a person can see what it is of, and a checksum that it is whole.
+The state is encoded as in a Raft snapshot, and wrapped in JSON with a readable summary and a checksum.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class BackupJson(TypedDict):
 
 
 def backup_of(state: ClusterState, *, made_at_utc: float, version: str) -> BackupJson:
-    """The document. It has the key of the cluster's authority, and what jobs have in their environment."""
+    """Return the backup document. It contains the CA's private key and the environments of all jobs."""
     blob = encode_large(state)
     return {
         "format": FORMATS[state.feature_level],
@@ -57,22 +57,25 @@ def backup_of(state: ClusterState, *, made_at_utc: float, version: str) -> Backu
 
 
 def read_backup(content: bytes, name: str) -> Backup:
-    """`name`: of the file, for what is said of it. InvalidRequest where it is none, or not whole."""
-    hint = "take a file that gpulayer cluster backup has written"
+    """Parse a backup, naming the file `name` in errors. Raises InvalidRequest if it is invalid or damaged."""
+    hint = "use a file that gpulayer cluster backup wrote"
     try:
         document = json.loads(content)
         found, blob = document["format"], base64.b64decode(document["state"], validate=True)
         made_at, digest = float(document["made_at_utc"]), document["sha256"]
     except (ValueError, TypeError, KeyError, RecursionError) as error:
-        raise InvalidRequest(f"{name} is no backup of a cluster", hint=hint) from error
+        raise InvalidRequest(f"{name} is not a cluster backup", hint=hint) from error
     if found not in FORMATS:
         raise InvalidRequest(
-            f"{name} is of format {found!r:.40}, not {FORMATS[-1]!r} or older", hint="use the gpulayer that wrote it"
+            f"{name} has the format {found!r:.40}, but this version reads {FORMATS[-1]!r} and older",
+            hint="use the gpulayer version that wrote it",
         )
     if hashlib.sha256(blob).hexdigest() != digest:
-        raise InvalidRequest(f"{name} is damaged: its checksum is not that of what is in it", hint=hint)
+        raise InvalidRequest(f"{name} is damaged: its checksum does not match", hint=hint)
     try:
         state = decode(ClusterState, blob, bytes_max=STATE_BYTES_MAX)
     except DecodeError as error:
-        raise InvalidRequest(f"{name} cannot be read: {error}", hint="use the gpulayer that wrote it") from error
+        raise InvalidRequest(
+            f"{name} cannot be read: {error}", hint="use the gpulayer version that wrote it"
+        ) from error
     return Backup(made_at_utc=made_at, state=state)

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 import gpulayer as gl
 from gpulayer.client.address import Secure, Trust, UnixSocket
-from gpulayer.client.connection_modes import Ways
+from gpulayer.client.connection_routes import Ways
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import CONNECT_SECONDS_MAX, not_connected
 from gpulayer.client.logins import Login, fingerprint, logins_directory, read_logins, save

@@ -7,7 +7,7 @@ import sys
 from typing import ClassVar
 
 from gpulayer.client.address import Trust
-from gpulayer.client.connection_modes import Way
+from gpulayer.client.connection_routes import Way
 from gpulayer.client.logins import Login
 from gpulayer.model.redaction import WithSecrets
 

@@ -1,7 +1,7 @@
-"""The ASGI application: who asks, may they, is there such a thing, how much do they send; then the handler of the noun.
+"""The ASGI application: authenticate, route, check the role and the body size, then run or forward the operation.
 
-All of that is judged by the header, before any body is read. One plain ASGI function does it (a layer of
-BaseHTTPMiddleware costs more than a whole handler). Handlers raise GpulayerError; problems.py says it in HTTP.
+All checks use the header alone, before the body is read. It is plain ASGI, because one layer of Starlette's
+BaseHTTPMiddleware costs more than a whole handler. problems.py converts the errors that handlers raise.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from gpulayer.api.http.auth import ADMIN, NODE, Caller, Tokens, caller_of, check_role, digest_in
+from gpulayer.api.http.auth import ADMIN, NODE, Caller, TokenValidator, caller_of, check_role, digest_in
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.openapi import describe
 from gpulayer.api.http.operations import Operation, operation, operations_in
-from gpulayer.api.http.problems import MethodNotAllowed, answer_for, answer_for_bug, no_such_path
+from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
 from gpulayer.api.http.request_context import (
     ASKED_BY_PEER,
     BODY,
-    MOMENTS,
-    REFUSED_LATER,
-    Moments,
+    VIEWS,
+    WAIT_FOR_REVOCATION,
+    ViewFactory,
 )
-from gpulayer.api.http.to_leader import ELECTION_SECONDS, LOOKS_SECONDS, NoLeader, may_elect, pass_on
+from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.routes import (
     audit,
     ca,
@@ -55,9 +55,9 @@ from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, 
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json, invalid, shown
 from gpulayer.wire.peer.messages import RequestHead
 
-# A megabyte at 35 kB/s; a client that is slower than that is not one of ours.
+# Allows a megabyte at 35 kB/s.
 BODY_SECONDS_MAX = 30.0
-# How much of a refused body is read away, so that the client, still sending, gets to read why.
+# Up to this much of a refused body is discarded, so that a client that is still sending can read the error.
 DISCARDED_BYTES_MAX = 256 * 1024 * 1024
 OPERATIONS = operations_in(
     liveness,
@@ -121,10 +121,10 @@ async def _at_socket(scope: Scope, headers: Headers) -> Caller:
 
 
 class _AtTcp:
-    """At a TCP port a token says it."""
+    """Authenticates requests on the TCP port by their bearer token."""
 
     def __init__(self, node: NodeFacade, *, over_tls: bool) -> None:
-        self._tokens = Tokens(node)
+        self._tokens = TokenValidator(node)
         self._over_tls = over_tls
 
     async def __call__(self, scope: Scope, headers: Headers) -> Caller | None:
@@ -132,20 +132,21 @@ class _AtTcp:
             _check_host(headers.get("host", ""))
         if scope["path"] in _PUBLIC_PATHS:
             return None
-        caller = await self._tokens.judge(digest_in(headers))
-        scope[REFUSED_LATER] = partial(self._tokens.wait_until_refused, caller)
+        caller = await self._tokens.validate(digest_in(headers))
+        scope[WAIT_FOR_REVOCATION] = partial(self._tokens.wait_for_revocation, caller)
         return caller
 
 
 async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
-    """Its certificate was judged by its link. A token it passes on is judged here, where the log is."""
+    """Authenticate a request from a node, whose certificate the link has verified. A forwarded token is checked
+    here."""
     head: RequestHead = scope[ASKED_BY_PEER]
     if head.role == "node":
         return NODE
     if head.role == "admin":
         return ADMIN
     caller = caller_of(head.token_digest, node.state)
-    scope[REFUSED_LATER] = partial(Tokens(node).wait_until_refused, caller)
+    scope[WAIT_FOR_REVOCATION] = partial(TokenValidator(node).wait_for_revocation, caller)
     return caller
 
 
@@ -153,12 +154,12 @@ async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
 
 
 class _Application:
-    """Every request comes through here; what it lets through goes straight to its route."""
+    """The entry point of every request."""
 
     def __init__(self, node: NodeFacade, authenticate: Authenticate, operations: tuple[Operation, ...]) -> None:
         self._node = node
         self._authenticate = authenticate
-        self._moments = Moments(node)
+        self._views = ViewFactory(node)
         self._operations = operations
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -173,23 +174,23 @@ class _Application:
 
         try:
             await self._answer(scope, receive, watched_send, lambda: has_started)
-            if not has_started and ASKED_BY_PEER not in scope:  # a peer asks whoever leads next
+            if not has_started and ASKED_BY_PEER not in scope:  # a peer retries at the next leader
                 raise Unreachable(
-                    f"the daemon of {self._node.node_name} stopped before it had answered",
-                    hint="it may have done what was asked; look before you ask again",
+                    f"the daemon on {self._node.node_name} stopped before it responded",
+                    hint="the request may still commit; check its result before retrying",
                     code="no_answer",
                 )
         except Exception as error:  # noqa: BLE001
-            # The edge of one request. A stream that began is cut, so that its client knows that there is more.
+            # A response that has already started is cut instead, so that the client notices.
             if isinstance(error, GpulayerError):
-                answer = answer_for(error)
+                answer = error_response(error)
             else:
-                answer = answer_for_bug(error, scope["method"], scope["path"])
+                answer = bug_response(error, scope["method"], scope["path"])
             if not has_started:
                 await _refuse(answer, scope, receive, send)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send, has_started: Callable[[], bool]) -> None:
-        """Returns without a word where the daemon stops, or the client goes, meanwhile."""
+        """Handle one request. Sends nothing if the daemon stops or the client disconnects meanwhile."""
         headers = Headers(scope=scope)
         caller = await self._authenticate(scope, headers)
         operation, scope["path_params"] = self._route(scope)
@@ -197,7 +198,7 @@ class _Application:
         if int(length := headers.get("content-length", "0")) > BODY_BYTES_MAX:
             raise _too_large(length)
         body = await _read_body(scope, receive)
-        scope[MOMENTS], scope[BODY] = self._moments, body
+        scope[VIEWS], scope[BODY] = self._views, body
         if operation.served_by == "any_node":
             await _respond(operation, scope, receive, send)
             return
@@ -212,10 +213,10 @@ class _Application:
                     await _respond(operation, scope, receive, send)
                 else:
                     require_leader_support(self._node, operation.id, body)
-                    await self._pass_on(caller, scope, receive, send)
+                    await self._forward(caller, scope, receive, send)
                 return
             except Unreachable as error:
-                # Who led when it was asked does not any more, and has done nothing; it may be this node's turn.
+                # Leadership changed before the request took effect, so retry. This node may be the leader now.
                 if has_started() or error.code != "no_leader" or ASKED_BY_PEER in scope:
                     raise
                 if trio.current_time() > until or not may_elect(self._node.table()):
@@ -223,11 +224,14 @@ class _Application:
                         raise
                     await _respond(operation, scope, receive, send)
                     return
-                await trio.sleep(LOOKS_SECONDS)
+                await trio.sleep(POLL_SECONDS)
 
     async def _may_answer(self, operation: Operation, scope: Scope) -> bool:
-        """Whether this node's copy of the log will do. A read waits until it is current, also where this node leads: it
-        may have been replaced and not know it yet."""
+        """Return whether this node can serve the request itself.
+
+        A read first confirms with a quorum that the local log is current. The leader does too, because it may have been
+        replaced without knowing.
+        """
         node, is_read = self._node, scope["method"] in ("GET", "HEAD")
         if not node.leads and not (node.has_log and operation.served_by == "log_replica"):
             return False
@@ -240,15 +244,15 @@ class _Application:
                 return False
         return True
 
-    async def _pass_on(self, caller: Caller, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _forward(self, caller: Caller, scope: Scope, receive: Receive, send: Send) -> None:
         if ASKED_BY_PEER in scope:
             raise NoLeader(
-                f"{self._node.node_name} does not lead the cluster either, and a request is passed on once",
-                hint="try again in a few seconds, when the node that was asked knows who leads",
+                f"{self._node.node_name} is not the leader either, and a request is forwarded only once",
+                hint="try again in a few seconds",
             )
-        # A token goes along by its digest; the role that goes without one is the socket's.
+        # A token is forwarded as its digest. A caller without one came through the unix socket.
         role = "token" if caller.digest else "admin"
-        await pass_on(self._node, scope, scope[BODY], receive, send, role=role, token_digest=caller.digest)
+        await forward(self._node, scope, scope[BODY], receive, send, role=role, token_digest=caller.digest)
 
     def _route(self, scope: Scope) -> tuple[Operation, dict[str, str]]:
         """Return the request's operation and its path parameters."""
@@ -270,7 +274,7 @@ async def _respond(operation: Operation, scope: Scope, receive: Receive, send: S
 
 
 def _takes_stale(scope: Scope) -> bool:
-    """Whether `stale=ok` is among the parameters."""
+    """Return whether the request has `stale=ok`."""
     given = [word for word in scope["query_string"].split(b"&") if word.partition(b"=")[0] == b"stale"]
     if given not in ([], [b"stale=ok"]):
         raise invalid("stale", "the only accepted value is ok", "use stale=ok, or omit it for a linearizable read")
@@ -287,13 +291,12 @@ def _with_age(seconds: float, send: Send) -> Send:
 
 
 def _check_host(host: str) -> None:
-    """A web page can make a browser reach this node under the page's own name (DNS rebinding), and its requests carry
-    that. Addresses cannot be rebound, only names."""
+    """Reject host names other than localhost, to prevent DNS rebinding by a web page. Addresses cannot be rebound."""
     name = host.rsplit(":", 1)[0] if not host.endswith("]") else host
     if name.lower() != "localhost" and not _is_address(name):
         raise InvalidRequest(
-            f"this node is not called {shown(host)}",
-            hint="use its IP address, or localhost, in the URL",
+            f"the Host header {shown(host)} is not accepted over plain HTTP",
+            hint="use the node's IP address or localhost in the URL",
         )
 
 
@@ -307,21 +310,21 @@ def _is_address(name: str) -> bool:
 
 def _too_large(length: str) -> InvalidRequest:
     return InvalidRequest(
-        f"the body has {length} bytes, {BODY_BYTES_MAX} at most",
+        f"the body has {length} bytes, and the limit is {BODY_BYTES_MAX}",
         hint="put large values into a file and pass its path",
         code="too_large",
     )
 
 
 async def _read_body(scope: Scope, receive: Receive) -> bytes:
-    """The whole body, which is small; so `receive` has nothing left for the handlers but the end of the connection."""
+    """Read the whole body. Afterwards, `receive` only reports the disconnect."""
     parts: list[bytes] = []
     size = 0
     with trio.move_on_after(BODY_SECONDS_MAX):
         while True:
             message = await receive()
             if message["type"] == "http.disconnect":
-                raise InvalidRequest("the connection ended within the body", hint="send all of it")
+                raise InvalidRequest("the connection closed before the end of the body", hint="send the request again")
             part = message.get("body", b"")
             size += len(part)
             if size > BODY_BYTES_MAX:
@@ -333,29 +336,28 @@ async def _read_body(scope: Scope, receive: Receive) -> bytes:
                     _check_media_type(Headers(scope=scope).get("content-type", ""))
                 return body
     raise InvalidRequest(
-        f"the body did not arrive within {BODY_SECONDS_MAX:g} s", hint="send it again", code="request_timeout"
+        f"the body did not arrive within {BODY_SECONDS_MAX:g}s", hint="send the request again", code="request_timeout"
     )
 
 
 def _check_media_type(content_type: str) -> None:
-    """Also what keeps a form on a web page from being a request: a browser asks before it sends this type elsewhere."""
+    """Require JSON. This also prevents cross-site form posts, because browsers preflight this content type."""
     media_type, _, parameters = content_type.partition(";")
     charset = parameters.strip().lower().removeprefix("charset=").strip('"')
     if media_type.strip().lower() != "application/json" or charset not in ("", "utf-8"):
         raise InvalidRequest(
-            f"Content-Type {shown(content_type)} is not taken",
+            f"Content-Type {shown(content_type)} is not supported",
             hint="send Content-Type: application/json",
             code="unsupported_media_type",
         )
 
 
 async def _refuse(response: Response, scope: Scope, receive: Receive, send: Send) -> None:
-    """Answers while what the client still sends is read away: the server's queue for it is short, and an answer that
-    waits behind a full one would never end."""
+    """Send an error while discarding the request body, which would otherwise fill the server's queue and block it."""
     if BODY in scope or not _has_body(Headers(scope=scope)):
         await response(scope, receive, send)
         return
-    # What follows on this connection is the rest of the body.
+    # The connection cannot be reused, because the rest of the body is unread.
     response.headers["Connection"] = "close"
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_discard, receive)

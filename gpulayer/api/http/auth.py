@@ -1,6 +1,7 @@
-"""Who asks, and what may they? Tokens are judged by the log, and so by the leader; any other node asks it.
+"""Authenticate API tokens and check roles.
 
-What crosses to it is the digest of a secret, as the log holds it, never the secret.
+The replicated state holds the token digests, so the leader validates tokens and other nodes ask it. Only a token's
+digest is sent between nodes, never its secret.
 """
 
 from __future__ import annotations
@@ -26,24 +27,26 @@ from gpulayer.model.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.wire.peer.messages import RequestHead
 
 APPROVED_MAX = 1024
-# Strangers with made-up tokens must not keep the leader, or the links to it, busy.
-QUESTIONS_AT_A_TIME_MAX = 8
+# Limits the load that invalid tokens can put on the leader and its links.
+LOOKUPS_AT_A_TIME_MAX = 8
 TOKEN_PATH = "/v1/local/token"
 
 
 class Caller(Struct, frozen=True, kw_only=True):
+    """The authenticated sender of a request."""
+
     role: Role
     token: TokenId | None = None
-    """None: it needed none."""
+    """None if the caller needed no token."""
     digest: str = ""
-    """Of the token's secret."""
+    """The digest of the token's secret."""
     is_node: bool = False
 
 
 ADMIN = Caller(role="admin")
-"""Whoever can open the unix socket, here or at the node that passed the request on."""
+"""A user of the unix socket, on this node or on the one that forwarded the request."""
 NODE = Caller(role="admin", is_node=True)
-"""Another daemon of the cluster, with a question of its own."""
+"""Another daemon of the cluster, acting for itself."""
 
 
 class _Approved(Struct, frozen=True):
@@ -51,28 +54,28 @@ class _Approved(Struct, frozen=True):
     at: float
 
 
-class Tokens:
-    """Judges tokens at one node."""
+class TokenValidator:
+    """Validates tokens, and caches the leader's approvals."""
 
     def __init__(self, node: NodeFacade) -> None:
         self._node = node
         self._approved: OrderedDict[str, _Approved] = OrderedDict()
-        self._questions = trio.CapacityLimiter(QUESTIONS_AT_A_TIME_MAX)
+        self._lookups = trio.CapacityLimiter(LOOKUPS_AT_A_TIME_MAX)
 
-    async def judge(self, digest: str) -> Caller:
-        """NotAuthenticated for an unknown one; Unreachable where it is not known here and no leader can be asked."""
+    async def validate(self, digest: str) -> Caller:
+        """Return a token's caller. Raises NotAuthenticated, or Unreachable if it is uncached and there is no leader."""
         if self._node.leads:
             return caller_of(digest, self._node.state)
         known = self._known(digest, APPROVED_SECONDS)
         if known is not None:
             return known
-        async with self._questions:
-            # Somebody else may have asked the same meanwhile.
+        async with self._lookups:
+            # A concurrent request may have validated it meanwhile.
             known = self._known(digest, APPROVED_SECONDS)
             return known if known is not None else await self._ask(digest)
 
-    async def wait_until_refused(self, caller: Caller) -> None:
-        """For what goes on for long: returns once the token is good no more."""
+    async def wait_for_revocation(self, caller: Caller) -> None:
+        """Wait until the token is revoked or can no longer be validated. Streams end then."""
         seen = self._node.version_of_view
         while True:
             if self._node.leads:
@@ -82,7 +85,7 @@ class Tokens:
                 continue
             await trio.sleep(APPROVED_SECONDS)
             try:
-                await self.judge(caller.digest)
+                await self.validate(caller.digest)
             except (NotAuthenticated, Unreachable):
                 return
 
@@ -98,14 +101,16 @@ class Tokens:
             self._approved.pop(digest, None)
             raise
         except Unreachable as error:
-            if self._node.leads:  # by the election that was waited for
+            if self._node.leads:  # it won the election that the request waited for
                 return caller_of(digest, self._node.state)
             known = self._known(digest, APPROVED_SECONDS_ALONE)
             if known is None:
                 raise Unreachable(
-                    f"this token cannot be checked here, where it was not used lately: {error.message}",
-                    hint="try again, or another node with --url; or go to a host (ssh) and ask there, which takes no "
-                    "token",
+                    f"cannot validate a token that was not recently used on this node: {error.message}",
+                    hint=(
+                        "try again, choose another node with --url, or run the command on a cluster host, which "
+                        "needs no token"
+                    ),
                     code=error.code,
                 ) from error
             return known
@@ -118,25 +123,25 @@ class Tokens:
 
 
 def digest_in(headers: Headers) -> str:
-    """sha256 of the secret that the header brings, hex; NotAuthenticated where there is none."""
+    """Return the SHA-256 digest of the bearer token in hex. Raises NotAuthenticated if there is none."""
     given = headers.getlist("authorization")
     scheme, _, secret = (given[0] if len(given) == 1 else "").partition(" ")
     if scheme.lower() != "bearer" or not secret.strip():
         raise NotAuthenticated(
-            "this needs a token", hint="send Authorization: Bearer TOKEN; gpulayer token create makes one"
+            "this request needs a token", hint="send Authorization: Bearer TOKEN; gpulayer token create issues one"
         )
     return hashlib.sha256(secret.strip().encode("latin-1", "replace")).hexdigest()
 
 
 def caller_of(digest: str, state: ClusterState) -> Caller:
     found: Token | None = None
-    # All of them, so that the time tells nothing about which one it was.
+    # Compare with every token, so that timing does not reveal which one matched.
     for token in state.tokens.values():
         if hmac.compare_digest(token.digest, digest):
             found = token
     if found is None:
         raise NotAuthenticated(
-            "this token is not known here", hint="it may be revoked; gpulayer token create makes one"
+            "this token is unknown", hint="it may have been revoked; gpulayer token create issues a new one"
         )
     return Caller(role=found.role, token=found.id, digest=digest)
 

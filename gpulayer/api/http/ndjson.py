@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from gpulayer.api.http.backend import NodeFacade
-from gpulayer.api.http.request_context import REFUSED_LATER, node_of
+from gpulayer.api.http.request_context import WAIT_FOR_REVOCATION, node_of
 from gpulayer.model.errors import GpulayerError
 from gpulayer.wire.api.fields import Json, dump
 
@@ -51,22 +51,22 @@ Source = AsyncIterator[Sequence[Item]]
 Follow = Annotated[bool, Meta(description="Keep the stream open and send new items.")]
 
 
-class Silence:
+class KeepaliveTimer:
     """Tracks the time since a source last yielded. A source may be woken often and still have nothing to send."""
 
     def __init__(self) -> None:
-        self.broken()
+        self.reset()
 
-    def broken(self) -> None:
+    def reset(self) -> None:
         self._until = trio.current_time() + KEEPALIVE_SECONDS
 
-    async def outlasts(self, wait: Callable[[], Awaitable[object]], seconds_max: float = math.inf) -> bool:
+    async def is_due_after(self, wait: Callable[[], Awaitable[object]], seconds_max: float = math.inf) -> bool:
         """Await `wait`, at most until a keepalive is due, and return whether one is."""
         with trio.move_on_at(min(self._until, trio.current_time() + seconds_max)):
             await wait()
         if trio.current_time() < self._until:
             return False
-        self.broken()
+        self.reset()
         return True
 
 
@@ -126,8 +126,8 @@ class Stream(Response):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_when_gone, receive, nursery.cancel_scope)
                 nursery.start_soon(_cancel_when_stopping, scope, nursery.cancel_scope)
-                if REFUSED_LATER in scope:
-                    nursery.start_soon(_cancel_when_revoked, scope[REFUSED_LATER], nursery.cancel_scope)
+                if WAIT_FOR_REVOCATION in scope:
+                    nursery.start_soon(_cancel_when_revoked, scope[WAIT_FOR_REVOCATION], nursery.cancel_scope)
                 await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
                 if self._leader is not None:
                     nursery.start_soon(_cancel_when_replaced, self._leader, nursery.cancel_scope)

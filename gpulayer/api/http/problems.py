@@ -1,7 +1,6 @@
-"""What a client is told when something goes wrong: GpulayerError -> HTTP. The only place that does it.
+"""Convert exceptions to HTTP responses.
 
-An exception that is no GpulayerError is our own mistake: it is logged with its traceback, and the client is told no
-more than that.
+Any exception other than a GpulayerError is a bug. Its traceback goes to the log, and the client gets no details.
 """
 
 from __future__ import annotations
@@ -16,23 +15,23 @@ from gpulayer.wire.api.fields import dump
 log = structlog.get_logger()
 
 JSON = "application/json"
-# When trying again may help: a node that starts takes seconds; a full disk is emptied by a person.
+# A node starts within seconds, but a full disk needs an operator.
 RETRY_AFTER_SECONDS = {503: 1, 507: 10}
 
 
 class NotAuthenticated(PermissionDenied):
-    """401 and not 403: another token may help, another role would not."""
+    """The token is missing or unknown: status 401 instead of 403."""
 
 
 class MethodNotAllowed(InvalidRequest):
     default_code = "method_not_allowed"
 
     def __init__(self, method: str, path: str, allowed: list[str]) -> None:
-        super().__init__(f"{method} is not possible on {path}", hint="use " + " or ".join(allowed))
+        super().__init__(f"{method} is not allowed on {path}", hint="use " + " or ".join(allowed))
         self.allowed = allowed
 
 
-def answer_for(error: GpulayerError) -> Response:
+def error_response(error: GpulayerError) -> Response:
     status = 401 if isinstance(error, NotAuthenticated) else status_of(error)
     response = Response(dump(error_to_json(error)), status_code=status, media_type=JSON)
     if isinstance(error, NotAuthenticated):
@@ -40,21 +39,21 @@ def answer_for(error: GpulayerError) -> Response:
     if isinstance(error, MethodNotAllowed):
         response.headers["Allow"] = ", ".join(error.allowed)
     if error.code == "no_leader":
-        # For another node, which passed the request on: nothing of it was done.
+        # Tells a forwarding node that the request had no effect.
         response.headers["X-Gpulayer-Leads"] = "no"
     if status in RETRY_AFTER_SECONDS:
         response.headers["Retry-After"] = str(RETRY_AFTER_SECONDS[status])
     return response
 
 
-def answer_for_bug(error: Exception, method: str, path: str) -> Response:
-    """Logs the traceback. What it says is for the operator's log, not for whoever asked."""
+def bug_response(error: Exception, method: str, path: str) -> Response:
+    """Log the traceback, and return a response without details."""
     log.error("api.request_failed", method=method, path=path, exc_info=error)
-    message = f"the node failed while it answered {method} {path}"
-    return answer_for(
+    message = f"internal error while handling {method} {path}"
+    return error_response(
         GpulayerError(message, hint="the daemon's log has the traceback; please report it", code="internal")
     )
 
 
 def no_such_path(path: str) -> NotFound:
-    return NotFound(f"there is nothing at {path[:200]}", hint="GET /v1/openapi.json lists the paths")
+    return NotFound(f"no such path: {path[:200]}", hint="GET /v1/openapi.json lists the paths")

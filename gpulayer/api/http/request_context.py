@@ -1,4 +1,4 @@
-"""What handlers have in common: the node behind a request, its body, one moment's view, and answers in JSON."""
+"""Give handlers access to their node, the request body and a consistent view of the cluster."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from starlette.responses import Response
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.problems import JSON
-from gpulayer.api.remote.endpoint_probe import Reach
-from gpulayer.api.remote.replica_owner import Owners
+from gpulayer.api.remote.endpoint_probe import EndpointProber
+from gpulayer.api.remote.replica_owner import ReplicaOwners
 from gpulayer.core.placement.capacity import NodeStock, stock_of
 from gpulayer.core.views.job_status import JobView, job_view
 from gpulayer.model.cluster import ClusterState, Job
@@ -25,24 +25,23 @@ from gpulayer.wire.api.fields import dump
 from gpulayer.wire.api.node_types import NodeJson
 from gpulayer.wire.api.nodes import node_to_json
 
-# Keys of the ASGI scope, set by application.py once a request may be served.
-MOMENTS = "gpulayer.moments"
+# Keys in the ASGI scope, set by application.py.
+VIEWS = "gpulayer.moments"
 BODY = "gpulayer.body"
 ASKED_BY_PEER = "gpulayer.asked_by_peer"
 """The RequestHead of a request that came from another node."""
-REFUSED_LATER = "gpulayer.refused_later"
-"""Waits until the token that let the request in is good no more; not there on the trusted side."""
+WAIT_FOR_REVOCATION = "gpulayer.refused_later"
+"""Waits until the request's token is revoked. Absent if the request needed no token."""
 
 
-# What is said of all nodes takes long to put together: of 200 with eight GPUs each, 25 ms. Whoever asks meanwhile
-# gets the same.
-LATELY_SECONDS = 0.05
+# Describing 200 nodes with eight GPUs each takes 25 ms, so requests within this time share the result.
+RECENT_SECONDS = 0.05
 
 
-class Moment:
-    """State and statuses as they were when it was made. A handler takes one and goes on with it."""
+class ClusterView:
+    """A consistent view of the replicated state and the replica statuses."""
 
-    def __init__(self, node: NodeFacade, owners: Owners, waiting: WaitingReasons) -> None:
+    def __init__(self, node: NodeFacade, owners: ReplicaOwners, waiting: WaitingReasons) -> None:
         self.node = node
         self.owners = owners
         self.version = node.version_of_view
@@ -58,7 +57,7 @@ class Moment:
 
     @cached_property
     def stock(self) -> Sequence[NodeStock]:
-        """Every node, by name, and what is free of it: by the log where it is here, else by the records."""
+        """Every node's capacity, by name: from the replicated state on the leader, and from gossip elsewhere."""
         return stock_of(self.table, self.state if self.node.leads else None)
 
     @cached_property
@@ -77,7 +76,7 @@ class Moment:
         )
 
     def reason_to_move(self, job: Job, index: int) -> Reason | None:
-        """Why a replica whose node is drained is there still, where it waits for another place."""
+        """Return why a replica on a draining node has not been moved yet."""
         return self._reason_to_wait(job.id)(index) if job.replicas[index].is_to_move else None
 
     def _reason_to_wait(self, job: JobId) -> WaitingReason:
@@ -85,7 +84,7 @@ class Moment:
 
 
 class WaitingReasons:
-    """Why what waits does. It takes a whole plan to know, so that it is made once per state, when somebody asks."""
+    """Computes why replicas are waiting. That takes a whole plan, so it is done on demand and once per state."""
 
     def __init__(self, node: NodeFacade) -> None:
         self._node = node
@@ -102,7 +101,7 @@ class WaitingReasons:
 
 
 class WaitingReason:
-    """As core/views/job_status.py asks for it: only where a replica waits."""
+    """Looks up one job's reasons lazily, only for replicas that are waiting."""
 
     def __init__(self, reasons: WaitingReasons, state: ClusterState, job: JobId) -> None:
         self._reasons = reasons
@@ -113,43 +112,43 @@ class WaitingReason:
         return self._reasons.of(self._state).get((self._job, replica))
 
 
-class Moments:
-    """Makes them; one for each application, for as long as it lives."""
+class ViewFactory:
+    """Creates views, and holds the caches of one application."""
 
     def __init__(self, node: NodeFacade) -> None:
         self.node = node
-        self.owners = Owners(node)
-        self.reach = Reach()
+        self.owners = ReplicaOwners(node)
+        self.prober = EndpointProber()
         self.made_at = perf_counter()
-        self._lately: tuple[float, Moment] | None = None
+        self._recent: tuple[float, ClusterView] | None = None
         self._waiting = WaitingReasons(node)
 
-    def now(self) -> Moment:
-        return Moment(self.node, self.owners, self._waiting)
+    def now(self) -> ClusterView:
+        return ClusterView(self.node, self.owners, self._waiting)
 
-    def lately(self) -> Moment:
-        """One that may be LATELY_SECONDS old, if nothing has changed since."""
-        made = self._lately
+    def recent(self) -> ClusterView:
+        """Return a view that may be RECENT_SECONDS old, if nothing has changed since."""
+        made = self._recent
         now = trio.current_time()
-        if made is None or now - made[0] > LATELY_SECONDS or made[1].version != self.node.version_of_view:
-            made = self._lately = now, self.now()
+        if made is None or now - made[0] > RECENT_SECONDS or made[1].version != self.node.version_of_view:
+            made = self._recent = now, self.now()
         return made[1]
 
 
-def moments_of(request: Request) -> Moments:
-    return cast(Moments, request.scope[MOMENTS])
+def views_of(request: Request) -> ViewFactory:
+    return cast(ViewFactory, request.scope[VIEWS])
 
 
 def node_of(request: Request) -> NodeFacade:
-    return moments_of(request).node
+    return views_of(request).node
 
 
-def moment_of(request: Request) -> Moment:
-    return moments_of(request).now()
+def view_of(request: Request) -> ClusterView:
+    return views_of(request).now()
 
 
 def body_of(request: Request) -> bytes:
-    """Read already, within its bounds."""
+    """Return the body, which the application has already read."""
     return cast(bytes, request.scope[BODY])
 
 

@@ -217,10 +217,10 @@ async def serve(
     """
     assert tls is not None or not sockets.needs_tls, "TLS is required beyond loopback"
     async with trio.open_nursery() as nursery:
-        sides = [_Side(app_trusted, sockets.unix, shutdown, nursery, None)]
+        sides = [_Listener(app_trusted, sockets.unix, shutdown, nursery, None)]
         if sockets.tcp is not None:
             assert app_tcp is not None
-            sides.append(_Side(app_tcp, sockets.tcp, shutdown, nursery, tls if sockets.needs_tls else None))
+            sides.append(_Listener(app_tcp, sockets.tcp, shutdown, nursery, tls if sockets.needs_tls else None))
         accepting = [await nursery.start(side.accept) for side in sides]
         task_status.started(sockets.port)
         await shutdown.wait()
@@ -249,7 +249,7 @@ def _config() -> Config:
     return config
 
 
-class _Side:
+class _Listener:
     """One listening socket and its connections."""
 
     def __init__(
@@ -280,7 +280,7 @@ class _Side:
         if len(self.streams) >= CONNECTIONS_MAX or (
             self._tls is not None and self._sources[source] >= CONNECTIONS_PER_ADDRESS_MAX
         ):
-            await _turn_away(connection, is_plain=self._tls is None)
+            await _reject(connection, is_plain=self._tls is None)
             return
         stream = _Stream(connection)
         self.streams.add(stream)
@@ -322,14 +322,14 @@ def _source_of(connection: trio.SocketStream) -> str:
     return str(name[0]) if isinstance(name, tuple) else ""
 
 
-async def _turn_away(connection: trio.SocketStream, *, is_plain: bool) -> None:
+async def _reject(connection: trio.SocketStream, *, is_plain: bool) -> None:
     if is_plain:  # a TLS handshake is too expensive for a refusal
         message = f"the limit of {CONNECTIONS_MAX} open connections has been reached"
-        await _say(connection, _BUSY, {"code": "unreachable", "message": message, "hint": "try again"})
+        await _send_error(connection, _BUSY, {"code": "unreachable", "message": message, "hint": "try again"})
     connection.socket.close()
 
 
-async def _say(connection: trio.SocketStream, answer: bytes, document: object) -> None:
+async def _send_error(connection: trio.SocketStream, answer: bytes, document: object) -> None:
     body = json.dumps(document).encode()
     with trio.move_on_after(1):
         try:
@@ -373,7 +373,7 @@ class _Stream:
                 if isinstance(error.__cause__, ssl.SSLError) and error.__cause__.reason == "HTTP_REQUEST":
                     message = "this port requires TLS, but the request was plain HTTP"
                     document = {"code": "invalid_request", "message": message, "hint": "use https:// in the URL"}
-                    await _say(self._connection, _PLAIN, document)
+                    await _send_error(self._connection, _PLAIN, document)
         return self.is_secure
 
     async def send_all(self, data: bytes) -> None:

@@ -35,8 +35,8 @@ RESPONSE_HEADERS = frozenset(
 )
 # An election takes about a second. Requests that arrive during one wait for its result.
 ELECTION_SECONDS = 5.0
-LOOKS_SECONDS = 0.05
-REPLACED_LOOKS_SECONDS = 0.1
+POLL_SECONDS = 0.05
+REPLACED_POLL_SECONDS = 0.1
 NOT_LEADING_STATUS = 503
 # Bounds responses to this node's own requests. The largest are log batches with 256 KiB of text.
 ANSWER_BYTES_MAX = 16 * 2**20
@@ -69,7 +69,7 @@ async def wait_for_leader(node: NodeFacade, *, beside: NodeId | None = None) -> 
                 return leader
             if node.leads or not may_elect(node.table()):
                 break
-            with trio.move_on_after(LOOKS_SECONDS):
+            with trio.move_on_after(POLL_SECONDS):
                 await node.wait_for_change(seen)
     raise _no_leader(node.table())
 
@@ -133,7 +133,7 @@ async def ask_leader(node: NodeFacade, head: RequestHead) -> bytes:
         except Unreachable as error:
             if error.code != "no_leader" or trio.current_time() > deadline:
                 raise
-        await trio.sleep(LOOKS_SECONDS)
+        await trio.sleep(POLL_SECONDS)
         # Retry the same node if it is still the known leader: it may not have taken office yet.
         asked = leader if node.leader != leader else None
 
@@ -167,7 +167,7 @@ def _error_in(content: bytes, status: int) -> GpulayerError:
     return NotAuthenticated(error.message, hint=error.hint, code=error.code) if status == 401 else error
 
 
-async def pass_on(
+async def forward(
     node: NodeFacade, scope: Scope, body: bytes, receive: Receive, send: Send, *, role: str, token_digest: str
 ) -> None:
     """Forward a request and stream the leader's response back.
@@ -181,7 +181,7 @@ async def pass_on(
         nursery.start_soon(_cancel_when_gone, receive, nursery.cancel_scope)
         nursery.start_soon(_cancel_when_stopping, scope.get("state", {}), nursery.cancel_scope)
         try:
-            has_ended = await _passed_on(node, head, send, nursery)
+            has_ended = await _forward_with_retries(node, head, send, nursery)
         except GpulayerError as error:
             failed = error
         nursery.cancel_scope.cancel()
@@ -192,7 +192,7 @@ async def pass_on(
         await send({"type": "http.response.body", "body": b"", "more_body": False})
 
 
-async def _passed_on(node: NodeFacade, head: RequestHead, send: Send, nursery: trio.Nursery) -> bool:
+async def _forward_with_retries(node: NodeFacade, head: RequestHead, send: Send, nursery: trio.Nursery) -> bool:
     """Relay the request, retrying at the next leader where that is safe. Returns False if the response was cut."""
     deadline = trio.current_time() + ELECTION_SECONDS
     asked: NodeId | None = None
@@ -202,10 +202,10 @@ async def _passed_on(node: NodeFacade, head: RequestHead, send: Send, nursery: t
             return await _relay(node, leader, head, send, nursery)
         except Unreachable as error:
             if (error.code == "no_answer" and not _may_be_repeated(head)) or trio.current_time() > deadline:
-                raise _not_passed_on(node.table(), leader, error) from error
+                raise _forwarding_error(node.table(), leader, error) from error
             # The request was not sent, was refused by a former leader, or is idempotent.
             asked = leader
-            await trio.sleep(LOOKS_SECONDS)
+            await trio.sleep(POLL_SECONDS)
             if node.table().leader == leader:
                 asked = None
 
@@ -271,14 +271,14 @@ async def _give_up_when_replaced(
 ) -> None:
     """Cancel the wait when another node becomes leader, because a host without power never resets the connection."""
     while not has_started.is_set():
-        with trio.move_on_after(REPLACED_LOOKS_SECONDS):
+        with trio.move_on_after(REPLACED_POLL_SECONDS):
             await has_started.wait()
         if not has_started.is_set() and node.leader not in (leader, None):
             waiting.cancel()
             return
 
 
-def _not_passed_on(table: Table, leader: NodeId, error: Unreachable) -> Unreachable:
+def _forwarding_error(table: Table, leader: NodeId, error: Unreachable) -> Unreachable:
     seen = table.nodes.get(leader)
     name = seen.name if seen is not None else leader
     if error.code == "no_answer":

@@ -13,7 +13,7 @@ import trio
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.logs.interleave import REPLICAS_MAX
 from gpulayer.api.logs.remote import RemoteLog
-from gpulayer.api.remote.replica_owner import LOGS_PATH, NODES_AT_A_TIME_MAX, Owners
+from gpulayer.api.remote.replica_owner import LOGS_PATH, NODES_AT_A_TIME_MAX, ReplicaOwners
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 
@@ -23,10 +23,10 @@ ANSWER_SECONDS_MAX = 5.0
 PAUSE_SECONDS = 10.0
 
 
-class Fetching:
+class LogFetcher:
     """Fetches the remote logs of one reader."""
 
-    def __init__(self, node: NodeFacade, owners: Owners) -> None:
+    def __init__(self, node: NodeFacade, owners: ReplicaOwners) -> None:
         self._node = node
         self._owners = owners
         self._not_before: dict[NodeId, float] = {}
@@ -37,7 +37,7 @@ class Fetching:
 
     async def look(self, logs: Iterable[RemoteLog]) -> None:
         """Poll the logs that had been read to their end."""
-        await self._fetch([log for log in logs if log.is_worth_a_look])
+        await self._fetch([log for log in logs if log.should_poll])
 
     async def fill(self, logs: Iterable[RemoteLog]) -> None:
         """Fetch until each log has a next line or is known to have none."""
@@ -66,14 +66,16 @@ class Fetching:
                 log.is_behind = False
             return
         try:
-            answer = await self._owners.ask(node, LOGS_PATH, [log.question() for log in logs], ANSWER_SECONDS_MAX)
+            answer = await self._owners.ask(node, LOGS_PATH, [log.next_request() for log in logs], ANSWER_SECONDS_MAX)
             try:
                 for log, each in zip(logs, answer["of"], strict=True):
-                    log.answered(each)
+                    log.consume(each)
             except (LookupError, TypeError, ValueError) as error:
                 raise Unreachable("its response is malformed", hint="upgrade the older node") from error
         except GpulayerError as error:
             self._not_before[node] = trio.current_time() + PAUSE_SECONDS
             for log in logs:
-                said = f"the output of {log.attempt.replica} is unavailable: {self._owners.silence_of(node, error)}"
+                said = (
+                    f"the output of {log.attempt.replica} is unavailable: {self._owners.describe_failure(node, error)}"
+                )
                 log.missing(said, self._node.now_utc())

@@ -74,7 +74,7 @@ def parse_offset(text: str) -> Places:
     return places
 
 
-class Wanted(Struct, frozen=True, kw_only=True):
+class SelectedLog(Struct, frozen=True, kw_only=True):
     """The log of one attempt that a request selects."""
 
     replica: int
@@ -143,7 +143,7 @@ Log: TypeAlias = FileLog | RemoteLog
 class _Reading:
     """An open log. `head` is its next line, which has not been returned yet."""
 
-    wanted: Wanted
+    wanted: SelectedLog
     log: Log
     before: Cursor
     """The position after the last returned line."""
@@ -170,7 +170,7 @@ def _has_grown(reading: _Reading) -> bool:
     return reading.head is not None or reading.log.has_grown()
 
 
-class Merge:
+class LogMerge:
     """Merges logs. Each call of `batch` continues where the previous one ended."""
 
     def __init__(self, *, since_utc: float | None, places: Places) -> None:
@@ -179,7 +179,7 @@ class Merge:
         self._offset_parts: dict[Copy, str] = {}
         """Sorted and cached, because every line needs an offset and only one part changes."""
         self._reading: dict[Copy, _Reading] = {}
-        self._waiting: dict[int, deque[Wanted]] = {}
+        self._waiting: dict[int, deque[SelectedLog]] = {}
         """By replica: the logs to open when an earlier one has been read to its end."""
         self._is_until_now = False
         # A thread that is blocked on a disk is abandoned, and may still use the files while it holds this lock.
@@ -193,12 +193,12 @@ class Merge:
         """The open logs."""
         return list(self._reading)
 
-    def add(self, wanted: Wanted, *, tail: int | None = None) -> None:
+    def add(self, wanted: SelectedLog, *, tail: int | None = None) -> None:
         """Open a log at its position in the offset, at about its last `tail` lines, or else at its start."""
         with self._using():
             self._add(wanted, tail)
 
-    def add_in_turn(self, each: Iterable[Wanted]) -> None:
+    def add_in_turn(self, each: Iterable[SelectedLog]) -> None:
         """Queue logs, oldest first. Only a few per replica are open at a time, because many may have ended."""
         with self._using():
             for wanted in each:
@@ -216,7 +216,7 @@ class Merge:
             for copy in copies:
                 self._drop(copy)
 
-    def _add(self, wanted: Wanted, tail: int | None) -> _Reading:
+    def _add(self, wanted: SelectedLog, tail: int | None) -> _Reading:
         cursor = self._places.get(wanted.copy)
         if isinstance(wanted.where, RemoteLog):
             wanted.where.begin(since_utc=self._since_utc, run=wanted.run, cursor=cursor, tail=tail)

@@ -21,7 +21,7 @@ KEPT_MAX = 64
 KEPT_SECONDS = 30.0
 
 
-class Place(NamedTuple):
+class ReaderPosition(NamedTuple):
     """A reader's position and filter."""
 
     directory: str
@@ -30,21 +30,21 @@ class Place(NamedTuple):
     cursor: Cursor
 
 
-class KeptReaders:
+class ReaderCache:
     """A thread-safe cache. A reader that was taken belongs to its taker alone."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[Place, tuple[LogReader, float]] = OrderedDict()
+        self._kept: OrderedDict[ReaderPosition, tuple[LogReader, float]] = OrderedDict()
         """Oldest first."""
         self._lock = Lock()
         self._is_watched = False
 
-    def take(self, place: Place) -> LogReader | None:
+    def take(self, place: ReaderPosition) -> LogReader | None:
         with self._lock:
             found = self._kept.pop(place, None)
         return found[0] if found is not None else None
 
-    def keep(self, place: Place, reader: LogReader) -> None:
+    def keep(self, place: ReaderPosition, reader: LogReader) -> None:
         """Store a reader. The caller must not use it afterwards."""
         before = self.take(place)
         if before is not None:

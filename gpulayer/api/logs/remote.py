@@ -13,7 +13,7 @@ from gpulayer.wire.api.fields import Json
 
 
 class RemoteLog:
-    """Call `begin` once, then `question` and `answered` in turn."""
+    """Call `begin` once, then `next_request` and `consume` in turn."""
 
     def __init__(self, attempt: AttemptId, node: NodeId) -> None:
         self.attempt = attempt
@@ -46,11 +46,11 @@ class RemoteLog:
         return not self._lines
 
     @property
-    def is_worth_a_look(self) -> bool:
+    def should_poll(self) -> bool:
         """Whether the log should be polled for new lines."""
         return not self._lines and not self._is_until_now
 
-    def question(self) -> Json:
+    def next_request(self) -> Json:
         return {
             "attempt": str(self.attempt),
             "run": self._run,
@@ -62,7 +62,7 @@ class RemoteLog:
             "is_until_now": self._is_until_now,
         }
 
-    def answered(self, answer: Json) -> None:
+    def consume(self, answer: Json) -> None:
         """Consume a response. Raises LookupError, TypeError or ValueError if it is malformed."""
         self._is_missing = False
         if answer["lines"] is not None:

@@ -34,18 +34,18 @@ class Claim(Struct, frozen=True, kw_only=True):
 
 
 @dataclass(slots=True, eq=False)
-class _Try:
+class _Probe:
     done: trio.Event = field(default_factory=trio.Event)
     found: Found | None = None
     """None while the probe runs, or if it was cancelled."""
     at: float = 0.0
 
 
-class Reach:
+class EndpointProber:
     """Caches probe results for a second, and refusals for as long as the node stays unreachable."""
 
     def __init__(self) -> None:
-        self._tries: dict[Claim, _Try] = {}
+        self._probes: dict[Claim, _Probe] = {}
         self._limit = trio.CapacityLimiter(TRIES_AT_A_TIME_MAX)
 
     async def reached(self, claims: Iterable[Claim]) -> frozenset[Claim]:
@@ -64,15 +64,15 @@ class Reach:
 
     def forget_but(self, away: frozenset[NodeId]) -> None:
         """Drop the results for nodes that are back, so that they do not apply to a later outage."""
-        for claim in [claim for claim in self._tries if claim.node not in away]:
-            del self._tries[claim]
+        for claim in [claim for claim in self._probes if claim.node not in away]:
+            del self._probes[claim]
 
     async def _found(self, claim: Claim) -> Found:
-        while (known := self._tries.get(claim)) is not None and not known.done.is_set():
+        while (known := self._probes.get(claim)) is not None and not known.done.is_set():
             await known.done.wait()
         if known and known.found and (known.found == "refused" or trio.current_time() - known.at < KEPT_SECONDS):
             return known.found
-        mine = self._tries[claim] = _Try()
+        mine = self._probes[claim] = _Probe()
         began = math.inf
         try:
             async with self._limit:

@@ -41,7 +41,7 @@ T = TypeVar("T")
 _threads = trio.CapacityLimiter(4)
 
 
-class Details(Struct, frozen=True, kw_only=True):
+class AttemptDetails(Struct, frozen=True, kw_only=True):
     """A node's report about one attempt."""
 
     sandbox: str | None = None
@@ -52,14 +52,14 @@ class Details(Struct, frozen=True, kw_only=True):
     """Why the other fields are empty."""
 
 
-class Kept(NamedTuple):
+class KeptLog(NamedTuple):
     """The node that still has a log, and the revision that wrote it (None if unknown)."""
 
     node: NodeId
     revision: int | None
 
 
-class Owners:
+class ReplicaOwners:
     """Queries other nodes, and caches their sandbox directories."""
 
     def __init__(self, node: NodeFacade) -> None:
@@ -82,12 +82,12 @@ class Owners:
             found[each] = None if root is None else f"{root}{each}"
         return found
 
-    async def details(self, wanted: Mapping[AttemptId, tuple[NodeId, int | None]]) -> dict[AttemptId, Details]:
+    async def details(self, wanted: Mapping[AttemptId, tuple[NodeId, int | None]]) -> dict[AttemptId, AttemptDetails]:
         """Return details by attempt. `wanted` gives each attempt's node, and the run whose output is needed, if any."""
         by_owner: dict[NodeId, dict[AttemptId, int | None]] = {}
         for attempt, (owner, run) in wanted.items():
             by_owner.setdefault(owner, {})[attempt] = run
-        found: dict[AttemptId, Details] = {}
+        found: dict[AttemptId, AttemptDetails] = {}
         limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
 
         async def ask(owner: NodeId, of: dict[AttemptId, int | None]) -> None:
@@ -99,15 +99,15 @@ class Owners:
                 nursery.start_soon(ask, owner, of)
         return found
 
-    async def kept(self, wanted: Mapping[NodeId, Sequence[AttemptId]]) -> dict[AttemptId, Kept]:
+    async def kept(self, wanted: Mapping[NodeId, Sequence[AttemptId]]) -> dict[AttemptId, KeptLog]:
         """Return the attempts whose logs still exist, with their nodes."""
-        found: dict[AttemptId, Kept] = {}
+        found: dict[AttemptId, KeptLog] = {}
         limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
 
         async def ask(owner: NodeId, attempts: Sequence[AttemptId]) -> None:
             async with limit:
                 for attempt, revision in (await self._kept(owner, attempts)).items():
-                    found[attempt] = Kept(owner, revision)
+                    found[attempt] = KeptLog(owner, revision)
 
         async with trio.open_nursery() as nursery:
             for owner, attempts in sorted(wanted.items()):
@@ -116,7 +116,7 @@ class Owners:
 
     # --- one node ---------------------------------------------------------------------------------------------------
 
-    async def _details(self, owner: NodeId, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, Details]:
+    async def _details(self, owner: NodeId, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, AttemptDetails]:
         if owner == self._node.node_id:
             return await self._own_details(of)
         try:
@@ -125,12 +125,12 @@ class Owners:
             )
             found = {each: _details_from(answer.get(str(each))) for each in of}
         except GpulayerError as error:
-            return {each: Details(missing=self.silence_of(owner, error)) for each in of}
+            return {each: AttemptDetails(missing=self.describe_failure(owner, error)) for each in of}
         for attempt, details in found.items():
             self._note_root(owner, attempt, details.sandbox or "")
         return found
 
-    async def _own_details(self, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, Details]:
+    async def _own_details(self, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, AttemptDetails]:
         node = self._node
         logs_of = {each: (node.log_dir(each), run) for each, run in of.items() if run is not None}
         lines: dict[AttemptId, tuple[str, ...]] = {}
@@ -140,7 +140,7 @@ class Owners:
                 partial(_last_outputs, logs_of), limiter=_threads, abandon_on_cancel=True
             )
         return {
-            each: Details(
+            each: AttemptDetails(
                 sandbox=str(node.sandbox(each)),
                 history=tuple(node.history(each)),
                 lines=lines.get(each, ()),
@@ -193,7 +193,7 @@ class Owners:
         seen = self._node.table().nodes.get(owner)
         return seen.name if seen is not None and seen.name else str(owner)
 
-    def silence_of(self, owner: NodeId, error: GpulayerError) -> str:
+    def describe_failure(self, owner: NodeId, error: GpulayerError) -> str:
         return f"cannot reach {self.name_of(owner)}: {error.message}"
 
     def _root(self, owner: NodeId) -> str | None:
@@ -210,9 +210,9 @@ class Owners:
         return seen.epoch if seen is not None else 0
 
 
-def _details_from(answer: Any) -> Details:
+def _details_from(answer: Any) -> AttemptDetails:
     try:
-        return Details(
+        return AttemptDetails(
             sandbox=str(answer["sandbox"]),
             history=tuple((float(ago), str(text)) for ago, text in answer["history"]),
             lines=tuple(str(line) for line in answer["lines"]),

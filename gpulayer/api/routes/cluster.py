@@ -144,7 +144,7 @@ def _member(node: NodeFacade, table: Table, log: LogStatus | None, id: NodeId) -
     match = follower.match if follower is not None and has_answered else None
     if log is not None and id == node.node_id:
         match = log.last_index
-    silence = follower.answered_seconds_ago if follower is not None else None
+    keepalive = follower.answered_seconds_ago if follower is not None else None
     return {
         "id": id,
         "name": _name(table, id),
@@ -152,7 +152,7 @@ def _member(node: NodeFacade, table: Table, log: LogStatus | None, id: NodeId) -
         "state": seen.state if seen is not None else "unknown",
         "match": match,
         "lag": max(0, node.state.index - match) if match is not None else None,
-        "answered_seconds_ago": round(silence, 3) if silence is not None else None,
+        "answered_seconds_ago": round(keepalive, 3) if keepalive is not None else None,
         "remark": log.remarks.get(id, "") if log is not None else "",
     }
 

@@ -18,9 +18,9 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.ndjson import KEEPALIVE, Item, Silence, Stream
+from gpulayer.api.http.ndjson import KEEPALIVE, Item, KeepaliveTimer, Stream
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import ASKED_BY_PEER, Moment, Moments, moments_of
+from gpulayer.api.http.request_context import ASKED_BY_PEER, ClusterView, ViewFactory, views_of
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.endpoint_probe import Claim
 from gpulayer.core.views.gossiped_jobs import known_jobs, resolve_known_job
@@ -37,11 +37,11 @@ VERIFIED_SECONDS_MAX = 2.0
 LEADER_SECONDS_MAX = 2.0
 # A changed record reaches every node within this time (docs/gossip.md).
 GOSSIP_SECONDS_MAX = 2.0
-GOSSIP_LOOKS_SECONDS = 0.1
+GOSSIP_POLL_SECONDS = 0.1
 # How often a stream polls for changes that cause no notification: an unreachable node, or a job in no record.
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 # A watcher computes for at most a tenth of the time, however often the job changes.
-PAUSE_PER_LOOK = 9.0
+PAUSE_FACTOR = 9.0
 
 
 class _Query(Struct, frozen=True):
@@ -59,7 +59,7 @@ class _Endpoint(TypedDict):
 Endpoints: TypeAlias = Annotated[list[_Endpoint], Meta(title="Endpoints")]
 
 
-class Listed(Struct, frozen=True, kw_only=True):
+class ReadyReplica(Struct, frozen=True, kw_only=True):
     """A ready replica."""
 
     replica: int
@@ -82,53 +82,53 @@ class Listed(Struct, frozen=True, kw_only=True):
 )
 async def endpoints(request: Request, query: _Query) -> Endpoints | Response:
     """List the endpoints of a job's ready replicas."""
-    moments = moments_of(request)
+    views = views_of(request)
     may_ask = ASKED_BY_PEER not in request.scope
-    await _wait_for_first_records(moments)
-    job = await _resolve(moments.now(), request.path_params["job"], may_ask=may_ask)
+    await _wait_for_first_records(views)
+    job = await _resolve(views.now(), request.path_params["job"], may_ask=may_ask)
     if query.watch:
-        return Stream(request, _watch(moments, job))
+        return Stream(request, _watch(views, job))
     if may_ask:
-        await _wait_for_gossip(moments, job)
-    return await _documents(moments, moments.now(), job)
+        await _wait_for_gossip(views, job)
+    return await _documents(views, views.now(), job)
 
 
-async def _watch(moments: Moments, job: JobId) -> AsyncIterator[Sequence[Item]]:
+async def _watch(views: ViewFactory, job: JobId) -> AsyncIterator[Sequence[Item]]:
     last: list[tuple[int, str, bool]] | None = None
-    silence = Silence()
+    keepalive = KeepaliveTimer()
     while True:
         began = perf_counter()
-        moment = moments.now()
-        documents = await _documents(moments, moment, job)
+        current = views.now()
+        documents = await _documents(views, current, job)
         shown = [(each["replica"], each["endpoint"], each["verified"]) for each in documents]
         if shown != last:
             last = shown
-            silence.broken()
+            keepalive.reset()
             yield [Item.of(documents)]
-        if await _has_ended(moment, job):
+        if await _has_ended(current, job):
             return
-        await trio.sleep(min(LOOK_SECONDS, (perf_counter() - began) * PAUSE_PER_LOOK))
-        if await silence.outlasts(partial(moments.node.wait_for_change, moment.version), LOOK_SECONDS):
+        await trio.sleep(min(POLL_SECONDS, (perf_counter() - began) * PAUSE_FACTOR))
+        if await keepalive.is_due_after(partial(views.node.wait_for_change, current.version), POLL_SECONDS):
             yield KEEPALIVE
 
 
 # --- resolving the job ------------------------------------------------------------------------------------------------
 
 
-async def _resolve(moment: Moment, text: str, *, may_ask: bool) -> JobId:
-    if moment.node.leads:
-        return resolve_job(moment.state, text).id
-    known = resolve_known_job(known_jobs(moment.table), text)
+async def _resolve(current: ClusterView, text: str, *, may_ask: bool) -> JobId:
+    if current.node.leads:
+        return resolve_job(current.state, text).id
+    known = resolve_known_job(known_jobs(current.table), text)
     if known is not None:
         return known.id
     # The job may be queued, have ended, or be too new for gossip.
     try:
         if not may_ask:
             raise Unreachable("a request is forwarded only once")
-        return JobId((await _ask_leader(moment, text))["id"])
+        return JobId((await _ask_leader(current, text))["id"])
     except Unreachable as error:
-        if moment.node.leads:  # it won the election that the request waited for
-            return resolve_job(moment.node.state, text).id
+        if current.node.leads:  # it won the election that the request waited for
+            return resolve_job(current.node.state, text).id
         raise Unreachable(
             f"no known node runs a job {text!r}, and the leader is unreachable: {error.message}",
             hint="use the job's full name, and check gpulayer node list; only the leader knows queued and ended jobs",
@@ -136,27 +136,27 @@ async def _resolve(moment: Moment, text: str, *, may_ask: bool) -> JobId:
         ) from error
 
 
-async def _has_ended(moment: Moment, job: JobId) -> bool:
-    if moment.node.leads:
-        found = moment.state.jobs.get(job)
+async def _has_ended(current: ClusterView, job: JobId) -> bool:
+    if current.node.leads:
+        found = current.state.jobs.get(job)
         return found is None or found.outcome is not None
-    if job in known_jobs(moment.table):
+    if job in known_jobs(current.table):
         return False
     try:
-        return (await _ask_leader(moment, job))["ended_at_utc"] is not None
+        return (await _ask_leader(current, job))["ended_at_utc"] is not None
     except NotFound:
         return True
     except Unreachable:
         return False  # unknown without a leader
 
 
-async def _ask_leader(moment: Moment, job: str, below: str = "") -> Any:
+async def _ask_leader(current: ClusterView, job: str, below: str = "") -> Any:
     """Return the leader's JSON response for a job, or for a path below it."""
     path = f"/v1/jobs/{quote(job, safe='')}{below}"
     head = RequestHead(method="GET", path=path, query="", headers=(), role="node", body=b"")
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
-            return json.loads(await ask_leader(moment.node, head))
+            return json.loads(await ask_leader(current.node, head))
     except trio.TooSlowError:
         raise Unreachable(f"the leader has not responded for {LEADER_SECONDS_MAX:g}s") from None
     except ValueError:
@@ -166,15 +166,15 @@ async def _ask_leader(moment: Moment, job: str, below: str = "") -> Any:
 # --- listing endpoints ------------------------------------------------------------------------------------------------
 
 
-async def _wait_for_first_records(moments: Moments) -> None:
+async def _wait_for_first_records(views: ViewFactory) -> None:
     """Wait briefly after a daemon start, when this node knows its own replicas but not yet those of other nodes."""
-    while perf_counter() < moments.made_at + GOSSIP_SECONDS_MAX:
-        if all(seen.is_self or (seen.epoch and not seen.is_stale) for seen in moments.node.table().nodes.values()):
+    while perf_counter() < views.made_at + GOSSIP_SECONDS_MAX:
+        if all(seen.is_self or (seen.epoch and not seen.is_stale) for seen in views.node.table().nodes.values()):
             return
-        await trio.sleep(GOSSIP_LOOKS_SECONDS)
+        await trio.sleep(GOSSIP_POLL_SECONDS)
 
 
-async def _wait_for_gossip(moments: Moments, job: JobId) -> None:
+async def _wait_for_gossip(views: ViewFactory, job: JobId) -> None:
     """Wait while the leader lists an endpoint and this node lists none.
 
     The leader may just have told the client that the job is ready. The result still comes from this node's records,
@@ -182,48 +182,48 @@ async def _wait_for_gossip(moments: Moments, job: JobId) -> None:
     """
     with trio.move_on_after(GOSSIP_SECONDS_MAX), suppress(GpulayerError):
         while True:
-            moment = moments.now()
-            if moment.table.leader in (None, moment.node.node_id) or _listed(moment, job):
+            current = views.now()
+            if current.table.leader in (None, current.node.node_id) or _listed(current, job):
                 return
-            if not await _ask_leader(moment, job, "/endpoints"):
+            if not await _ask_leader(current, job, "/endpoints"):
                 return
-            await trio.sleep(GOSSIP_LOOKS_SECONDS)
+            await trio.sleep(GOSSIP_POLL_SECONDS)
 
 
-async def _documents(moments: Moments, moment: Moment, job: JobId) -> Endpoints:
-    listed = _listed(moment, job)
-    doubtful = frozenset(seen.id for seen in moment.table.nodes.values() if not seen.is_up_to_date)
-    moments.reach.forget_but(doubtful)
-    reached = await moments.reach.reached(each.claim for each in listed if each.node.id in doubtful)
-    return [_document(moment, each) for each in listed if each.node.id not in doubtful or each.claim in reached]
+async def _documents(views: ViewFactory, current: ClusterView, job: JobId) -> Endpoints:
+    listed = _listed(current, job)
+    doubtful = frozenset(seen.id for seen in current.table.nodes.values() if not seen.is_up_to_date)
+    views.prober.forget_but(doubtful)
+    reached = await views.prober.reached(each.claim for each in listed if each.node.id in doubtful)
+    return [_document(current, each) for each in listed if each.node.id not in doubtful or each.claim in reached]
 
 
-def _listed(moment: Moment, job: JobId) -> list[Listed]:
+def _listed(current: ClusterView, job: JobId) -> list[ReadyReplica]:
     """Return the ready replicas in index order, without those that are stopping."""
-    if moment.node.leads:
-        found = moment.state.jobs.get(job)
+    if current.node.leads:
+        found = current.state.jobs.get(job)
         if found is None:
             return []
         return [
-            Listed(replica=view.index, node=seen, endpoint=view.endpoint, ready_since_utc=view.ready_since_utc)
-            for view in moment.view(found).replicas
+            ReadyReplica(replica=view.index, node=seen, endpoint=view.endpoint, ready_since_utc=view.ready_since_utc)
+            for view in current.view(found).replicas
             if view.endpoint is not None and view.node_id is not None
-            if (seen := moment.table.nodes.get(view.node_id)) is not None
+            if (seen := current.table.nodes.get(view.node_id)) is not None
         ]
-    known = known_jobs(moment.table).get(job)
+    known = known_jobs(current.table).get(job)
     if known is None:
         return []
     return [
-        Listed(replica=index, node=replica.node, endpoint=status.endpoint, ready_since_utc=status.ready_since_utc)
+        ReadyReplica(replica=index, node=replica.node, endpoint=status.endpoint, ready_since_utc=status.ready_since_utc)
         for index, replica in sorted(known.replicas.items())
         if (status := replica.said.status).state == "ready" and status.endpoint is not None
         if replica.node.state != "left"
     ]
 
 
-def _document(moment: Moment, listed: Listed) -> _Endpoint:
+def _document(current: ClusterView, listed: ReadyReplica) -> _Endpoint:
     seen = listed.node
-    age = moment.node.verified_seconds_ago() if seen.is_self else seen.age_seconds
+    age = current.node.verified_seconds_ago() if seen.is_self else seen.age_seconds
     return {
         "endpoint": str(listed.endpoint),
         "replica": listed.replica,

@@ -13,7 +13,7 @@ from gpulayer.api.http.ndjson import (
     KEEPALIVE,
     Follow,
     Item,
-    Silence,
+    KeepaliveTimer,
     Stream,
     last_event_id,
     resume_headers,
@@ -83,7 +83,7 @@ async def _stream(request: Request, query: _Query, job: JobId | None) -> Respons
 async def _events(
     node: NodeFacade, after: str | None, job: JobId | None, *, follow: bool, limit: int | None
 ) -> AsyncIterator[Sequence[Item]]:
-    left, silence = limit, Silence()
+    left, keepalive = limit, KeepaliveTimer()
     while left is None or left > 0:
         # Read the counter first, so that no event is missed between the read and the wait.
         written = node.events.written
@@ -92,11 +92,11 @@ async def _events(
         if page.items:
             if left is not None:
                 left -= len(page.items)
-            silence.broken()
+            keepalive.reset()
             yield [Item.of(_document(node, event, offset), offset) for offset, event in page.items]
         elif not follow:
             return
-        elif await silence.outlasts(partial(node.events.wait_for_more, written)):
+        elif await keepalive.is_due_after(partial(node.events.wait_for_more, written)):
             yield KEEPALIVE
 
 

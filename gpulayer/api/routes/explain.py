@@ -10,9 +10,9 @@ from starlette.requests import Request
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import (
-    moment_of,
+    view_of,
 )
-from gpulayer.api.remote.replica_owner import Details
+from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.core.placement.plan import ReplicaExplained, Verdict
 from gpulayer.core.placement.refusal import code_of, summary
 from gpulayer.core.placement.refusal import explain as explain_refusal
@@ -133,21 +133,23 @@ def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
 @operation("GET", "/v1/jobs/{job}/explain", role="read", served_by="leader_unless_stale", errors=(404,))
 async def explain(request: Request, query: _Query) -> ExplanationJson:
     """Explain each replica's placement and state, with every node's verdict."""
-    moment = moment_of(request)
-    job, index = resolve_job_or_replica(moment.state, request.path_params["job"])
-    view = moment.view(job)
-    explained = {each.replica: each for each in moment.node.planner.explain(moment.state, job, moment.node.placeable())}
+    current = view_of(request)
+    job, index = resolve_job_or_replica(current.state, request.path_params["job"])
+    view = current.view(job)
+    explained = {
+        each.replica: each for each in current.node.planner.explain(current.state, job, current.node.placeable())
+    }
     chosen = [replica for replica in view.replicas if index in (None, replica.index)]
     placed = {
         AttemptId(ReplicaId(job.id, replica.index), replica.attempt): replica for replica in chosen if replica.attempt
     }
-    details = await moment.owners.details(
-        {attempt: (replica.node_id or moment.node.node_id, None) for attempt, replica in placed.items()}
+    details = await current.owners.details(
+        {attempt: (replica.node_id or current.node.node_id, None) for attempt, replica in placed.items()}
     )
     history = {attempt.replica.index: _history(each) for attempt, each in details.items()}
     then = {}
     for attempt in list(placed)[:REPLAYED_MAX] if query.then else ():
-        verdicts = await moment.node.when_placed(attempt)
+        verdicts = await current.node.when_placed(attempt)
         then[attempt.replica.index] = None if verdicts is None else _refusals(verdicts)
     replicas: list[_Explained] = [
         {
@@ -159,7 +161,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
             "why": list(_why(replica, explained.get(replica.index))),
             "refusals": _refusals(explained[replica.index].verdicts) if replica.index in explained else [],
             "history": history.get(replica.index, []),
-            "choice": _choice(job.replicas[replica.index], moment.node_names),
+            "choice": _choice(job.replicas[replica.index], current.node_names),
             "then": then.get(replica.index),
         }
         for replica in chosen
@@ -177,7 +179,7 @@ def _reason_beside_explanation(reason: Reason | None) -> ReasonJson | None:
     return reason_to_json(replace(reason, hint=beside_explanation(reason.hint)) if reason is not None else None)
 
 
-def _history(details: Details) -> list[_Step]:
+def _history(details: AttemptDetails) -> list[_Step]:
     told = details.history or (((0.0, details.missing),) if details.missing else ())
     return [{"ago_seconds": round(ago, 3), "text": text} for ago, text in told]
 

@@ -17,7 +17,7 @@ from gpulayer.api.http.auth import TOKEN_PATH, caller_of
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ASKED_BY_PEER, body_of, node_of
 from gpulayer.api.logs.interleave import BATCH_CHARS, BATCH_LINES, REPLICAS_MAX
-from gpulayer.api.logs.reader_cache import KeptReaders, Place
+from gpulayer.api.logs.reader_cache import ReaderCache, ReaderPosition
 from gpulayer.api.logs.tail import last_output
 from gpulayer.api.remote.replica_owner import ATTEMPTS_PATH, KEPT_PATH, LOGS_PATH, revisions_kept
 from gpulayer.model.check import status_to_json
@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 # Separate from the threads of this node's own readers, so that nodes that wait for each other cannot deadlock.
 _threads = trio.CapacityLimiter(2)
-_readers = KeptReaders()
+_readers = ReaderCache()
 
 
 @operation("GET", TOKEN_PATH, role="peer")
@@ -129,14 +129,14 @@ def _read(asked: _LogRequest, lines_max: int, chars_max: int) -> Json:
     if answer["is_at_end"] and until is not None:
         reader.close()  # no request will continue from here
     else:
-        _readers.keep(Place(str(asked.directory), asked.run, asked.since_utc, reader.cursor), reader)
+        _readers.keep(ReaderPosition(str(asked.directory), asked.run, asked.since_utc, reader.cursor), reader)
     return answer | {"seen": size if answer["is_at_end"] else None, "until": until}
 
 
 def _reader_for(asked: _LogRequest) -> LogReader:
     after = asked.after
     if after is not None:
-        kept = _readers.take(Place(str(asked.directory), asked.run, asked.since_utc, after))
+        kept = _readers.take(ReaderPosition(str(asked.directory), asked.run, asked.since_utc, after))
         if kept is not None:
             return kept
     elif asked.tail is not None:

@@ -13,18 +13,18 @@ from starlette.responses import Response
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
-from gpulayer.api.http.ndjson import KEEPALIVE, Item, Silence, Stream
+from gpulayer.api.http.ndjson import KEEPALIVE, Item, KeepaliveTimer, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import (
-    Moment,
-    Moments,
+    ClusterView,
+    ViewFactory,
     body_of,
     json_response,
-    moment_of,
-    moments_of,
     node_of,
+    view_of,
+    views_of,
 )
-from gpulayer.api.remote.replica_owner import Details
+from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.routes.explain import DryRunJson, dry_run
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
@@ -56,7 +56,7 @@ from gpulayer.wire.api.schema import Count, Positive, doc, ref
 REPLICAS_WITH_LINES_MAX = 16
 # A busy node changes hundreds of times a second, and the view of a job with 10,000 replicas takes 0.1 s. A watcher
 # therefore computes for at most a tenth of the time.
-PAUSE_PER_LOOK = 9.0
+PAUSE_FACTOR = 9.0
 
 _Index: TypeAlias = Annotated[int, Meta(ge=0, le=REPLICAS_MAX - 1)]
 SpecificationInForce: TypeAlias = Annotated[Json, Meta(extra_json_schema=ref("SpecificationInForce"))]
@@ -197,53 +197,53 @@ def _idempotency_key(request: Request) -> str:
 async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     """List jobs, newest first."""
     wanted, before, limit = query.state, query.cursor, query.limit
-    moment = moment_of(request)
+    current = view_of(request)
     jobs = [
         job
-        for job in moment.state.jobs.values()
+        for job in current.state.jobs.values()
         if (wanted == "all" or job.is_live == (wanted == "live"))
         and (before is None or job.submitted_at_index < before)
     ]
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
     page = jobs[:limit]
-    summaries = [job_summary(moment.view(job), job.spec) for job in page]
+    summaries = [job_summary(current.view(job), job.spec) for job in page]
     return {"jobs": summaries, "next": str(page[-1].submitted_at_index) if len(jobs) > limit else None}
 
 
 @operation("GET", "/v1/jobs/{job}", role="read", served_by="leader_unless_stale", errors=(404,))
 async def job_status(request: Request) -> JobStatusJson:
     """Show the status of a job and its replicas."""
-    moment = moment_of(request)
-    job = resolve_job(moment.state, request.path_params["job"])
-    return await _status(moment, job, is_latest_wanted=True)
+    current = view_of(request)
+    job = resolve_job(current.state, request.path_params["job"])
+    return await _status(current, job, is_latest_wanted=True)
 
 
 @operation("GET", "/v1/jobs/{job}/watch", role="read", responses={200: Content(stream=JobStatusJson)}, errors=(404,))
 async def watch(request: Request) -> Response:
     """Stream a job's status now and after every change, until the job has ended."""
     job = resolve_job(node_of(request).state, request.path_params["job"])
-    return Stream(request, _statuses(moments_of(request), job.id), of_leader=True)
+    return Stream(request, _statuses(views_of(request), job.id), of_leader=True)
 
 
-async def _statuses(moments: Moments, job_id: JobId) -> AsyncIterator[Sequence[Item]]:
+async def _statuses(views: ViewFactory, job_id: JobId) -> AsyncIterator[Sequence[Item]]:
     shown_last: JobView | None = None
-    silence = Silence()
+    keepalive = KeepaliveTimer()
     while True:
         began = perf_counter()
-        moment = moments.now()
-        job = moment.state.jobs.get(job_id)
+        current = views.now()
+        job = current.state.jobs.get(job_id)
         if job is None:
             return  # the job ended and was evicted
-        view = _without_countdown(moment.view(job))
+        view = _without_countdown(current.view(job))
         is_news, took_seconds = view != shown_last, perf_counter() - began
         if is_news:
             shown_last = view
-            silence.broken()
-            yield [Item.of(await _status(moment, job))]
+            keepalive.reset()
+            yield [Item.of(await _status(current, job))]
         if job.outcome is not None:
             return
-        await trio.sleep(took_seconds * PAUSE_PER_LOOK)
-        if await silence.outlasts(partial(moments.node.wait_for_change, moment.version)):
+        await trio.sleep(took_seconds * PAUSE_FACTOR)
+        if await keepalive.is_due_after(partial(views.node.wait_for_change, current.version)):
             yield KEEPALIVE
 
 
@@ -259,18 +259,18 @@ def _without_seconds(replica: ReplicaView) -> ReplicaView:
     return replace(replica, next="", warning=warning)
 
 
-async def _status(moment: Moment, job: Job, *, is_latest_wanted: bool = False) -> JobStatusJson:
-    view = moment.view(job)
+async def _status(current: ClusterView, job: Job, *, is_latest_wanted: bool = False) -> JobStatusJson:
+    view = current.view(job)
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt}
-    owners = {attempt: replica.node_id or moment.node.node_id for attempt, replica in placed.items()}
+    owners = {attempt: replica.node_id or current.node.node_id for attempt, replica in placed.items()}
     wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)][:REPLICAS_WITH_LINES_MAX]
     # A node's record changes only with a check's outcome, so the node is asked for the latest result.
     checked = [attempt for attempt, replica in placed.items() if replica.check and replica.pid and is_latest_wanted]
     asked: dict[AttemptId, tuple[NodeId, int | None]] = {attempt: (owners[attempt], None) for attempt in checked}
     asked |= {attempt: (owners[attempt], placed[attempt].run) for attempt in wanted}
-    details = await moment.owners.details(asked)
+    details = await current.owners.details(asked)
     latest = {attempt.replica.index: each.check for attempt, each in details.items() if each.check and each.check.last}
-    sandboxes = await moment.owners.sandboxes(owners)
+    sandboxes = await current.owners.sandboxes(owners)
     return full_status(
         replace(
             view, replicas=tuple(replace(each, check=latest.get(each.index, each.check)) for each in view.replicas)
@@ -281,7 +281,7 @@ async def _status(moment: Moment, job: Job, *, is_latest_wanted: bool = False) -
     )
 
 
-def _missing(details: Details) -> list[str]:
+def _missing(details: AttemptDetails) -> list[str]:
     return [f"({details.missing})"] if details.missing else []
 
 
@@ -310,9 +310,9 @@ async def cancel(request: Request) -> CancelledJson:
     node = node_of(request)
     job = resolve_job(node.state, request.path_params["job"])
     await node.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text="cancelled by a user")))
-    moment = moment_of(request)
-    now = moment.state.jobs.get(job.id, job)
-    return {"id": job.id, "name": job.name, "state": moment.view(now).state}
+    current = view_of(request)
+    now = current.state.jobs.get(job.id, job)
+    return {"id": job.id, "name": job.name, "state": current.view(now).state}
 
 
 @operation("POST", "/v1/jobs/{job}/restart", role="submit", status=202, errors=(404, 409, 507))
@@ -355,10 +355,10 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     Replicas that are not ready are stopped first.
     """
     replicas = body.replicas
-    moment = moment_of(request)
-    node, job = moment.node, resolve_job(moment.state, request.path_params["job"])
+    current = view_of(request)
+    node, job = current.node, resolve_job(current.state, request.path_params["job"])
     # Readiness is not in the log, so the command carries it.
-    doubted = [view for view in moment.view(job).replicas if view.state != "ready" or not view.is_verified]
+    doubted = [view for view in current.view(job).replicas if view.state != "ready" or not view.is_verified]
     busy = [view.index for view in reversed(doubted) if view.reason is not None and view.reason.code == "too_busy"]
     idle = [view.index for view in doubted if view.index not in busy]
     # A replica that is too busy for its check may still be serving, so name only as many as have to go.

@@ -74,7 +74,7 @@ async def leave(request: Request, body: LeaveBody) -> Response:
                 hint="gpulayer leave --stop-all stops them and the daemon; replicas on other nodes are not affected",
             )
         node.end_all_here()
-        return _then_left(request, _leave_disowned(node))
+        return _then_left(request, _leave_as_removed(node))
     deadline = trio.current_time() + WITHOUT_LEADER_SECONDS_MAX
     while _has_others(node):
         try:
@@ -128,7 +128,7 @@ async def _leave_alone(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
             await node.wait_for_change(seen)
 
 
-async def _leave_disowned(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
+async def _leave_as_removed(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
     """Wait for the local replicas of a node that the cluster has already removed."""
     progress = _Progress()
     while left := node.running_here:
@@ -171,14 +171,14 @@ async def _step(node: NodeFacade, stop_all: bool) -> Json:
     if node.leads:
         live = _live_on(node.state, node.node_id)
         _check_may_stop(live, stop_all, node.state.nodes[node.node_id])
-        if not await _gives_the_lead(node):
+        if not await _transfer_leadership(node):
             with trio.move_on_after(WAIT_SECONDS):
                 await node.wait_for_change(node.version_of_view)
             return {"state": "stopping", "left": len(live)}
     return await _ask(node, stop_all)
 
 
-async def _gives_the_lead(node: NodeFacade) -> bool:
+async def _transfer_leadership(node: NodeFacade) -> bool:
     """Transfer leadership. Return False if all other nodes are leaving too."""
     if not _others_stay(node):
         return False

@@ -19,28 +19,28 @@ from gpulayer.api.http.ndjson import (
     KEEPALIVE,
     Follow,
     Item,
-    Silence,
+    KeepaliveTimer,
     Stream,
     last_event_id,
     resume_headers,
     resume_offset,
 )
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import moments_of, node_of
-from gpulayer.api.logs.fetch import Fetching
+from gpulayer.api.http.request_context import node_of, views_of
+from gpulayer.api.logs.fetch import LogFetcher
 from gpulayer.api.logs.interleave import (
     OFFSET_PATTERN,
     PASSED,
     REPLICAS_MAX,
     Copy,
     LogLineJson,
-    Merge,
+    LogMerge,
     Places,
-    Wanted,
+    SelectedLog,
     parse_offset,
 )
 from gpulayer.api.logs.remote import RemoteLog
-from gpulayer.api.remote.replica_owner import Owners
+from gpulayer.api.remote.replica_owner import ReplicaOwners
 from gpulayer.core.views.gossiped_jobs import as_agreed, known_jobs
 from gpulayer.core.views.resolve import check_replica, resolve_job_or_replica
 from gpulayer.model.cluster import ClusterState, Job, Replica
@@ -77,7 +77,7 @@ class _Query(Struct, frozen=True):
     after: Annotated[str | None, resume_offset(OFFSET_PATTERN)] = None
 
 
-class _Asked(Struct, frozen=True, kw_only=True):
+class _Selection(Struct, frozen=True, kw_only=True):
     """The selection of log lines that a request asks for."""
 
     job: JobId
@@ -115,7 +115,7 @@ async def logs(request: Request, query: _Query) -> Response:
     statuses = dict(node.statuses())
     if asked.previous:
         asked = replace(asked, running=_running(job, asked.replicas, statuses))
-    owners = moments_of(request).owners
+    owners = views_of(request).owners
     first = await _first(node, owners, job, asked)
     reached = {index: job.replicas[index].attempts for index in asked.replicas}
     return Stream(request, _lines(node, owners, asked, first, reached))
@@ -125,7 +125,7 @@ def _state(node: NodeFacade) -> ClusterState:
     return node.state if node.has_log else as_agreed(known_jobs(node.table()))
 
 
-def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Asked:
+def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Selection:
     named = query.replica
     if named is not None and index is not None and named != index:
         raise InvalidRequest(f"replica: {named} conflicts with {job.name}.{index}", hint="remove one of them")
@@ -143,7 +143,7 @@ def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Ask
         raise InvalidRequest("previous and run cannot be combined", hint="remove one of them")
     after = query.after
     last_seen = parse_offset(last_event_id(request))
-    return _Asked(
+    return _Selection(
         job=job.id,
         replicas=replicas,
         previous=previous,
@@ -176,7 +176,7 @@ def _on(replica: Replica) -> set[int]:
     return {replica.current_attempt, *(copy.attempt for copy in replica.copies)} - {0}
 
 
-def _numbers(replica: Replica, asked: _Asked) -> set[int]:
+def _numbers(replica: Replica, asked: _Selection) -> set[int]:
     """Return the requested attempts, whether or not their logs are still kept."""
     newest = replica.attempts
     every = {*range(max(1, newest - ATTEMPTS_KEPT), newest + 1), *_on(replica)} - {0}
@@ -189,7 +189,7 @@ def _numbers(replica: Replica, asked: _Asked) -> set[int]:
     return every if asked.run is None and asked.tail is None else _on(replica)
 
 
-async def _first(node: NodeFacade, owners: Owners, job: Job, asked: _Asked) -> list[Wanted]:
+async def _first(node: NodeFacade, owners: ReplicaOwners, job: Job, asked: _Selection) -> list[SelectedLog]:
     """Return the logs to start with, oldest first."""
     found = await _find(
         node, owners, job, asked, {index: _numbers(job.replicas[index], asked) for index in asked.replicas}
@@ -205,8 +205,8 @@ async def _first(node: NodeFacade, owners: Owners, job: Job, asked: _Asked) -> l
 
 
 async def _find(
-    node: NodeFacade, owners: Owners, job: Job, asked: _Asked, numbers: Mapping[int, Iterable[int]]
-) -> list[Wanted]:
+    node: NodeFacade, owners: ReplicaOwners, job: Job, asked: _Selection, numbers: Mapping[int, Iterable[int]]
+) -> list[SelectedLog]:
     """Locate the given attempts that are running or whose logs are kept. `numbers` is by replica index."""
     where: dict[AttemptId, NodeId] = {}
     others: list[AttemptId] = []
@@ -236,7 +236,7 @@ async def _find(
         owner = where[each] if each in where else kept[each].node
         revision = copy.revision if copy is not None else kept[each].revision if each in kept else None
         found.append(
-            Wanted(
+            SelectedLog(
                 replica=each.replica.index,
                 attempt=each.attempt,
                 where=node.log_dir(each) if owner == node.node_id else RemoteLog(each, owner),
@@ -251,22 +251,22 @@ async def _find(
 class _Reader:
     """Reads the merged logs, fetching remote lines first."""
 
-    def __init__(self, node: NodeFacade, owners: Owners, asked: _Asked) -> None:
-        self.merge = Merge(since_utc=asked.since_utc, places=asked.after)
-        self.fetching = Fetching(node, owners)
+    def __init__(self, node: NodeFacade, owners: ReplicaOwners, asked: _Selection) -> None:
+        self.merge = LogMerge(since_utc=asked.since_utc, places=asked.after)
+        self.fetcher = LogFetcher(node, owners)
         self._is_wanted = asked.is_wanted
 
-    async def add(self, wanted: Wanted, *, tail: int | None = None) -> None:
+    async def add(self, wanted: SelectedLog, *, tail: int | None = None) -> None:
         await _in_thread(partial(self.merge.add, wanted, tail=tail))
 
-    async def add_in_turn(self, wanted: Iterable[Wanted]) -> None:
+    async def add_in_turn(self, wanted: Iterable[SelectedLog]) -> None:
         await _in_thread(partial(self.merge.add_in_turn, wanted))
 
     async def until_now(self) -> None:
         await _in_thread(self.merge.until_now)
 
     async def look(self) -> None:
-        await self.fetching.look(self.merge.remote)
+        await self.fetcher.look(self.merge.remote)
 
     async def lines(self) -> list[LogLineJson] | None:
         """Return the next batch after filtering, which may leave it empty, or None if no more lines are available."""
@@ -285,7 +285,7 @@ class _Reader:
     async def _next(self, read: Callable[[], T]) -> T:
         """Call `read` once the remote lines that it depends on have been fetched."""
         while True:
-            await self.fetching.fill(self.merge.remote)
+            await self.fetcher.fill(self.merge.remote)
             found = await _in_thread(read)
             # The merge may just have opened a remote log.
             if found or not self.merge.is_behind:
@@ -296,7 +296,7 @@ class _Reader:
 
 
 async def _lines(
-    node: NodeFacade, owners: Owners, asked: _Asked, first: list[Wanted], reached: dict[int, int]
+    node: NodeFacade, owners: ReplicaOwners, asked: _Selection, first: list[SelectedLog], reached: dict[int, int]
 ) -> AsyncIterator[Sequence[Item]]:
     """Yield the selected lines. `reached` holds each replica's newest attempt at the time of the request."""
     reader = _Reader(node, owners, asked)
@@ -313,7 +313,7 @@ async def _lines(
             yield _items(kept)
         if tail is not None and not asked.follow:
             return
-        interval, silence = POLL_SECONDS_LEAST, Silence()
+        interval, keepalive = POLL_SECONDS_LEAST, KeepaliveTimer()
         while True:
             version = node.version_of_view
             asked = _with_added(node, asked)
@@ -321,7 +321,7 @@ async def _lines(
             is_last = not asked.follow or _is_over(node, asked, reader.merge.copies)
             outlived = _outlived(node, asked, reader.merge.copies)
             if is_last or outlived:
-                reader.fetching.end_pauses()
+                reader.fetcher.end_pauses()
             if is_last:
                 await reader.until_now()
             else:
@@ -329,7 +329,7 @@ async def _lines(
             while (items := await reader.items(is_last=is_last)) is not None:
                 yield items
                 interval = POLL_SECONDS_LEAST
-                silence.broken()
+                keepalive.reset()
             if outlived:
                 await _in_thread(partial(reader.merge.drop, outlived))
             if await _go_to_newer_attempts(node, owners, asked, reached, reader):
@@ -339,14 +339,14 @@ async def _lines(
                     yield _items(rest)
                 return
             await trio.sleep(PAUSE_SECONDS + PAUSE_SECONDS_PER_REPLICA * len(asked.replicas))
-            if await silence.outlasts(partial(node.wait_for_change, version), interval):
+            if await keepalive.is_due_after(partial(node.wait_for_change, version), interval):
                 yield KEEPALIVE
             interval = min(POLL_SECONDS_MOST, interval * 1.5)
     finally:
         reader.merge.close()
 
 
-async def _tail(reader: _Reader, count: int, asked: _Asked) -> list[LogLineJson]:
+async def _tail(reader: _Reader, count: int, asked: _Selection) -> list[LogLineJson]:
     """Return the last `count` lines. Each log was opened about that far from its end.
 
     Without `follow`, an unterminated last line is included.
@@ -362,7 +362,7 @@ async def _tail(reader: _Reader, count: int, asked: _Asked) -> list[LogLineJson]
 
 
 async def _go_to_newer_attempts(
-    node: NodeFacade, owners: Owners, asked: _Asked, reached: dict[int, int], reader: _Reader
+    node: NodeFacade, owners: ReplicaOwners, asked: _Selection, reached: dict[int, int], reader: _Reader
 ) -> bool:
     """Add the attempts that started since the last call, and return whether there were any."""
     job = _state(node).jobs.get(asked.job)
@@ -385,7 +385,7 @@ async def _go_to_newer_attempts(
     return bool(found)
 
 
-def _outlived(node: NodeFacade, asked: _Asked, copies: Sequence[Copy]) -> list[Copy]:
+def _outlived(node: NodeFacade, asked: _Selection, copies: Sequence[Copy]) -> list[Copy]:
     """Return the open logs whose attempts have ended and have a successor."""
     job = _state(node).jobs.get(asked.job)
     if job is None:
@@ -394,7 +394,7 @@ def _outlived(node: NodeFacade, asked: _Asked, copies: Sequence[Copy]) -> list[C
     return [copy for copy in copies if copy[1] < newest[copy[0]] and job.replicas[copy[0]].copy(copy[1]) is None]
 
 
-def _with_added(node: NodeFacade, asked: _Asked) -> _Asked:
+def _with_added(node: NodeFacade, asked: _Selection) -> _Selection:
     """Include newly added replicas when a whole job is followed."""
     job = _state(node).jobs.get(asked.job)
     if job is None or not asked.is_all or not asked.follow or len(asked.replicas) >= REPLICAS_MAX:
@@ -403,7 +403,7 @@ def _with_added(node: NodeFacade, asked: _Asked) -> _Asked:
     return replace(asked, replicas=(*asked.replicas, *added)[:REPLICAS_MAX]) if added else asked
 
 
-def _is_over(node: NodeFacade, asked: _Asked, copies: Sequence[Copy]) -> bool:
+def _is_over(node: NodeFacade, asked: _Selection, copies: Sequence[Copy]) -> bool:
     """Return whether none of the followed logs can grow any more."""
     job = _state(node).jobs.get(asked.job)
     if job is None or job.outcome is not None:

@@ -12,7 +12,7 @@ from starlette.responses import Response
 
 from gpulayer import __version__
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import Moment, moment_of
+from gpulayer.api.http.request_context import ClusterView, view_of
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.nodes import gpu_stock, resources_to_json
 
@@ -28,15 +28,15 @@ from gpulayer.wire.api.nodes import gpu_stock, resources_to_json
 async def metrics(request: Request) -> Response:
     """Return this node's metrics in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Scrape(moment_of(request)))
+    registry.register(_Scrape(view_of(request)))
     return Response(generate_latest(registry), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
 class _Scrape:
     """A prometheus_client collector for one scrape."""
 
-    def __init__(self, moment: Moment) -> None:
-        self._moment = moment
+    def __init__(self, current: ClusterView) -> None:
+        self._moment = current
 
     def describe(self) -> list[Metric]:
         return []

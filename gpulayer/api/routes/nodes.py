@@ -8,7 +8,7 @@ from starlette.requests import Request
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import Moment, moment_of, node_of
+from gpulayer.api.http.request_context import ClusterView, node_of, view_of
 from gpulayer.core.cluster.applied import counted
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.leader.node_loss import given_up, outcomes_said
@@ -83,7 +83,7 @@ async def cordon(request: Request) -> NodeCareJson:
     """Stop placing new replicas on a node."""
     node, named = _resolve(request)
     await node.propose(CordonNode(node=named))
-    return _document(moment_of(request), named)
+    return _document(view_of(request), named)
 
 
 @operation("POST", "/v1/nodes/{node}/uncordon", role="admin", errors=(404, 507))
@@ -91,7 +91,7 @@ async def uncordon(request: Request) -> NodeCareJson:
     """Allow placement on a node again, and end its drain."""
     node, named = _resolve(request)
     await node.propose(UncordonNode(node=named))
-    return _document(moment_of(request), named)
+    return _document(view_of(request), named)
 
 
 @operation("POST", "/v1/nodes/{node}/block", role="admin", errors=(404, 409, 507))
@@ -99,23 +99,23 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     """Temporarily exclude a node, the node of a replica (JOB.N), or one GPU from placement."""
     gpu, seconds, reason = body.gpu, body.lasts_seconds, body.reason
     text = request.path_params["node"]
-    moment = moment_of(request)
+    current = view_of(request)
     # Node names contain no dot, so this is a replica: JOB.N.
-    named, told = _node_of_replica(moment, text) if "." in text else (_named(moment.node, request), "")
-    gpu = resolve_gpu(moment.state.nodes[named], gpu) if gpu else ""
-    until_utc = moment.node.cluster_time_utc() + seconds
-    await moment.node.propose(
+    named, told = _node_of_replica(current, text) if "." in text else (_named(current.node, request), "")
+    gpu = resolve_gpu(current.state.nodes[named], gpu) if gpu else ""
+    until_utc = current.node.cluster_time_utc() + seconds
+    await current.node.propose(
         BlockNode(node=named, gpu=gpu, until_utc=until_utc, reason=(reason or told)[:BLOCK_REASON_CHARS_MAX])
     )
-    return _document(moment_of(request), named, gpu)
+    return _document(view_of(request), named, gpu)
 
 
-def _node_of_replica(moment: Moment, text: str) -> tuple[NodeId, str]:
+def _node_of_replica(current: ClusterView, text: str) -> tuple[NodeId, str]:
     """Return a replica's current or last node, and a description of its problem."""
-    job, index = resolve_replica(moment.state, text)
+    job, index = resolve_replica(current.state, text)
     # Search by index: scaling down can leave gaps.
-    view = next(each for each in moment.view(job).replicas if each.index == index)
-    if view.node_id is None or view.node_id not in moment.state.nodes:
+    view = next(each for each in current.view(job).replicas if each.index == index)
+    if view.node_id is None or view.node_id not in current.state.nodes:
         gone = "was on a node that is no longer a member" if view.node_id else "was never placed"
         raise Refused(f"{job.name}.{index} {gone}", hint="name a node instead; see gpulayer node list")
     why = view.reason.text or view.reason.code if view.reason is not None else ""
@@ -128,7 +128,7 @@ async def unblock(request: Request, body: UnblockBody) -> NodeCareJson:
     node, named = _resolve(request)
     gpu = resolve_gpu(node.state.nodes[named], body.gpu) if body.gpu else ""
     await node.propose(UnblockNode(node=named, gpu=gpu))
-    return _document(moment_of(request), named, gpu)
+    return _document(view_of(request), named, gpu)
 
 
 @operation("POST", "/v1/nodes/{node}/drain", role="admin", status=202, errors=(404, 507))
@@ -137,14 +137,14 @@ async def drain(request: Request, body: DrainBody) -> NodeCareJson:
     node, named = _resolve(request)
     by_utc = node.cluster_time_utc() + body.deadline_seconds if body.deadline_seconds is not None else None
     await node.propose(DrainNode(node=named, by_utc=by_utc))
-    return _document(moment_of(request), named)
+    return _document(view_of(request), named)
 
 
 @operation("GET", "/v1/nodes/{node}/drain", role="read", errors=(404,))
 async def drained(request: Request) -> NodeCareJson:
     """Show the replicas that remain on a node, and what they wait for."""
     _, named = _resolve(request)
-    return _document(moment_of(request), named)
+    return _document(view_of(request), named)
 
 
 @operation("POST", "/v1/nodes/{node}/remove", role="admin", errors=(404, 409, 507))
@@ -211,19 +211,19 @@ def _resolve(request: Request) -> tuple[NodeFacade, NodeId]:
     return node, _named(node, request)
 
 
-def _document(moment: Moment, named: NodeId, gpu: str = "") -> NodeCareJson:
+def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJson:
     """Describe a node's restrictions and the replicas that remain on it."""
-    node = moment.state.nodes[named]
+    node = current.state.nodes[named]
     left: list[_Remaining] = []
-    for job in moment.state.jobs.values():
+    for job in current.state.jobs.values():
         here: dict[int, bool] = {}
         for copy in (copy for replica in job.replicas for copy in replica.copies if copy.node == named):
             here[copy.replica.index] = here.get(copy.replica.index, True) and copy.withdrawn is not None
         if not here:
             continue
-        for view in moment.view(job).replicas:
+        for view in current.view(job).replicas:
             if view.index in here:
-                waits = moment.reason_to_move(job, view.index)
+                waits = current.reason_to_move(job, view.index)
                 left.append(
                     {
                         "job": job.id,

@@ -42,7 +42,7 @@ class RecoveredJson(TypedDict):
     is_recovered: bool
 
 
-class _Other(Struct, frozen=True, kw_only=True):
+class _PeerLog(Struct, frozen=True, kw_only=True):
     """The log position of another current or former voter. `why` explains a missing response."""
 
     name: str
@@ -96,7 +96,7 @@ async def recover(request: Request, body: RecoverBody) -> RecoveredJson:
     }
 
 
-def _refuse_if_shorter(node: NodeFacade, log: LogStatus, others: list[_Other]) -> None:
+def _refuse_if_shorter(node: NodeFacade, log: LogStatus, others: list[_PeerLog]) -> None:
     best = max(others, key=lambda each: each.last, default=None)
     if best is not None and best.last > (log.last_term, log.last_index):
         raise Refused(
@@ -106,12 +106,12 @@ def _refuse_if_shorter(node: NodeFacade, log: LogStatus, others: list[_Other]) -
         )
 
 
-async def _others(node: NodeFacade) -> list[_Other]:
+async def _others(node: NodeFacade) -> list[_PeerLog]:
     """Query every node that is a voter or standby according to this node's log or to its own record."""
     state, table = node.state, node.table()
     asked = state.voters | state.outgoing | state.standbys
     asked |= {seen.id for seen in table.nodes.values() if seen.is_voter}
-    found: list[_Other] = []
+    found: list[_PeerLog] = []
 
     async def ask(id: NodeId) -> None:
         seen = table.nodes.get(id)
@@ -122,14 +122,14 @@ async def _others(node: NodeFacade) -> list[_Other]:
                 told = json.loads(await ask_node(node, id, head))
             log = told["log"] or {"last_term": 0, "last_index": 0}
             last = int(log["last_term"]), int(log["last_index"])
-            found.append(_Other(name=name, last=last, leads=told["leader"] is not None and told["leader"] == name))
+            found.append(_PeerLog(name=name, last=last, leads=told["leader"] is not None and told["leader"] == name))
         except trio.TooSlowError:
             why = f"did not respond within {ASKED_SECONDS_MAX:g}s"
             if seen is not None and seen.reason:
                 why = f"is {seen.state}: {seen.reason}"
-            found.append(_Other(name=name, why=why))
+            found.append(_PeerLog(name=name, why=why))
         except (GpulayerError, ValueError, KeyError, TypeError) as error:
-            found.append(_Other(name=name, why=error.message if isinstance(error, GpulayerError) else repr(error)))
+            found.append(_PeerLog(name=name, why=error.message if isinstance(error, GpulayerError) else repr(error)))
 
     async with trio.open_nursery() as nursery:
         for id in sorted(asked - {node.node_id}):

@@ -10,7 +10,7 @@ from starlette.requests import Request
 
 from gpulayer import __version__
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ASKED_BY_PEER, Moment, moments_of
+from gpulayer.api.http.request_context import ASKED_BY_PEER, ClusterView, views_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.resolve import resolve_node
@@ -60,20 +60,20 @@ class StatusJson(_Jobs):
 @operation("GET", PATH, role="read", served_by="any_node")
 async def status(request: Request) -> StatusJson:
     """Summarize the nodes, GPUs, jobs and warnings of the cluster."""
-    moment = moments_of(request).lately()
-    node, stock = moment.node, moment.stock
+    current = views_of(request).recent()
+    node, stock = current.node, current.stock
     if node.leads:
-        jobs = _jobs_of_log(moment)
+        jobs = _jobs_of_log(current)
     else:
-        jobs = await _jobs_elsewhere(moment, may_ask=ASKED_BY_PEER not in request.scope)
+        jobs = await _jobs_elsewhere(current, may_ask=ASKED_BY_PEER not in request.scope)
     return {
         "leader": node.leader_name or None,
         "version": __version__,
         "node": node.node_name,
-        "uptime_seconds": round(moment.now_utc - node.started_at_utc, 3),
+        "uptime_seconds": round(current.now_utc - node.started_at_utc, 3),
         "nodes_by_state": nodes_by_state(stock),
         "away": away_to_json(stock),
-        "nodes": moment.node_documents,
+        "nodes": current.node_documents,
         "gpus": gpu_stock(stock),
         "warnings": list(node.warnings),
         **jobs,
@@ -83,21 +83,21 @@ async def status(request: Request) -> StatusJson:
 @operation("GET", "/v1/resources", role="read", served_by="any_node")
 async def resources(request: Request) -> ResourcesJson:
     """Show the total and idle capacity, by GPU model and by node."""
-    return resources_to_json(moments_of(request).lately().stock)
+    return resources_to_json(views_of(request).recent().stock)
 
 
-def _jobs_of_log(moment: Moment) -> _Jobs:
-    state = moment.state
+def _jobs_of_log(current: ClusterView) -> _Jobs:
+    state = current.state
     live = sorted((job for job in state.jobs.values() if job.is_live), key=lambda job: job.submitted_at_index)
     by_state: Counter[str] = Counter(job.outcome.result for job in state.jobs.values() if job.outcome is not None)
     waiting = [job for job in live if is_waiting(job)]
     by_state.update(waiting=len(waiting))
     # Thousands of jobs may be queued, so views are built only for those that are shown.
-    shown = ((job, moment.view(job).reason) for job in waiting[:SHOWN_MAX])
+    shown = ((job, current.view(job).reason) for job in waiting[:SHOWN_MAX])
     queued: list[_Queued] = [
         {"id": job.id, "name": job.name, "reason": reason_to_json(reason)} for job, reason in shown
     ]
-    views = [(job, moment.view(job)) for job in live if not is_waiting(job)]
+    views = [(job, current.view(job)) for job in live if not is_waiting(job)]
     by_state.update(view.state for _, view in views)
     unhealthy = [job_summary(view, job.spec) for job, view in views if view.state not in ("running", "waiting")]
     return {
@@ -110,39 +110,39 @@ def _jobs_of_log(moment: Moment) -> _Jobs:
     }
 
 
-async def _jobs_elsewhere(moment: Moment, *, may_ask: bool) -> _Jobs:
+async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> _Jobs:
     """Return the leader's job summary or, if it does not respond in time, one built from gossip records."""
-    why = f"{moment.node.node_name} is not the leader"
+    why = f"{current.node.node_name} is not the leader"
     if may_ask:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
-                told = json.loads(await ask_leader(moment.node, head))
+                told = json.loads(await ask_leader(current.node, head))
             return cast(_Jobs, {key: told[key] for key in _Jobs.__annotations__})
         except trio.TooSlowError:
-            why = why_no_answer(moment.node.table(), LEADER_SECONDS_MAX)
+            why = why_no_answer(current.node.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:
             why = error.message
         except (ValueError, KeyError, TypeError) as error:
             why = "the leader's response is malformed"
             log.warning("status.answer_not_understood", reason=repr(error))
     return {
-        "cluster_id": moment.state.cluster_id,
-        "index": moment.state.index,
-        "jobs": _jobs_of_records(moment),
+        "cluster_id": current.state.cluster_id,
+        "index": current.state.index,
+        "jobs": _jobs_of_records(current),
         "queued": [],
         "unhealthy": [],
         "log_unknown": why,
     }
 
 
-def _jobs_of_records(moment: Moment) -> dict[str, int]:
+def _jobs_of_records(current: ClusterView) -> dict[str, int]:
     """Count jobs by state from gossip records.
 
     Only the log knows the desired replica count, so a job counts as running if all its known replicas run.
     """
     is_well: dict[str, list[bool]] = {}
-    for seen in moment.table.nodes.values():
+    for seen in current.table.nodes.values():
         for attempt, said in seen.replicas.items():
             status = said.status
             runs = status.state == "ready" or (said.kind == "batch" and status.pid is not None)
@@ -154,12 +154,12 @@ def _jobs_of_records(moment: Moment) -> dict[str, int]:
 @operation("GET", "/v1/nodes", role="read", served_by="any_node")
 async def nodes(request: Request) -> list[NodeJson]:
     """List the nodes by name, with their devices and free capacity."""
-    return moments_of(request).lately().node_documents
+    return views_of(request).recent().node_documents
 
 
 @operation("GET", "/v1/nodes/{node}", role="read", served_by="any_node", errors=(404,))
 async def node(request: Request) -> NodeStatusJson:
     """Show one node, with the replicas that it reports."""
-    stock = {each.node.id: each for each in moments_of(request).lately().stock}
+    stock = {each.node.id: each for each in views_of(request).recent().stock}
     names = {each.node.id: each.node.name for each in stock.values()}
     return node_status(stock[resolve_node(names, request.path_params["node"])])

@@ -11,7 +11,7 @@ from cyclopts import Parameter
 from gpulayer.cli.commands.recovery import ask_first
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.render import clean, counted, note, reason_sentence, say, say_json
-from gpulayer.client.stream import ABSENCE_TOLD_AFTER_SECONDS, RECONNECT_SECONDS_MAX
+from gpulayer.client.stream import OUTAGE_REPORTED_AFTER_SECONDS, RECONNECT_SECONDS_MAX
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.node import BLOCK_SECONDS_MAX
@@ -214,7 +214,7 @@ def _look_again(client: Client, node: str) -> Mapping[str, Any]:
         except Unreachable as error:
             if time.monotonic() - lost_at > RECONNECT_SECONDS_MAX:
                 raise
-            if not is_told and time.monotonic() - lost_at > ABSENCE_TOLD_AFTER_SECONDS:
+            if not is_told and time.monotonic() - lost_at > OUTAGE_REPORTED_AFTER_SECONDS:
                 is_told = True
                 note(f"{clean(error.message)}; waiting for it to be over (the drain goes on; Ctrl-C leaves it)")
             time.sleep(LOOKS_SECONDS)

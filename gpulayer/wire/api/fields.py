@@ -1,6 +1,6 @@
-"""Read a JSON request body strictly: bounded in size, depth and numbers, with every key known. Pure.
+"""Parse and encode JSON bodies. Parsing is strict: size, depth and numbers are bounded, and every key must be known.
 
-Each error names the key, shows the shortened value and says what is accepted.
+Each error names the key, shows the shortened value and says what is accepted. Pure.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from gpulayer.model.job import sorted_pairs
 
 Json: TypeAlias = dict[str, Any]
 
-# The longest command with its environment is 512 KiB (model/job.py); escapes may double it. One request holds no more.
+# A command with its environment can have 512 KiB (model/job.py), and escapes may double that.
 BODY_BYTES_MAX = 1024 * 1024
-# The contract's deepest document has 3 levels. The bound has to be far below what makes a parser recurse too deeply.
+# The API needs 3 levels. The bound must be far below the parser's recursion limit.
 DEPTH_MAX = 32
-# Every number of the contract fits into 64 bits; longer ones cost quadratic time to read.
+# Every number in the API fits into 64 bits, and longer ones take quadratic time to parse.
 INTEGER_DIGITS_MAX = 19
 _SHOWN_CHARS_MAX = 60
 
-# The end is optional: a string that is not closed is one match to the end of the text, so this stays linear.
+# The closing quote is optional, so an unterminated string is one match and the search stays linear.
 _STRING = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"?', re.DOTALL)
 _BRACKETS = bytes.maketrans(b"{}", b"[]")
 _NO_BRACKET = bytes(byte for byte in range(256) if byte not in b"[]{}")
@@ -34,14 +34,14 @@ _NO_BRACKET = bytes(byte for byte in range(256) if byte not in b"[]{}")
 
 
 def parse_json(body: bytes, max_bytes: int = BODY_BYTES_MAX) -> object:
-    """The document in a body, or InvalidRequest.
+    """Parse a body. Raises InvalidRequest.
 
-    Stricter than json.loads: UTF-8, no NaN or Infinity, no key twice in an object, at most DEPTH_MAX levels, integers
-    of at most 19 digits. The depth is found without recursion, before the parser sees the text.
+    Stricter than json.loads: it requires UTF-8, and rejects NaN, Infinity, duplicate keys, more than DEPTH_MAX levels
+    and integers of more than 19 digits. The depth is checked without recursion, before parsing.
     """
     if len(body) > max_bytes:
         raise InvalidRequest(
-            f"the body has {len(body)} bytes, {max_bytes} at most",
+            f"the body has {len(body)} bytes, and the limit is {max_bytes}",
             hint="put large values into a file and pass its path",
             code="too_large",
         )
@@ -65,7 +65,7 @@ def parse_json(body: bytes, max_bytes: int = BODY_BYTES_MAX) -> object:
             f"the body is not JSON: {error.msg} (line {error.lineno}, column {error.colno})", hint="send a JSON object"
         ) from None
     except RecursionError:
-        # Not reached with the depth checked above, unless we are called from very deep ourselves.
+        # Possible only if the caller's stack is already very deep.
         raise _too_deep() from None
 
 
@@ -73,8 +73,8 @@ def _check_depth(body: bytes) -> None:
     if body.count(b"[") + body.count(b"{") <= DEPTH_MAX:
         return
     left = _STRING.sub(b"", body).translate(_BRACKETS, _NO_BRACKET)
-    # Each round takes away the innermost pairs, so what is left after N rounds is nested more than N levels deep,
-    # or is not JSON, which the parser says better.
+    # Each round removes the innermost pairs. What remains is nested too deeply, or is invalid JSON that the parser will
+    # report.
     for _ in range(DEPTH_MAX):
         if b"[]" not in left:
             break
@@ -85,7 +85,7 @@ def _check_depth(body: bytes) -> None:
 
 def _too_deep() -> InvalidRequest:
     return InvalidRequest(
-        f"the body is nested more than {DEPTH_MAX} levels deep", hint="no key of the API needs more than 3"
+        f"the body is nested more than {DEPTH_MAX} levels deep", hint="no request needs more than 3 levels"
     )
 
 
@@ -95,30 +95,30 @@ def _object(pairs: list[tuple[str, Any]]) -> Json:
         seen: set[str] = set()
         for key, _ in pairs:
             if key in seen:
-                raise InvalidRequest(f"the key {shown(key)} is given twice in one object", hint="leave out one of them")
+                raise InvalidRequest(f"the key {shown(key)} is given twice in one object", hint="remove one of them")
             seen.add(key)
     return made
 
 
 def _no_constant(name: str) -> object:
-    raise InvalidRequest(f"{name} is not JSON", hint="write a number, or null")
+    raise InvalidRequest(f"{name} is not JSON", hint="use a number or null")
 
 
 def _integer(digits: str) -> int:
     if len(digits.lstrip("-")) > INTEGER_DIGITS_MAX:
-        raise InvalidRequest(f"the number {shown(digits)} is too long", hint="write a number below 2^63")
+        raise InvalidRequest(f"the number {shown(digits)} is too long", hint="use a number below 2^63")
     return int(digits)
 
 
 def _real(digits: str) -> float:
     number = float(digits)
     if not math.isfinite(number):
-        raise InvalidRequest(f"the number {shown(digits)} is too large", hint="write a number below 1e308")
+        raise InvalidRequest(f"the number {shown(digits)} is too large", hint="use a number below 1e308")
     return number
 
 
 def shown(value: object) -> str:
-    """A value as a message may repeat it: as JSON writes it (so no raw control character), short."""
+    """Format a value for a message: shortened, and JSON-escaped so that it has no control characters."""
     text = json.dumps(value) if isinstance(value, (str, int, float, bool, type(None))) else None
     if text is None:
         text = f"an array of {len(value)}" if isinstance(value, list) else "an object"
@@ -234,7 +234,7 @@ def _bounded(key: str, number: float, least: float, most: float) -> float:
 
 
 def merged(document: Json, changes: Mapping[str, Any]) -> Json:
-    """A JSON merge patch (RFC 7396) applied: null takes a key away, an object is merged key by key."""
+    """Apply a JSON merge patch (RFC 7396): null removes a key, and objects are merged recursively."""
     made = dict(document)
     for key, value in changes.items():
         if value is None:

@@ -1,6 +1,6 @@
-"""Documents about nodes: each by itself, all of them on one screen, and the stock of what they have.
+"""Build the JSON form of nodes and of the cluster's capacity. Pure.
 
-A node that is not alive is never counted with those whose parts can be had: what it has is `away`.
+The devices of a node that is not alive count as `away`, never as available.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def blocks_to_json(node: Node) -> list[Block]:
 
 
 def node_status(stock: NodeStock) -> NodeStatusJson:
-    """All that is known of one node, also what runs there by its own word."""
+    """Describe a node in full, with the replicas that it reports."""
     seen = stock.seen
     return {
         **node_to_json(stock),
@@ -156,7 +156,7 @@ def _replica_to_json(attempt: AttemptId, said: ReplicaRecord) -> NodeReplica:
 
 
 def _record_of(seen: NodeSeen) -> str:
-    """Of which run of its daemon what it says of itself is."""
+    """Return whether the node's record comes from the current run of its daemon."""
     if seen.facts is None:
         return "none"
     return "earlier" if seen.is_stale else "current"
@@ -187,11 +187,11 @@ def _held_by(stock: NodeStock) -> dict[str, list[Holder]]:
     return held
 
 
-# --- all of them ----------------------------------------------------------------------------------------------------
+# --- summaries ------------------------------------------------------------------------------------------------------
 
 
 def nodes_by_state(stocks: Iterable[NodeStock]) -> dict[str, int]:
-    """How many of each state, best first; states that no node is in are left out."""
+    """Count the nodes by state, healthiest state first, omitting zero counts."""
     counts = Counter(stock.seen.state for stock in stocks)
     return {state: counts[state] for state in NODE_STATES if counts[state]}
 
@@ -210,7 +210,7 @@ def versions_to_json(table: Table) -> list[VersionGroup]:
 
 
 def away_to_json(stocks: Iterable[NodeStock]) -> list[AwayNodeJson]:
-    """Nodes that should be there and are not alive. One that left took what it had along."""
+    """List the members that are not alive, except those that have left."""
     return [
         {
             "name": stock.node.name,
@@ -225,12 +225,11 @@ def away_to_json(stocks: Iterable[NodeStock]) -> list[AwayNodeJson]:
     ]
 
 
-# --- the stock ------------------------------------------------------------------------------------------------------
+# --- capacity -------------------------------------------------------------------------------------------------------
 
 
 def gpu_stock(stocks: Iterable[NodeStock]) -> list[GpuCount]:
-    """Per model how many there are and how much of them is free; what is unhealthy counts as there and not as free.
-    Those on nodes that are not alive are `away` and nothing else."""
+    """Count all, free and unreachable GPUs per model. An unhealthy GPU counts towards `all` but is not free."""
     found: dict[str, list[int]] = {}
     for stock in _not_left(stocks):
         for device in stock.gpus:
@@ -247,9 +246,9 @@ def gpu_stock(stocks: Iterable[NodeStock]) -> list[GpuCount]:
 
 
 def resources_to_json(stocks: Sequence[NodeStock]) -> ResourcesJson:
-    """The stock of the cluster: per model, and per node."""
+    """Describe the cluster's capacity per model and per node."""
     stocks = _not_left(stocks)
-    # MIG instances carry their profile in their model, so they are a model of their own.
+    # A MIG instance has its profile in its model name, so each profile is a separate model.
     models: dict[tuple[str, str, str, int], list[tuple[NodeStock, Accelerator]]] = {}
     for stock in stocks:
         for device in stock.gpus:
@@ -267,9 +266,11 @@ def _not_left(stocks: Iterable[NodeStock]) -> list[NodeStock]:
 
 
 def _stock_of_model(found: Sequence[tuple[NodeStock, Accelerator]]) -> ModelCapacity:
-    """Each device of a node that is alive counts once: as idle, held (by replicas), foreign, unhealthy, or blocked (it
-    is, or its node takes nothing new). What is left of those that somebody holds in part is `share_open`; no whole
-    device can be had of it."""
+    """Count each reachable device once: as idle, held by replicas, foreign, unhealthy or blocked.
+
+    `blocked` includes devices on nodes that accept no new replicas. `share_open` is the remainder of partly held
+    devices.
+    """
     counts: Counter[str] = Counter()
     idle_on: Counter[str] = Counter()
     open_milli = 0
