@@ -1,1 +1,1 @@
-"""The command line. app.py is where it begins; each command is a module that is imported when it is asked for."""
+"""The command line. app.py is the entry point, and imports each command's module on demand."""

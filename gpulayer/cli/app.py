@@ -1,8 +1,7 @@
-"""Where the command line begins: which commands there are, and which module each is in.
+"""The entry point of the command line.
 
-Starting fast is part of the product, so nothing is imported here that the command at hand does not need: commands are
-named by "module:function" and imported when they are asked for, and the lists of commands are printed from these
-tables, without cyclopts (75 ms) or rich.
+For a fast start, only the requested command is imported, and the command lists are printed without cyclopts, whose
+import takes 75 ms.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ from gpulayer.cli.command_tree import COMMANDS, GROUPS
 if TYPE_CHECKING:
     from cyclopts import App
 
-HELP = """The hosts you have become one machine: services and batch jobs, kept running, found, explained.
+HELP = """Run services and batch jobs on a cluster of GPU hosts.
 
-Start a daemon with `gpulayer up`, hand it work with `gpulayer submit`, see all of it with `gpulayer status`.
-JOB is a name, an id, or an unambiguous beginning of one; JOB.2 names a replica of it."""
+Start a daemon on each host with `gpulayer up`, submit jobs with `gpulayer submit`, and see them with `gpulayer status`.
+JOB is a job's name, id or unique prefix. JOB.2 names one of its replicas."""
 
 _HELP_FLAGS = ("--help", "-h")
 
 
 def make_app() -> App:
-    """The command tree. Making it imports no command."""
+    """Build the command tree without importing any command."""
     from cyclopts import App, Parameter
 
     from gpulayer.cli.help import Pages
@@ -41,57 +40,57 @@ def make_app() -> App:
         version=__version__,
         help_format="plaintext",
         help_formatter=Pages(),
-        # A flag is given or left out; --no-X for each would only be more words to read.
+        # No --no-X variants, which would only lengthen the help.
         default_parameter=Parameter(negative=(), show_default=False),
         result_action="return_value",
     )
     for name, (where, _) in COMMANDS.items():
-        app.command(where, name=name)
+        app.command(f"gpulayer.cli.commands.{where}", name=name)
     for name, (line, commands) in GROUPS.items():
         group = App(name=name, help=line)
         for child, (where, _) in commands.items():
-            group.command(where, name=child)
+            group.command(f"gpulayer.cli.commands.{where}", name=child)
         app.command(group)
     return app
 
 
 def __getattr__(name: str) -> object:
-    """`app`, for tools that look for it by this name; made when asked for."""
+    """Build `app` on demand, for tools that look for it by that name."""
     if name == "app":
         return make_app()
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code. `words` are the arguments without the program's name.
+    """Run one command and return its exit code. `words` are the arguments without the program name.
 
-    As the program itself (`words` left out) it ends the process, unless that was the daemon.
+    If `words` is omitted, the process exits directly, except for the daemon.
     """
     _occupy_standard_descriptors()
     given = _as_options(list(sys.argv[1:] if words is None else words))
     code = errors.guarded(given, lambda: _run(given))
     if words is None and given[:1] != ["up"]:
-        # All is written by now. Taking down the interpreter in good order would be a tenth of what a command takes.
+        # All output has been written, and an orderly interpreter shutdown would add a tenth to the command's time.
         sys.stderr.flush()
         os._exit(code)
     return code
 
 
 def _occupy_standard_descriptors() -> None:
-    """0, 1 and 2, where whoever started us closed them: the first file that we open would become stderr."""
+    """Open /dev/null on any closed standard descriptor, so that no file that is opened later becomes stderr."""
     for descriptor in range(3):
         try:
             os.fstat(descriptor)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # the lowest free one, which is this
+            os.open(os.devnull, os.O_RDWR)  # gets the lowest free descriptor, which is this one
     for name, descriptor in (("stdout", 1), ("stderr", 2)):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(descriptor, "w", closefd=False))
 
 
 def _run(words: list[str]) -> int:
-    # Nothing of what is imported from here to the command is ever garbage, and looking for some takes a tenth of the
-    # time. On again where a command begins to work: connection.py, cli/commands/up.py, cli/commands/demo.py.
+    # Imports create no garbage, and collecting during them takes a tenth of the time. Commands enable the collector
+    # again when they start to work.
     gc.disable()
     page = _page_without_cyclopts(words)
     if page is not None:
@@ -103,14 +102,14 @@ def _run(words: list[str]) -> int:
 
 
 def _as_options(words: list[str]) -> list[str]:
-    """`gpulayer help [COMMAND]` and `gpulayer version`, as people try them."""
+    """Translate `gpulayer help [COMMAND]` and `gpulayer version` to the corresponding options."""
     if words[:1] == ["help"]:
         return [*words[1:], "--help"]
     return ["--version"] if words == ["version"] else words
 
 
 def _page_without_cyclopts(words: list[str]) -> str | None:
-    """What `gpulayer --version`, `gpulayer --help` and `gpulayer job --help` print."""
+    """Return the output of `--version`, `--help` or `GROUP --help`; None for any other arguments."""
     if words == ["--version"]:
         return __version__
     asked = [word for word in words if word not in _HELP_FLAGS]
@@ -124,5 +123,8 @@ def _page_without_cyclopts(words: list[str]) -> str | None:
         return group_page(f"gpulayer {asked[0]} COMMAND", line, {"Commands": rows})
     rows = {name: line for name, (_, line) in COMMANDS.items()}
     rows |= {f"{group} {name}": words for group, (_, made) in GROUPS.items() for name, (_, words) in made.items()}
-    options = {"--help, -h": "This page, or that of a command: gpulayer submit --help.", "--version": "The version."}
+    options = {
+        "--help, -h": "Show this page, or a command's: gpulayer submit --help.",
+        "--version": "Show the version.",
+    }
     return group_page("gpulayer COMMAND", HELP, {"Commands": rows, "Options": options})

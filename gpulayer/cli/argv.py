@@ -1,7 +1,7 @@
-"""The words of a command line before they are parsed: two rules that a parser of options does not know.
+"""Rearrange the arguments before cyclopts parses them.
 
-`gpulayer --url U job list` means `gpulayer job list --url U`; and after `submit`, the first word that is no option
-begins the command, which nobody may read as options of ours.
+`gpulayer --url U job list` means `gpulayer job list --url U`. After `submit`, the first argument that is not an option
+starts the job's command, whose options must not be parsed as ours.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from gpulayer.cli.command_tree import GROUPS
 
 GLOBALS = ("--url", "--token", "--data-dir")
 
-# Options of submit that take no value; all others take one. A test holds this against submit's own signature.
+# The options of submit that take no value. A test compares this with submit's signature.
 SUBMIT_FLAGS = frozenset(
     ("--service", "--no-port", "--detach", "--dry-run", "--json", "--help", "-h", "--version"),
 )
 
 
 def with_globals_last(words: Sequence[str]) -> list[str]:
-    """Options that say which daemon, given before the command, moved behind the words that name it."""
+    """Move connection options that precede the command behind it."""
     moved: list[str] = []
     rest = list(words)
     while rest:
@@ -36,7 +36,7 @@ def with_globals_last(words: Sequence[str]) -> list[str]:
 
 
 def with_command_marked(words: Sequence[str]) -> list[str]:
-    """For submit: `--` put before the command, where it was left out."""
+    """Insert `--` before the job's command in a submit, if it is missing."""
     if not words or words[0] != "submit":
         return list(words)
     place = command_place(words)
@@ -46,7 +46,7 @@ def with_command_marked(words: Sequence[str]) -> list[str]:
 
 
 def command_place(words: Sequence[str]) -> int:
-    """Where in `submit …` the options end: the index of `--`, or of the command's first word, or the length."""
+    """Return the index at which submit's options end: that of `--` or of the command, or the length."""
     place = 1
     while place < len(words):
         word = words[place]
@@ -57,9 +57,9 @@ def command_place(words: Sequence[str]) -> int:
 
 
 def is_attached_batch(words: Sequence[str]) -> bool:
-    """Whether this submits a batch and stays: then exit codes below 125 belong to the job (as in `docker run`).
+    """Return whether the arguments submit a batch and stay attached, so that exit codes below 125 are the job's.
 
-    As far as the words say; a file may say that it is a service.
+    A job file is not considered, although it may describe a service.
     """
     options = with_globals_last(words)
     if not options or options[0] != "submit":

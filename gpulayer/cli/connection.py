@@ -1,4 +1,4 @@
-"""The options that say which daemon is asked, and as whom; every command that asks one has them."""
+"""The options that select a daemon and a token, shared by every command that contacts one."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from cyclopts import Group, Parameter
 if TYPE_CHECKING:
     from gpulayer.client.sync import Client
 
-# A daemon has its socket a tenth of a second after its data directory, later where a large log is to be read.
+# A daemon creates its socket about 0.1 s after its data directory, or later if it has a large log to read.
 _START_SECONDS_MAX = 15.0
-_START_LOOK_SECONDS = 0.05
+_START_POLL_SECONDS = 0.05
 
-_GROUP = Group("Which daemon", sort_key=100)
+_GROUP = Group("Connection", sort_key=100)
 
 
 @Parameter(name="*", group=_GROUP)
 @dataclass(frozen=True)
 class Connection:
-    """Left out, all three: $GPULAYER_URL, else the unix socket of this user's daemon, else the cluster that this user
-    is logged in to."""
+    """The defaults are $GPULAYER_URL, then this user's local daemon, then the cluster that this user is logged in
+    to."""
 
     url: Annotated[
         str | None,
@@ -36,7 +36,7 @@ class Connection:
     ] = None
 
     def names_a_daemon(self) -> bool:
-        """Whether one is named by a URL, or has made its socket where this user's daemon has it."""
+        """Return whether a URL or a login selects a daemon, or the local socket exists."""
         from gpulayer.client.address import UnixSocket
         from gpulayer.client.discovery import find_address
 
@@ -48,11 +48,11 @@ class Connection:
         except (FileNotFoundError, NotADirectoryError):
             return False
         except OSError:
-            pass  # it is not for us to see: whoever asks there hears why
+            pass  # connecting will report the permission problem
         return True
 
     def starting_daemon(self) -> int | None:
-        """The process of a daemon that has this user's data directory; its socket comes a moment later."""
+        """Return the pid of a daemon that has locked the data directory, and may not have created its socket yet."""
         from gpulayer.client.address import UnixSocket
         from gpulayer.client.discovery import find_address
 
@@ -63,36 +63,36 @@ class Connection:
         try:
             with open(lock) as file:
                 pid = int(file.read(32))
-            # What stands there may be of yesterday. To try the lock could keep a daemon from getting it.
+            # The pid may be stale. Trying the lock instead could keep a starting daemon from getting it.
             held = [os.path.join(f"/proc/{pid}/fd", name) for name in os.listdir(f"/proc/{pid}/fd")]
             return pid if any(os.path.realpath(path) == os.path.realpath(lock) for path in held) else None
         except (OSError, ValueError):
             return None
 
     def wait_for_start(self) -> bool:
-        """Waits for the socket of a daemon that was started a moment ago; False where there is no such daemon."""
+        """Wait for the socket of a daemon that is starting. Returns False if there is none."""
         from gpulayer.cli.render import note
 
         pid = self.starting_daemon()
         if pid is None:
             return False
-        note(f"note: a daemon (pid {pid}) is starting: waiting for it")
+        note(f"note: waiting for the daemon (pid {pid}) to start")
         deadline = time.monotonic() + _START_SECONDS_MAX
         while time.monotonic() < deadline and not self.names_a_daemon():
             if self.starting_daemon() is None:
                 return False
-            time.sleep(_START_LOOK_SECONDS)
+            time.sleep(_START_POLL_SECONDS)
         return True
 
-    def client(self, *, meanwhile: str = "the job runs on; Ctrl-C leaves it") -> Client:
-        """`meanwhile`: what is said of what is followed while no daemon answers."""
+    def client(self, *, meanwhile: str = "the job keeps running; Ctrl-C stops waiting") -> Client:
+        """Connect to the daemon. `meanwhile` is added to the note that reports an outage."""
         from gpulayer.cli.render import note
         from gpulayer.client.stream import Absence
         from gpulayer.client.sync import connect
 
         def tell(is_away: bool) -> None:
             if is_away:
-                note(f"no daemon answers; waiting for it to come back ({meanwhile})")
+                note(f"no daemon responds; waiting for it to come back ({meanwhile})")
             else:
                 note("the daemon is back")
 

@@ -1,16 +1,13 @@
-"""How errors end: text on stderr (what happened, and a hint what to do) and an exit code. The only place that does
-either.
+"""Render errors as a message and a hint on stderr, and as an exit code.
 
-Exit codes: 0 done; 1 failed; 2 the words were wrong; 3 no daemon answers; 4 no such thing; 5 refused; 124 waited long
-enough; 130 interrupted; 141 nobody reads the output any more. In a batch that stays attached, 125 stands for 1 to 5,
-because those belong to the job.
+The exit codes are 0 success, 1 failure, 2 usage error, 3 no daemon or no leader, 4 not found, 5 refused, 124 timeout,
+130 interrupted and 141 output closed. For an attached batch, 125 replaces 1 to 5, because those belong to the job.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import re
 import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TextIO
@@ -31,23 +28,23 @@ if TYPE_CHECKING:
     from cyclopts import CycloptsError
 
 FAILED = 1
-WORDS_WRONG = 2
-NO_DAEMON = 3
+USAGE_ERROR = 2
+UNREACHABLE = 3
 NOT_FOUND = 4
 REFUSED = 5
-WAITED = 124
-NOT_THE_JOBS_OWN = 125
+TIMED_OUT = 124
+NO_JOB_EXIT_CODE = 125
 INTERRUPTED = 128 + 2
 OUTPUT_CLOSED = 128 + 13
-"""What a shell reports for SIGPIPE, which is how other programs end here."""
+"""The code that a shell reports for SIGPIPE."""
 
-# --mem is near to --memory (0.67), --gres not to --restart (0.55): as difflib counts.
+# The difflib ratio for a suggestion. --mem resembles --memory (0.67), and --gres does not resemble --restart (0.55).
 _NEAR = 0.6
 
-# Of submit, as people know them from other programs.
+# Hints for submit options that other schedulers have.
 _NO_RETRIES = (
-    "a batch that fails is not begun anew by itself; have a shell do it: "
-    "sh -c 'for i in 1 2 3; do CMD && exit; done; exit 1'; a service is, by --restart and --max-restarts"
+    "a failed batch is not retried; use a shell loop: sh -c 'for i in 1 2 3; do CMD && exit; done; exit 1'. "
+    "Services have --restart and --max-restarts"
 )
 _OPTIONS_ELSEWHERE = dict.fromkeys(("--retry", "--retries", "--max-retries", "--backoff-limit"), _NO_RETRIES)
 _OPTIONS_ELSEWHERE |= dict.fromkeys(("--cwd", "--chdir", "--dir", "--working-dir"), "did you mean --workdir?")
@@ -56,23 +53,23 @@ _OPTIONS_ELSEWHERE |= dict.fromkeys(("-n", "--count", "--array", "--instances"),
 _OUTPUT_REFUSED = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO))
 
 _CODES: tuple[tuple[type[GpulayerError], int], ...] = (
-    (InvalidRequest, WORDS_WRONG),
-    (Unreachable, NO_DAEMON),
+    (InvalidRequest, USAGE_ERROR),
+    (Unreachable, UNREACHABLE),
     (NotFound, NOT_FOUND),
     (Refused, REFUSED),
     (PermissionDenied, REFUSED),
-    (WaitTimeout, WAITED),
+    (WaitTimeout, TIMED_OUT),
 )
 
 
 class Interrupted(GpulayerError):
-    """Ctrl-C while something was waited for that goes on."""
+    """Ctrl-C ended a wait. The job keeps running."""
 
     default_code = "interrupted"
 
 
 class SubmitFailed(Exception):
-    """Carries an error of `submit` out to here, with what the words alone do not say when there is a file."""
+    """Wraps an error of `submit` with the kind of job, which the arguments alone do not show if there is a job file."""
 
     def __init__(self, error: GpulayerError, *, is_attached_batch: bool) -> None:
         super().__init__(str(error))
@@ -81,9 +78,9 @@ class SubmitFailed(Exception):
 
 
 def guarded(words: Sequence[str], command: Callable[[], int]) -> int:
-    """The exit code of `command`; what it raises is told on stderr."""
+    """Run `command` and return its exit code, reporting any error on stderr."""
     try:
-        # A name that is no UTF-8 must not end the command that shows it.
+        # A name that is not UTF-8 must not crash the command that prints it.
         for stream in (sys.stdout, sys.stderr):
             stream.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
         code = command()
@@ -96,24 +93,24 @@ def guarded(words: Sequence[str], command: Callable[[], int]) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     except BaseExceptionGroup as group:
-        # Out of trio's nurseries, as while `up` asks to be let into a cluster.
+        # From a trio nursery, for example while `up` is joining a cluster.
         if group.split(KeyboardInterrupt)[1] is not None:
             raise
         return INTERRUPTED
     except BrokenPipeError:
-        _give_up(sys.stdout)
+        _discard(sys.stdout)
         return OUTPUT_CLOSED
     except OSError as error:
-        if not _is_somewhere():
-            gone = InvalidRequest("the directory in which this was typed is gone", hint="go to one that is there")
+        if not _has_working_directory():
+            gone = InvalidRequest("the current directory no longer exists", hint="change to a directory that exists")
             return _tell(gone, is_attached_batch(words))
-        # All else that reads or writes says itself what it could not do.
+        # Only writes to stdout get here. All other I/O reports its own errors.
         if error.errno not in _OUTPUT_REFUSED:
             raise
-        _give_up(sys.stdout)
+        _discard(sys.stdout)
         return _tell(GpulayerError(f"cannot write the output: {error.strerror}"), is_attached_batch(words))
     except Exception as error:
-        # Named only here, because importing it costs more than some commands take in all.
+        # Imported here, because that takes longer than some whole commands.
         from cyclopts import CycloptsError
 
         if not isinstance(error, CycloptsError):
@@ -121,16 +118,16 @@ def guarded(words: Sequence[str], command: Callable[[], int]) -> int:
         return _tell(_as_invalid(error, words), is_attached_batch(words))
 
 
-def _is_somewhere() -> bool:
-    """Whether the directory of the shell is there still."""
+def _has_working_directory() -> bool:
+    """Return whether the current directory still exists."""
     try:
         return bool(os.getcwd())
     except OSError:
         return False
 
 
-def _give_up(stream: TextIO) -> None:
-    """Python flushes it once more at its end, and would complain about it then."""
+def _discard(stream: TextIO) -> None:
+    """Redirect a broken stream to /dev/null, so that Python's final flush does not fail."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
@@ -141,59 +138,49 @@ def _tell(error: GpulayerError, attached: bool) -> int:
         if error.hint:
             print(f"hint: {error.hint}", file=sys.stderr)
     except OSError:
-        _give_up(sys.stderr)  # the exit code says it
+        _discard(sys.stderr)  # the exit code still reports the error
     if isinstance(error, Interrupted):
         return INTERRUPTED
     code = next((code for kind, code in _CODES if isinstance(error, kind)), FAILED)
-    return NOT_THE_JOBS_OWN if attached and code <= REFUSED else code
+    return NO_JOB_EXIT_CODE if attached and code <= REFUSED else code
 
 
 def _as_invalid(error: CycloptsError, words: Sequence[str]) -> InvalidRequest:
-    """cyclopts says what was wrong and the nearest right word in one sentence; here they are message and hint."""
-    message, _, nearest = " ".join(str(error).split()).partition(" Did you mean ")
-    nearest, _, _ = nearest.partition(" Available commands")
-    message, _, _ = message.partition(" Available commands: ")
-    command = " ".join(["gpulayer", *(getattr(error, "command_chain", None) or ())])
-    if command == "gpulayer submit" and any(word.partition("=")[0] == "--port" for word in words):
+    """Convert a parser error to a message and a hint."""
+    import cyclopts
+
+    name = " ".join(error.command_chain or ())
+    see_help = f"see {f'gpulayer {name}'.strip()} --help"
+    if name == "submit" and any(word.partition("=")[0] == "--port" for word in words):
         return InvalidRequest(
             "submit has no option --port", hint="gpulayer chooses the port and sets $PORT; drop --port"
         )
-    message = _in_plain_words(message, command)
-    option = message.removeprefix("Unknown option: ").strip(" .")
-    if command == "gpulayer submit" and option in _OPTIONS_ELSEWHERE:
-        return InvalidRequest(message.rstrip("."), hint=_OPTIONS_ELSEWHERE[option])
-    nearest = nearest.strip(" ?.").strip(chr(34))
-    if message.startswith("Unknown command"):
-        typed = with_globals_last(words)
-        if instead := instead_of_command(typed):
-            return InvalidRequest(message.rstrip("."), hint=instead)
-        meant = command_meant(typed)
-        listed = f"commands: {', '.join(command_names(words))}"
-        hint = f"did you mean gpulayer {meant}?" if meant else f"did you mean {nearest}?" if nearest else listed
-    elif nearest and _is_near(message, nearest):
-        hint = f"did you mean {nearest}?"
-    elif "--wait requires an argument" in message:
-        hint = "say how long, e.g. --wait 30s"
-    else:
-        hint = f"see {command} --help"
-    return InvalidRequest(message.rstrip("."), hint=hint)
+    match error:
+        case cyclopts.UnknownCommandError(unused_tokens=[word, *_]):
+            typed, known = with_globals_last(words), command_names(words)
+            meant = f"gpulayer {found}" if (found := command_meant(typed)) else _closest(word, known)
+            hint = instead_of_command(typed) or (f"did you mean {meant}?" if meant else f"commands: {', '.join(known)}")
+            return InvalidRequest(f'unknown command "{word}"', hint=hint)
+        case cyclopts.UnknownOptionError():
+            option = (error.token.keyword or error.token.value).partition("=")[0]
+            known = [each[2:] for argument in error.argument_collection for each in argument.names if each[:2] == "--"]
+            meant = _closest(option.lstrip("-"), known)
+            hint = _OPTIONS_ELSEWHERE.get(option, "") if name == "submit" else ""
+            hint = hint or (f"did you mean --{meant}?" if meant else see_help)
+            return InvalidRequest(f"unknown option {option}", hint=hint, field=option.lstrip("-"))
+        case cyclopts.UnusedCliTokensError(unused_tokens=list(unused)):
+            return InvalidRequest(f"too many arguments for {name}: {', '.join(map(repr, unused))}", hint=see_help)
+        case cyclopts.MissingArgumentError(argument=cyclopts.Argument(name=missing)):
+            if not missing.startswith("-"):
+                return InvalidRequest(f"{name} needs {missing}", hint=see_help)
+            hint = "give a duration, as in --wait 30s" if missing == "--wait" else see_help
+            return InvalidRequest(f"{missing} needs a value", hint=hint, field=missing.lstrip("-"))
+        case cyclopts.CoercionError(token=cyclopts.Token(keyword=str(option), value=value)) if error.target_type is int:
+            return InvalidRequest(f"{option}: {value!r} is not a whole number", hint=see_help, field=option.lstrip("-"))
+    return InvalidRequest(" ".join(str(error).split()).rstrip("."), hint=see_help)
 
 
-def _in_plain_words(message: str, command: str) -> str:
-    """What cyclopts says in words of Python."""
-    name = command.removeprefix("gpulayer ")
-    if unused := re.fullmatch(r"Unused Tokens: \[(.*)\]\.?", message):
-        return f"{name} does not take {unused[1]} as well"
-    if missing := re.fullmatch(r'Command ".*" parameter ([A-Z_]+) requires an argument\.?', message):
-        return f"{name} needs {missing[1]}"
-    return re.sub(r'unable to convert ("[^"]*") into int\b', r"\1 is not a whole number", message)
-
-
-def _is_near(message: str, nearest: str) -> bool:
-    """Of options, cyclopts compares the hyphens, too, and finds --start-timeout near to --partition."""
-    if not message.startswith("Unknown option: --"):
-        return True
+def _closest(word: str, known: Sequence[str]) -> str:
     import difflib
 
-    word = message.removeprefix("Unknown option: --").strip(" .")
-    return bool(difflib.get_close_matches(word, [nearest.removeprefix("--")], cutoff=_NEAR))
+    return next(iter(difflib.get_close_matches(word, known, n=1, cutoff=_NEAR)), "")

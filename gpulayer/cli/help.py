@@ -1,7 +1,7 @@
-"""Help pages as plain text that fits the terminal. Those of groups are made from tables; nothing is imported for them.
+"""Format help pages as plain text that fits the terminal.
 
-The page of one command is cyclopts'; only its looks are from here (its own need rich, or do not align). The looks are
-named with every command, so what they need is imported when they print.
+Group pages come from the command table, without importing cyclopts. Command pages come from cyclopts with this
+formatter, because its own either need rich or do not align. Every command loads this module, so its imports are lazy.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 WIDTH_MAX = 100
 _LABEL_WIDTH_MAX = 28
 
-# What stands for the value of an option, where "text" says too little.
+# Placeholders for option values that are more specific than TEXT.
 _VALUES = {
     "DURATION": "--timeout --wait --for --deadline",
     "N": "--replica --tail --run --api-port --peer-port --uses",
@@ -36,7 +36,7 @@ def width() -> int:
 
 
 def group_page(usage: str, text: str, panels: Mapping[str, Mapping[str, str]]) -> str:
-    """Usage, what it is for, and columns of names and lines under headings."""
+    """Return a page with the usage, a description and titled lists."""
     parts = [f"Usage: {usage}", paragraphs(text)]
     parts += [columns(title, rows.items()) for title, rows in panels.items()]
     return "\n\n".join(parts)
@@ -51,7 +51,7 @@ def paragraphs(text: str) -> str:
 
 
 def columns(title: str, rows: Iterable[tuple[str, str]]) -> str:
-    """Labels left, words right of them; a label too long for its column has a line of its own."""
+    """Format labels and descriptions in two columns. A long label gets its own line."""
     import textwrap
 
     listed = list(rows)
@@ -67,12 +67,12 @@ def columns(title: str, rows: Iterable[tuple[str, str]]) -> str:
     return "\n".join(lines)
 
 
-# What the words behind a command's options are; else they are jobs.
+# The trailing arguments of a command. The default is a list of jobs.
 _REST = {"submit": "[--] CMD ARG…", "update": "[-- CMD ARG…]"}
 
 
 class Pages:
-    """cyclopts' HelpFormatter, as plain columns."""
+    """A cyclopts HelpFormatter that prints plain columns."""
 
     def __call__(self, console: Any, options: Any, panel: HelpPanel) -> None:
         if panel.entries:
@@ -81,10 +81,9 @@ class Pages:
 
     def render_usage(self, console: Any, options: Any, usage: Any) -> None:
         text = _plain(usage).strip()
-        # "[ARGS...]" is the command, which is what people look for here; or the jobs.
         words = next((each for command, each in _REST.items() if f" {command} " in text), "JOB…")
         text = text.removeprefix("Usage:").strip().replace("[ARGS...]", words)
-        # The one argument that may be left out.
+        # The shell of `completion` is the only optional argument.
         print(f"Usage: {text.replace('[ARGS]', '[SHELL]')}\n")
 
     def render_description(self, console: Any, options: Any, description: Any) -> None:
@@ -95,13 +94,13 @@ class Pages:
 
 def _label(entry: Any) -> str:
     shown: Sequence[str] = entry.display_labels_with_metavar
-    # Options people repeat are shown once, as one value each.
+    # A repeatable option is shown with one value.
     label = ", ".join(shown).replace("...", "")
     metavar = (entry.metavar or "").replace("...", "")
     value = next((value for value, names in _VALUES.items() if set(names.split()) & set(entry.positive_names)), None)
     if metavar not in ("STR", "INT") or not label.endswith(metavar):
         return label
-    # --label is K=V of a node, and what a token is for.
+    # --label takes K=V for a node, and free text for a token.
     otherwise = "K=V" if _plain(entry.description).startswith("K=V") else "TEXT"
     return label.removesuffix(metavar) + (value or otherwise)
 

@@ -12,7 +12,7 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.wire.api.fields import nearest
 
 _NOT_OF_THE_JOB = ("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir")
-_TEXT = ((str,), "text in quotes")
+_TEXT = ((str,), "a string")
 _WHOLE = ((int,), "a whole number")
 # The TOML types that each kind of option takes. Nothing is guessed: `replicas = "2"` is refused.
 _TYPES_OF_KIND: Mapping[str, tuple[tuple[type, ...], str]] = {
@@ -33,13 +33,13 @@ _ALIASES = {
     if flag.option.kind in ("flag", "labels", "names") and flag.option.python != key
 }
 _TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TEXT) for key in (*FLAGS, *_ALIASES)} | {
-    "command": ((list,), 'an array of words, like ["python", "train.py"]'),
+    "command": ((list,), 'an array of arguments, like ["python", "train.py"]'),
     "service": _TYPES_OF_KIND["flag"],
     "env_file": ((str, list), "a path, or an array of them"),
     "check": ((str, dict), "a path, or a table"),
     "check_header": ((str, list, dict), 'a table, or an array like ["Name: value"]'),
     "check_status": ((str, int), 'a status, or a range like "200-299"'),
-    "check_command": ((str, list), "a shell command, or an array of words"),
+    "check_command": ((str, list), "a shell command, or an array of arguments"),
     "unready_after": _WHOLE,
     "restart_after": _WHOLE,
 }
@@ -70,13 +70,13 @@ def _read(path: str) -> dict[str, Any]:
     for written, value in table.items():
         key = written.replace("-", "_")
         if key in _NOT_OF_THE_JOB:
-            hint = f"it is for the command line: --{key.replace('_', '-')}"
-            raise InvalidRequest(f"{path}: {written} is no key of a job", hint=hint)
+            hint = f"pass it on the command line: --{key.replace('_', '-')}"
+            raise InvalidRequest(f"{path}: {written} is not allowed in a job file", hint=hint)
         if key not in _TYPES:
             shown = [known.replace("_", "-") if "-" in written else known for known in _TYPES]
             raise InvalidRequest(f"{path}: unknown key {written!r}", hint=nearest(written, shown))
         if key in keys:
-            raise InvalidRequest(f"{path}: {written} is given twice, with - and with _", hint="leave out one of them")
+            raise InvalidRequest(f"{path}: {written} is given twice, with - and with _", hint="remove one of them")
         types, wanted = _TYPES[key]
         if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
             raise InvalidRequest(f"{path}: {written} = {value!r} is not {wanted}", hint=f"{written} takes {wanted}")
@@ -110,5 +110,5 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
 
 def _text(value: object, what: str) -> str:
     if not isinstance(value, str):
-        raise InvalidRequest(f"{what}: {value!r} is not text", hint=f'write it in quotes, as in "{value}"')
+        raise InvalidRequest(f"{what}: {value!r} is not a string", hint=f'put it in quotes, as in "{value}"')
     return value

@@ -42,7 +42,7 @@ _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "patterns": (_REPEATED, "PATTERN", " Repeatable."),
     "names": (_REPEATED, "NAME", " Repeatable."),
     "labels": (_REPEATED, "K=V", " Repeatable."),
-    "env": (_REPEATED, "K=V", " K alone passes on the value that it has here. Repeatable."),
+    "env": (_REPEATED, "K=V", " K alone takes its value from this shell. Repeatable."),
 }
 
 
@@ -69,7 +69,7 @@ def _flags_of(option: Option) -> Iterator[Flag]:
     key = option.cli.replace("-", "_")
     yield Flag(key=key, option=option, type=value_type, metavar=metavar, help=help, default_text=_default_text(option))
     if option.kind == "env":
-        help = "File with one variable per line; # begins a comment. --env wins over it. Repeatable."
+        help = "File with one variable per line; # starts a comment. --env overrides it. Repeatable."
         yield Flag(key="env_file", option=option, type=_REPEATED, metavar="FILE", help=help)
 
 
@@ -116,7 +116,7 @@ def request_from_keys(keys: Mapping[str, Any]) -> JobRequest:
     """Return the request that options or a job file describe."""
     if not keys.get("command") or not keys["command"][0]:
         raise InvalidRequest(
-            "there is no command", hint="write it after --, as in: gpulayer submit --workdir . -- python train.py"
+            "no command was given", hint="put it after --, as in: gpulayer submit --workdir . -- python train.py"
         )
     arguments = python_arguments(keys)
     if keys.get("service"):
@@ -126,7 +126,9 @@ def request_from_keys(keys: Mapping[str, Any]) -> JobRequest:
         value = arguments.get(flag.option.python, keys.get(key)) if key in keys and key != "no_port" else None
         if flag.option.service_only and value not in (None, flag.option.default_for("batch")):
             name = key.replace("_", "-")
-            raise InvalidRequest(f"{name} is for services; a batch runs once", hint="add --service, or leave it out")
+            raise InvalidRequest(
+                f"{name} is for services; a batch runs once", hint="add --service, or remove the option"
+            )
     return request_of("batch", arguments, "cli")
 
 
@@ -160,19 +162,19 @@ def _environment(keys: Mapping[str, Any]) -> dict[str, str]:
                 what = f"env-file {path}, line {number}"
                 name, value = _variable(text, what)
                 if not name or any(char.isspace() for char in name):
-                    raise InvalidRequest(f"{what}: {name!r} is not a variable's name", hint="write NAME=VALUE")
+                    raise InvalidRequest(f"{what}: {name!r} is not a valid variable name", hint="use NAME=VALUE")
                 made[name] = value[1:-1] if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"" else value
     made.update(_variable(text, "env") for text in keys.get("env", ()))
     return made
 
 
 def _variable(text: str, what: str) -> tuple[str, str]:
-    """`K=V`, or `K` for the value that it has here."""
+    """Parse `K=V`, or `K` alone, which takes its value from this process's environment."""
     name, separator, value = text.partition("=")
     if separator:
         return name.strip(), value
     if text not in os.environ:
-        raise InvalidRequest(f"{what}: {text} is not set here", hint=f"write {text}=VALUE")
+        raise InvalidRequest(f"{what}: {text} is not set in this shell", hint=f"use {text}=VALUE")
     return text, os.environ[text]
 
 
@@ -183,4 +185,4 @@ def read_text(path: str, what: str) -> str:
     except OSError as error:
         raise InvalidRequest(f"{what}: cannot read {path}: {error.strerror}", hint="check the path") from error
     except UnicodeDecodeError as error:
-        raise InvalidRequest(f"{what}: {path} is not UTF-8", hint="write it in UTF-8") from error
+        raise InvalidRequest(f"{what}: {path} is not UTF-8", hint="save it as UTF-8") from error

@@ -1,6 +1,4 @@
-"""Where the nodes of a cluster are, as one of them tells: so what `gpulayer login` has kept goes on leading there when
-nodes come and go.
-"""
+"""Keep a saved login's node addresses current as nodes join and leave."""
 
 from __future__ import annotations
 
@@ -20,13 +18,15 @@ if TYPE_CHECKING:
 
 
 def endpoints_of(nodes: Iterable[Mapping[str, Any]]) -> list[tuple[str, int]]:
-    """Host and port of the API of each that has one."""
+    """Return the API host and port of each node that has one."""
     return [split_host_port(node["api"], API_PORT, "api") for node in nodes if isinstance(node.get("api"), str)]
 
 
 def refresh(connection: Connection, nodes: Iterable[Mapping[str, Any]]) -> None:
-    """Keep where these nodes are, if they were asked by a login of this user. The endpoint that was logged in to stays
-    the first: it may be a name that no node knows of."""
+    """Save these nodes' addresses if the connection uses a login.
+
+    The original endpoint stays first, because it may be a DNS name that no node knows.
+    """
     from gpulayer.client.address import Secure
     from gpulayer.client.discovery import find_address
     from gpulayer.client.logins import read_logins, save
@@ -40,6 +40,6 @@ def refresh(connection: Connection, nodes: Iterable[Mapping[str, Any]]) -> None:
         return
     endpoints = tuple(dict.fromkeys((known.endpoints[0], *told)))
     if endpoints != known.endpoints:
-        # It is asked all the same where it was before.
+        # The old addresses remain usable.
         with suppress(StorageFailed):
             save(replace(known, endpoints=endpoints), os.environ)

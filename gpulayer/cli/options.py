@@ -1,24 +1,38 @@
-"""Values of options as people write them, where several commands read the same kind."""
+"""Options and argument parsers that several commands share."""
 
 from __future__ import annotations
 
 import time
 from datetime import UTC, datetime
+from typing import Annotated
+
+from cyclopts import Parameter
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import parse_duration
 
+JobName = Annotated[str, Parameter(help="A job's name, id or unique prefix.")]
+JobOrReplica = Annotated[str, Parameter(help="A job's name, id or unique prefix; JOB.N for one replica.")]
+NodeName = Annotated[str, Parameter(help="A node's name, id or unique prefix.")]
+Json = Annotated[bool, Parameter(help="Print JSON.")]
+JsonLines = Annotated[bool, Parameter(help="Print one JSON object per line.")]
+Follow = Annotated[bool, Parameter(name=("--follow", "-f"))]
+Detach = Annotated[bool, Parameter(help="Return immediately.")]
+Wait = Annotated[
+    str | None, Parameter(help="Wait up to this long, such as 5m. On a timeout, exit with 124; the change continues.")
+]
+
 
 def key_value(what: str, text: str) -> tuple[str, str]:
-    """`K=V` as a pair."""
+    """Split `K=V`."""
     key, separator, value = text.partition("=")
     if not separator or not key:
-        raise InvalidRequest(f"{what}: {text!r} is not K=V", hint=f"write it like --{what} zone=a")
+        raise InvalidRequest(f"{what}: {text!r} is not K=V", hint=f"use a form such as --{what} zone=a")
     return key, value
 
 
-def moment(what: str, text: str) -> float:
-    """A moment as UTC seconds: `15m` (so long ago), or ISO 8601; one without a zone is UTC."""
+def parse_time(what: str, text: str) -> float:
+    """Parse a time as UTC seconds: an age such as `15m`, or ISO 8601, which defaults to UTC."""
     try:
         return time.time() - parse_duration(text, what)
     except InvalidRequest:
@@ -27,27 +41,27 @@ def moment(what: str, text: str) -> float:
         at = datetime.fromisoformat(text)
     except ValueError:
         raise InvalidRequest(
-            f"{what}: {text!r} is not a moment", hint="write 15m for so long ago, or 2026-01-31T12:00:00Z"
+            f"{what}: {text!r} is not a time", hint="use an age such as 15m, or a time such as 2026-01-31T12:00:00Z"
         ) from None
     return (at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp()
 
 
 def whole_job(text: str, command: str, otherwise: str = "") -> str:
-    """`web`, where `web.2` would be one replica of it and `command` is about the whole."""
+    """Return `text`, unless it names a replica (`web.2`), which `command` does not accept."""
     job, separator, index = text.rpartition(".")
     if separator and job and index.isdecimal():
         raise InvalidRequest(
-            f"{command} takes a whole job, and {text} is one replica",
-            hint=f"write gpulayer job {command} {job}{otherwise and f'; {otherwise} {text}'}",
+            f"{command} takes a job, but {text} is a replica",
+            hint=f"use gpulayer job {command} {job}{otherwise and f'; {otherwise} {text}'}",
         )
     return text
 
 
 def job_and_replica(text: str) -> tuple[str, int | None]:
-    """`web.2` as the job and the index; `web` as the job and None. Neither names nor ids have a dot in them."""
+    """Split `web.2` into the job and the index, which is None for `web`. Names and ids contain no dot."""
     job, separator, index = text.rpartition(".")
     if not separator:
         return text, None
     if not job or not index.isdecimal():
-        raise InvalidRequest(f"{text!r} names no replica", hint="write JOB.N with N from 0 on, or JOB")
+        raise InvalidRequest(f"{text!r} is not a valid replica name", hint="use JOB, or JOB.N with N starting at 0")
     return job, int(index)

@@ -1,6 +1,6 @@
-"""What is worth a word before a job is handed in: traps in its words, files and programs that only this shell has.
+"""Warn before a submit about likely mistakes in the command, and about files and programs that only this shell has.
 
-Notes on stderr; nothing is refused. Where the daemon is another host's, only the words are looked at.
+The warnings go to stderr, and nothing is refused. For a remote daemon, only the command itself is checked.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.job import JobSpec
 
 
-def forewarn(spec: JobSpec, client: Client) -> None:
-    """One line per thing that will most likely not be as the user thinks."""
+def warn_before_submit(spec: JobSpec, client: Client) -> None:
+    """Print one note for each likely mistake."""
     said = [str(trap) for trap in command_lint.at_submit(spec)]
     if client.is_local:
         said += _files_here(spec)
@@ -29,48 +29,45 @@ def forewarn(spec: JobSpec, client: Client) -> None:
 
 
 def _files_here(spec: JobSpec) -> list[str]:
-    """Where a word of the command is a file in this directory, and the job will run elsewhere."""
+    """Warn if an argument is a file in the current directory, but the job runs elsewhere."""
     if spec.workdir is not None and os.path.realpath(spec.workdir) == os.path.realpath(os.curdir):
         return []
     for path in command_lint.paths(spec.argv):
         if not os.path.isfile(path):
             continue
         if spec.workdir is None:
-            return [f"{path} is in this directory, but the job runs in a sandbox of its own; add --workdir ."]
+            return [f"{path} is in this directory, but the job runs in its own sandbox; add --workdir ."]
         if not os.path.exists(os.path.join(spec.workdir, path)):
-            return [f"{path} is in this directory, and not in {spec.workdir}, where the job runs; add --workdir ."]
+            return [f"{path} is in this directory, but the job runs in {spec.workdir}; add --workdir ."]
     return []
 
 
-# --- programs -----------------------------------------------------------------------------------------------------
-
-
-# In every PATH: what is found there needs no question to the daemon.
+# These are in every PATH, so programs in them need no check.
 _EVERYWHERE = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/sbin", "/sbin")
 
 
 def _programs_here(spec: JobSpec, client: Client) -> Iterator[str]:
-    """Programs that this shell finds, and the job does not, or finds others of that name: an activated environment."""
+    """Warn about programs that this shell finds and the job does not, typically in an activated environment."""
     found = {name: _which(name, os.environ.get("PATH", "")) for name in _looked_up(spec)}
     here = {name: path for name, path in found.items() if path and os.path.dirname(path) not in _EVERYWHERE}
     if not here:
         return
     path_of_job = dict(spec.env).get("PATH")
-    whose = "PATH is given by --env"
+    whose = "the PATH from --env"
     if path_of_job is None:
-        path_of_job, whose = _path_of_daemon(client), "PATH is the daemon's"
+        path_of_job, whose = _path_of_daemon(client), "the daemon's PATH"
     for name, path in here.items():
         there = _which(name, path_of_job) if path_of_job is not None else None
-        instead = f"write {path}, or add --env PATH"
+        instead = f"use {path}, or add --env PATH"
         if path_of_job is not None and there is None:
-            yield f"{name} is {path} here, and is not found by the job, whose {whose}; {instead}"
+            yield f"{name} is {path} here, but the job uses {whose} and will not find it; {instead}"
         elif _is_of_an_environment(path) and (there is None or not _is_same(path, there)):
-            other = there or "what it finds"
-            yield f"{name} is {path} here, and {other} for the job, whose {whose}; {instead}"
+            other = there or "another one"
+            yield f"{name} is {path} here, but the job uses {whose} and finds {other}; {instead}"
 
 
 def _looked_up(spec: JobSpec) -> list[str]:
-    """The names in the command that are looked up in a PATH, which the command itself does not change."""
+    """Return the program names that are looked up in PATH, or none if the command changes PATH itself."""
     line = read(spec.argv)
     changes = any(word.startswith("PATH=") or word.endswith("activate") for word in line.words)
     names = [spec.argv[0], *(step.words[0] for step in line.steps if step.words)]
@@ -78,7 +75,7 @@ def _looked_up(spec: JobSpec) -> list[str]:
 
 
 def _path_of_daemon(client: Client) -> str | None:
-    """None where it cannot be known: the daemon is another user's."""
+    """Return the daemon's PATH, or None if it belongs to another user."""
     try:
         pid = client.daemon_pid()
         with open(f"/proc/{pid}/environ", "rb") as file:
@@ -90,7 +87,7 @@ def _path_of_daemon(client: Client) -> str | None:
 
 
 def _which(name: str, path: str) -> str | None:
-    # shutil.which does the same, and takes 8 ms to import.
+    # shutil.which would take 8 ms to import.
     for directory in path.split(os.pathsep):
         candidate = os.path.join(directory or os.curdir, name)
         if os.path.isfile(candidate) and os.access(candidate, os.X_OK):
@@ -99,8 +96,9 @@ def _which(name: str, path: str) -> str | None:
 
 
 def _is_same(one: str, other: str) -> bool:
-    """/bin and /usr/bin may be one directory. What the program itself links to does not count: python of an
-    environment is a link to the one it was made with.
+    """Compare two programs by their real directories, because /bin may be /usr/bin.
+
+    The programs' own links are not followed: an environment's python links to the interpreter that created it.
     """
     return os.path.realpath(os.path.dirname(one)) == os.path.realpath(os.path.dirname(other))
 

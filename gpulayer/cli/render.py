@@ -1,4 +1,4 @@
-"""What people see: tables that fit the terminal, plain lines where there is none, JSON for programs."""
+"""Format output: tables that fit the terminal, plain lines, and JSON."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import sys
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gpulayer.model.units import format_duration
@@ -15,18 +15,21 @@ if TYPE_CHECKING:
     from gpulayer.client.logs import LogLine
 
 _GAP = "  "
-# A column narrower than this says nothing; the line may wrap then.
+# No column is narrowed below this. The line wraps instead.
 _LAST_WIDTH_MIN = 12
-# Where the answer goes into a file or a pipe. Programs take --json.
+# Optional columns are hidden to give the last column this much room.
+_LAST_WIDTH_WANTED = 32
+_REFUSING_NODES_NAMED_MAX = 5
+# The width for a file or a pipe.
 _WIDTH_OTHERWISE = 80
 _NOTE_INDENT = "    "
-# `GPU-8f2a6c1e`: of a driver's UUIDs, this tells those of a thousand devices apart.
+# A prefix such as `GPU-8f2a6c1e` distinguishes thousands of devices.
 _UUID_BEGINNING = 12
 _DEVICE_WIDTH_MAX = 16
 
 
 def say(text: str = "") -> None:
-    """A line of the answer. Nothing is flushed: see `say_now` for what people wait for."""
+    """Print a line on stdout without flushing. `say_now` flushes."""
     sys.stdout.write(text + "\n")
 
 
@@ -36,77 +39,93 @@ def say_now(text: str) -> None:
 
 
 def note(text: str) -> None:
-    """A line about how it goes on: stderr, so that stdout holds only the answer."""
+    """Print a progress line on stderr, so that stdout holds only the result."""
     sys.stdout.flush()
     sys.stderr.write(text + "\n")
     sys.stderr.flush()
 
 
 def say_json(document: object, *, indent: int | None = 2) -> None:
-    """One document; `indent=None` where there is one per line."""
+    """Print a JSON document. With `indent=None` it is one line, and is flushed."""
     sys.stdout.write(json.dumps(document, ensure_ascii=False, indent=indent) + "\n")
     if indent is None:
         sys.stdout.flush()
 
 
 def clean(text: object) -> str:
-    """Text from elsewhere for one line of a terminal: control characters become visible."""
+    """Escape control characters, so that untrusted text is safe on one terminal line."""
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in str(text))
 
 
 def ago(at_utc: float | None) -> str:
-    """How long ago, for a column; `-` for never."""
+    """Format an age, or `-` for None."""
     return "-" if at_utc is None else format_duration(max(0.0, round(time.time() - at_utc)))
 
 
 def utc(at_utc: float) -> str:
-    """A moment, to the millisecond, as ISO 8601."""
+    """Format a time as ISO 8601 with milliseconds."""
     whole = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(at_utc))
     return f"{whole}.{int(at_utc % 1 * 1000):03d}Z"
 
 
 def counted(count: int, one: str, several: str = "") -> str:
-    """`1 replica`, `2 replicas`."""
+    """Format a count: `1 replica`, `2 replicas`."""
     return f"{count} {one if count == 1 else several or one + 's'}"
 
 
 def pairs(**fields: object) -> str:
-    """`state=ready node=n1`, without what is unknown."""
+    """Format fields as `state=ready node=n1`, omitting None."""
     return " ".join(f"{key}={clean(value)}" for key, value in fields.items() if value is not None)
 
 
 class Row(NamedTuple):
-    """Of a table that fits: its cells, and sentences that stand under it."""
+    """A table row, with notes that are printed below it."""
 
     cells: Sequence[object]
     notes: Sequence[str] = ()
 
 
 def fitted_table(
-    headers: Sequence[str], rows: Sequence[Row], *, names: Collection[str] = (), is_whole_elsewhere: bool = False
+    headers: Sequence[str],
+    rows: Sequence[Row],
+    *,
+    names: Collection[str] = (),
+    optional: Sequence[str] = (),
+    cuts_last: bool = False,
+    is_whole_elsewhere: bool = False,
 ) -> None:
-    """Columns that fit the terminal, or 80 characters where there is none; with `is_whole_elsewhere`, all of it is
-    there then. Those of `names` are shortened in their middle if need be, because names of one kind differ at their
-    ends; the last one goes on in further lines."""
+    """Print a table that fits the terminal. Without one, it fits 80 columns, or is complete with `is_whole_elsewhere`.
+
+    To make room, the `optional` columns are hidden in order, and those in `names` are shortened in the middle, because
+    similar names differ at their ends. The last column wraps, or is cut with `cuts_last`.
+    """
     cells = [list(headers), *([clean(cell) for cell in row.cells] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     if sys.stdout.isatty() or not is_whole_elsewhere:
-        widths = _fitting(widths, headers, names)
+        for header in optional:
+            if sum(width + len(_GAP) for width in widths[:-1]) + min(widths[-1], _LAST_WIDTH_WANTED) > screen_width():
+                index = cells[0].index(header)
+                del widths[index]
+                for line in cells:
+                    del line[index]
+        widths = _fitting(widths, cells[0], names)
     indent = " " * sum(width + len(_GAP) for width in widths[:-1])
-    for place, line in enumerate(cells):
+    for index, line in enumerate(cells):
         before = [shortened(cell, width).ljust(width) for cell, width in zip(line, widths[:-1], strict=False)]
-        words = " ".join(shortened(word, widths[-1]) for word in line[-1].split())
-        first, *more = wrapped(words, widths[-1])
+        if cuts_last:
+            first, *more = [line[-1] if len(line[-1]) <= widths[-1] else line[-1][: widths[-1] - 1] + "…"]
+        else:
+            first, *more = wrapped(" ".join(shortened(word, widths[-1]) for word in line[-1].split()), widths[-1])
         text = _GAP.join([*before, first]).rstrip()
-        say(f"\033[1m{text}\033[0m" if place == 0 and sys.stdout.isatty() else text)
+        say(f"\033[1m{text}\033[0m" if index == 0 and sys.stdout.isatty() else text)
         for text in more:
             say(indent + text)
-        for sentence in rows[place - 1].notes if place else ():
+        for sentence in rows[index - 1].notes if index else ():
             say_wrapped(sentence, indent=_NOTE_INDENT)
 
 
 def _fitting(widths: list[int], headers: Sequence[str], names: Collection[str]) -> list[int]:
-    """Takes from the widest of the columns that can give, until it fits or all are as narrow as makes sense."""
+    """Narrow the widest flexible column, until the table fits or none can be narrowed further."""
     room = screen_width() - len(_GAP) * (len(widths) - 1)
     widths = [min(width, room) for width in widths]
     least = [max(len(header), _LAST_WIDTH_MIN) for header in headers]
@@ -120,13 +139,13 @@ def _fitting(widths: list[int], headers: Sequence[str], names: Collection[str]) 
 
 
 def say_wrapped(text: str, *, indent: str = "", first: str | None = None) -> None:
-    """A sentence on as many lines as it takes. `first` stands before it instead of the indent."""
+    """Print wrapped text. `first` replaces the indent on the first line."""
     for place, line in enumerate(wrapped(clean(text), screen_width() - len(indent))):
         say((first if place == 0 and first is not None else indent) + line)
 
 
 def wrapped(text: str, width: int) -> list[str]:
-    """Lines of at most this width, broken between words where that is possible; at least one."""
+    """Wrap text at word boundaries into at least one line."""
     if len(text) <= width:
         return [text]
     import textwrap
@@ -135,7 +154,7 @@ def wrapped(text: str, width: int) -> list[str]:
 
 
 def shortened(text: str, width: int) -> str:
-    """`gpu-clus…rack7-n3`: both ends of it."""
+    """Shorten text in the middle: `gpu-clus…rack7-n3`."""
     if len(text) <= width:
         return text
     tail = (width - 1) // 2
@@ -143,7 +162,7 @@ def shortened(text: str, width: int) -> str:
 
 
 def screen_width() -> int:
-    """Of the terminal; 80 where there is none."""
+    """Return the terminal's width, or 80 without a terminal."""
     return max(40, _terminal_width()) if sys.stdout.isatty() else _WIDTH_OTHERWISE
 
 
@@ -154,13 +173,12 @@ def _terminal_width() -> int:
 
 
 def gpus_of(node: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Its devices but those that stand for CPUs."""
+    """Return a node's devices without those of kind cpu."""
     return [device for device in node["devices"] if device["kind"] != "cpu"]
 
 
 def short_names(devices: Sequence[Mapping[str, Any]], node_id: str) -> dict[str, str]:
-    """By UUID what tells the devices of one node apart in a table: the driver's index, else the beginning of the UUID,
-    else all of it but the node that it was made up for."""
+    """Return a short name for each device by UUID: its index, a UUID prefix, or its id without the node prefix."""
     own = {device["uuid"]: device["uuid"].removeprefix(f"{node_id}-") for device in devices}
     begun_by = Counter(name[:_UUID_BEGINNING] for name in own.values())
     names = {}
@@ -178,12 +196,12 @@ def short_names(devices: Sequence[Mapping[str, Any]], node_id: str) -> dict[str,
 
 
 def reason_sentence(reason: Mapping[str, Any] | None) -> str:
-    """The sentence of a reason alone, where it follows on other words; empty where there is none."""
+    """Return a reason's text, or an empty string for None."""
     return clean(reason["text"] or reason["code"]) if reason else ""
 
 
 def reason_text(reason: Mapping[str, Any] | None) -> str:
-    """Code and sentence of a reason on one line; empty where there is none."""
+    """Return a reason as `code: text`, or an empty string for None."""
     if not reason:
         return ""
     text = clean(reason["text"])
@@ -191,11 +209,28 @@ def reason_text(reason: Mapping[str, Any] | None) -> str:
 
 
 def exit_text(last_exit: Mapping[str, Any]) -> str:
-    """How a run ended, on one line."""
+    """Describe a run's exit on one line."""
     return f"run {last_exit['run']}: {clean(last_exit['text'])}, {ago(last_exit['ended_at_utc'])} ago"
 
 
 def log_text(line: LogLine, prefixed: bool) -> str:
-    """A line of a log as it is shown: output as it was written, and what the supervisor says marked."""
+    """Format a log line. The shim's notes are marked with `---`."""
     marked = line.text if line.kind == "output" else f"--- {line.text}"
     return f"[{line.replica}] {marked}" if prefixed else marked
+
+
+def location(job: Mapping[str, Any]) -> str:
+    """Return a job's first endpoint or else its first node, with the number of further ones: `gpu1 +2`."""
+    # A 0.1.0 daemon reports neither.
+    first, count = (job["endpoint"], job["ready"]) if job.get("endpoint") else (job.get("node"), job.get("nodes", 0))
+    return f"{first} +{count - 1}" if first and count > 1 else first or ""
+
+
+def refusal_lines(refusals: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Describe why nodes refuse a replica, with one line for all nodes that have the same reason."""
+    nodes: dict[str, list[str]] = {}
+    for refusal in refusals:
+        nodes.setdefault(reason_text(refusal), []).append(clean(refusal["node"]))
+    for reason, names in nodes.items():
+        named, more = ", ".join(names[:_REFUSING_NODES_NAMED_MAX]), len(names) - _REFUSING_NODES_NAMED_MAX
+        yield f"not on {named}{f' and {more} more' if more > 0 else ''}: {reason}"

@@ -41,6 +41,7 @@ class _Jobs(TypedDict):
     index: Count
     jobs: Annotated[dict[str, Count], doc("Counts by state.")]
     queued: list[_Queued]
+    services: Annotated[list[JobJson], doc("The services whose replicas are all ready.")]
     unhealthy: list[JobJson]
     log_unknown: Annotated[str | None, doc("Why jobs are counted from gossip, without the queue; normally null.")]
 
@@ -99,12 +100,14 @@ def _jobs_of_log(current: ClusterView) -> _Jobs:
     ]
     views = [(job, current.view(job)) for job in live if not is_waiting(job)]
     by_state.update(view.state for _, view in views)
+    services = [(job, view) for job, view in views if view.state == "running" and job.spec.kind == "service"]
     unhealthy = [job_summary(view, job.spec) for job, view in views if view.state not in ("running", "waiting")]
     return {
         "cluster_id": state.cluster_id,
         "index": state.index,
         "jobs": dict(sorted((+by_state).items())),
         "queued": queued,
+        "services": [job_summary(view, job.spec) for job, view in services[:SHOWN_MAX]],
         "unhealthy": unhealthy[:SHOWN_MAX],
         "log_unknown": None,
     }
@@ -117,7 +120,8 @@ async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> _Jobs:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
-                told = json.loads(await ask_leader(current.node, head))
+                # A leader of release 0.1.0 lists no services.
+                told = {"services": []} | json.loads(await ask_leader(current.node, head))
             return cast(_Jobs, {key: told[key] for key in _Jobs.__annotations__})
         except trio.TooSlowError:
             why = why_no_answer(current.node.table(), LEADER_SECONDS_MAX)
@@ -131,6 +135,7 @@ async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> _Jobs:
         "index": current.state.index,
         "jobs": _jobs_of_records(current),
         "queued": [],
+        "services": [],
         "unhealthy": [],
         "log_unknown": why,
     }

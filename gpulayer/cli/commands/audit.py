@@ -1,18 +1,16 @@
-"""gpulayer audit: does every host run what it should, and nothing else?"""
+"""gpulayer audit."""
 
 from __future__ import annotations
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Json
 from gpulayer.cli.render import clean, counted, note, say, say_json
 
 
-def audit(*, json: bool = False, connection: Connection = LOCAL) -> int:
-    """Compare what runs on each host with what should; exit code 1 on any difference, or where a node cannot be asked.
+def audit(*, json: Json = False, connection: Connection = LOCAL) -> int:
+    """Compare the processes on every host with its assignments.
 
-    Parameters
-    ----------
-    json
-        One JSON document.
+    Exits with 1 if there is a difference or a node is unreachable.
     """
     found = connection.client().audit()
     differences, nodes = found["differences"], found["nodes"]

@@ -1,4 +1,4 @@
-"""gpulayer cluster status, rotate-keys."""
+"""gpulayer cluster status and rotate-keys."""
 
 from __future__ import annotations
 
@@ -6,23 +6,19 @@ from collections.abc import Mapping
 from typing import Any
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, clean, fitted_table, note, pairs, say, say_json, say_wrapped, utc
 from gpulayer.model.units import format_duration
 
-# Of the nodes without the log, which are all but seven: as many as fit a screen with the rest.
+# All but seven nodes have no log, so only a few are explained.
 OTHERS_MAX = 5
 NAMES_PER_VERSION_MAX = 10
 
 
-def cluster_status(*, json: bool = False, connection: Connection = LOCAL) -> None:
-    """Who leads, votes and stands by, how far each one's log is, and the gossip keys by their ids.
+def cluster_status(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Show the leader, the voters and standbys, their log positions, and the gossip keys.
 
-    Any node answers; without a leader, by its own copy of the log.
-
-    Parameters
-    ----------
-    json
-        One JSON document.
+    Without a leader, the node reports its own log replica.
     """
     found = connection.client().cluster()
     if json:
@@ -43,9 +39,9 @@ def cluster_status(*, json: bool = False, connection: Connection = LOCAL) -> Non
         first="",
     )
     if found["log_unknown"]:
-        say_wrapped(f"by this node's own copy of the log: {clean(found['log_unknown'])}", indent="  ", first="")
+        say_wrapped(f"from this node's log replica: {clean(found['log_unknown'])}", indent="  ", first="")
         if found["log"] is None:
-            say("it has none; gpulayer node list shows which nodes vote")
+            say("this node has no log; gpulayer node list --json shows the voters")
     if found["authority"] is not None:
         say(f"authority {found['authority']}")
     for group in found.get("versions", ()):  # a daemon of release 0.1.0 reports none
@@ -53,7 +49,7 @@ def cluster_status(*, json: bool = False, connection: Connection = LOCAL) -> Non
     if found["members"]:
         say()
         fitted_table(
-            ("NODE", "PART", "STATE", "LOG", "ANSWERED"), [_member(each) for each in found["members"]], names=("NODE",)
+            ("NODE", "ROLE", "STATE", "LOG", "LAST SEEN"), [_member(each) for each in found["members"]], names=("NODE",)
         )
     for name, text in list(found["others"].items())[:OTHERS_MAX]:
         say_wrapped(f"{name} has no log: {clean(text)}", indent="  ", first="")
@@ -61,7 +57,7 @@ def cluster_status(*, json: bool = False, connection: Connection = LOCAL) -> Non
         _say_disk(found["log"])
     if keys["ring"]:
         say()
-        rows = [Row((key["id"], "seals" if key["seals"] else _why_kept(keys), utc(key["installed_at_utc"])))
+        rows = [Row((key["id"], "active" if key["seals"] else _why_kept(keys), utc(key["installed_at_utc"])))
                 for key in keys["ring"]]  # fmt: skip
         fitted_table(("KEY", "STATE", "INSTALLED"), rows)
 
@@ -75,8 +71,8 @@ def _version_line(group: Mapping[str, Any]) -> str:
 
 
 def _member(found: Mapping[str, Any]) -> Row:
-    """A line of who has the log."""
-    log = f"{found['lag']} behind" if found["lag"] else "" if found["match"] is None else "all"
+    """Return the row for a voter or standby."""
+    log = f"{found['lag']} behind" if found["lag"] else "" if found["match"] is None else "current"
     silence = found["answered_seconds_ago"]
     answered = "" if silence is None else "now" if silence < 1 else f"{format_duration(round(silence))} ago"
     remark = [clean(found["remark"])] if found["remark"] else []
@@ -84,11 +80,11 @@ def _member(found: Mapping[str, Any]) -> Row:
 
 
 def _say_disk(log: Mapping[str, Any]) -> None:
-    """Of the node that has answered."""
+    """Describe the responding node's log and disk."""
     waits = log["waiting_write_seconds"]
-    disk = f"its disk took {log['last_write_seconds'] * 1000:.1f} ms for the last write"
+    disk = f"the last disk write took {log['last_write_seconds'] * 1000:.1f} ms"
     if waits >= 1:
-        disk = f"its disk has not answered for {format_duration(round(waits))}"
+        disk = f"a disk write has been pending for {format_duration(round(waits))}"
     say_wrapped(
         f"log of {log['node']}: {log['last_index']} entries, snapshot at {log['snapshot_index']}; {disk}",
         indent="  ",
@@ -97,24 +93,21 @@ def _say_disk(log: Mapping[str, Any]) -> None:
 
 
 def _why_kept(keys: dict[str, object]) -> str:
-    """Of a key that does not seal."""
-    return "waits until all have it" if keys["rotation"] == "installing" else "opens still"
+    """Describe a key that is not used for encryption."""
+    return "being distributed" if keys["rotation"] == "installing" else "decrypts only"
 
 
-def cluster_rotate_keys(*, json: bool = False, connection: Connection = LOCAL) -> None:
-    """Replace the key that gossip is sealed with. No node stops for it, and one that is away gets the new one later.
+def cluster_rotate_keys(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Replace the gossip encryption key without downtime.
 
-    Parameters
-    ----------
-    json
-        The keys, as one JSON document.
+    A node that is down gets the new key when it returns.
     """
     keys = connection.client().rotate_keys()
     if json:
         say_json(keys)
         return
-    newest = max(keys["ring"], key=lambda key: str(key["installed_at_utc"]))["id"]  # it may be in use by now
+    newest = max(keys["ring"], key=lambda key: str(key["installed_at_utc"]))["id"]  # it may already be in use
     note(
-        f"key {newest} is given to every node, and used once all that are alive have it; the old one opens for a day "
-        "more, or until the next rotation. gpulayer cluster status tells how far it is"
+        f"distributing key {newest}, which is used once all live nodes have it; the old key still decrypts for a "
+        "day, or until the next rotation. gpulayer cluster status shows the progress"
     )

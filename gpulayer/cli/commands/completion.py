@@ -1,4 +1,4 @@
-"""gpulayer completion: the script that lets a shell complete our commands and options. cyclopts writes it."""
+"""gpulayer completion. cyclopts generates the script."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ Shell = Literal["bash", "zsh", "fish"]
 
 
 def completion(shell: Shell | None = None, /, *, install: bool = False) -> None:
-    """Print the completion script for a shell, or install it for this user.
+    """Print a shell's completion script, or install it for this user.
 
     Parameters
     ----------
     shell
-        bash, zsh or fish; left out, the one that runs this.
+        The shell. Default: the current one.
     install
-        Put it where the shell looks for it, and say where.
+        Write the script where the shell finds it.
     """
     from cyclopts.completion.detect import ShellDetectionError, detect_shell
 
@@ -28,9 +28,9 @@ def completion(shell: Shell | None = None, /, *, install: bool = False) -> None:
         try:
             found = detect_shell()
         except ShellDetectionError:
-            raise InvalidRequest("cannot tell which shell this is", hint="write gpulayer completion bash") from None
+            raise InvalidRequest("cannot detect the current shell", hint="name it: gpulayer completion bash") from None
         if found not in ("bash", "zsh", "fish"):
-            raise InvalidRequest(f"no completion for {found}", hint="write gpulayer completion bash, zsh or fish")
+            raise InvalidRequest(f"no completion for {found}", hint="use gpulayer completion bash, zsh or fish")
         shell = found
     if not install:
         say(make_app().generate_completion(shell=shell))
@@ -42,4 +42,4 @@ def completion(shell: Shell | None = None, /, *, install: bool = False) -> None:
             f"cannot write the completion: {error.strerror} ({error.filename})",
             hint=f"print it instead: gpulayer completion {shell}",
         ) from error
-    note(f"installed {path}; it works in the next {shell} that is started")
+    note(f"installed {path}; it takes effect in new {shell} sessions")

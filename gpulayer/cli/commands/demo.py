@@ -1,10 +1,7 @@
-"""gpulayer demo: what the product is about, on this host, in seconds, with real parts.
+"""gpulayer demo: run a three-node cluster on this host and show its recovery from three failures.
 
-Three nodes in a temporary directory, which join by a token as hosts do; a real HTTP service with two replicas, requests
-counted all along; one replica killed with kill -9, restarted by its daemon on a new port; then the daemon of a node
-killed with kill -9, noticed by the others, its replica still serving, taken up again by the daemon that comes back; at
-last the daemon that leads is killed, and the next job is taken all the same.
-No process is left afterwards, also after Ctrl-C or a failure, and no file but the daemons' logs after a failure.
+The nodes join with a token and run an HTTP service under constant load. The demo kills a replica, then a node's daemon,
+then the leader. It leaves no process behind, even after Ctrl-C, and keeps the daemons' logs only after a failure.
 """
 
 from __future__ import annotations
@@ -36,20 +33,20 @@ from gpulayer.model.units import format_duration
 T = TypeVar("T")
 
 NODES = 3
-# A laptop that does much else shows the same, later.
+# Generous, so that the demo also works on a busy laptop.
 READY_SECONDS_MAX = 60.0
 NOTICE_SECONDS_MAX = 60.0
 RESTART_SECONDS_MAX = 60.0
 CANCEL_SECONDS_MAX = 60.0
 LEAVE_SECONDS_MAX = 15.0
-# Enough to see a gap of a tenth of a second, and nothing a laptop would notice.
+# Enough to detect a gap of 0.1 s.
 REQUESTS_PER_SECOND = 50
 REQUEST_SECONDS_MAX = 2.0
 CALM_SECONDS = 1.0
-"""How long requests are counted between two events."""
+"""How long requests are counted between two failures."""
 
 _SERVER = '''\
-"""The demo's service: answers with its replica's number and its pid."""
+"""The demo's service: responds with its replica index and pid."""
 import os
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -71,26 +68,25 @@ ThreadingHTTPServer(address, Handler).serve_forever()
 
 
 def demo() -> None:
-    """Run a service of two replicas on three nodes of its own, kill a replica, then a node's daemon, and watch; leaves
-    nothing behind.
+    """Run a three-node demo cluster on this host, and watch it recover from failures.
+
+    It kills a replica, a daemon and the leader while a service handles requests, and then cleans up.
     """
     gc.enable()
     begun = time.monotonic()
     with _sigterm_as_interrupt(), _temporary_directory() as directory, _Cluster(directory, begun) as cluster:
         _show(cluster)
         cluster.leave()
-    say_now(f"cleaned up; {format_duration(round(time.monotonic() - begun, 1))} in all")
+    say_now(f"cleaned up; {format_duration(round(time.monotonic() - begun, 1))} in total")
 
 
 def _show(cluster: _Cluster) -> None:
     tell, client = cluster.tell, cluster.nodes[-1].client
     names = ", ".join(node.name for node in cluster.nodes)
-    tell(f"{names} are one cluster, each in a directory of its own below {cluster.directory}")
+    tell(f"{names} form a cluster, with their data in {cluster.directory}")
     script = cluster.directory / "serve.py"
     script.write_text(_SERVER)
-    tell(
-        f"asked of {cluster.nodes[-1].name}: gpulayer submit --service --name demo --replicas 2 -- python {script.name}"
-    )
+    tell(f"on {cluster.nodes[-1].name}: gpulayer submit --service --name demo --replicas 2 -- python {script.name}")
     job = client.submit(service([sys.executable, str(script)], name="demo", replicas=2))
     job.endpoints(wait=READY_SECONDS_MAX)
     doomed, asked = _parts(cluster, job)
@@ -108,43 +104,43 @@ def _show(cluster: _Cluster) -> None:
         _kill_leader(cluster)
         time.sleep(CALM_SECONDS)
     tell(
-        f"requests: {traffic.answered} answered, {traffic.failed} failed (sent to the killed replica before it was "
-        "noticed)"
+        f"requests: {traffic.answered} succeeded, {traffic.failed} failed (sent to the killed replica before it "
+        "was unlisted)"
     )
     after = _when_ready(job)
     if after[1]["pid"] != before[1]["pid"] or after[0]["pid"] != first["pid"]:
-        raise GpulayerError("a replica was replaced although nothing was wrong with it", hint="report this")
+        raise GpulayerError("a healthy replica was replaced", hint="report this as a bug")
     tell("gpulayer job logs demo.0:")
     for line in job.logs(replica=0):
         say_now(f"         {line.text if line.kind == 'output' else '--- ' + line.text}")
     if not traffic.answered:
-        raise GpulayerError("no request was answered", hint="report this")
+        raise GpulayerError("no request succeeded", hint="report this as a bug")
     job.cancel(wait=CANCEL_SECONDS_MAX)
-    tell("gpulayer job cancel demo: every process of it is gone")
+    tell("gpulayer job cancel demo: all of its processes have ended")
     for node in cluster.nodes:
         _audit(node)
     tell("gpulayer audit: 0 differences")
 
 
 def _audit(node: _Node) -> None:
-    """A supervisor that was let go has its last steps to do."""
+    """Wait until the audit is clean. A released shim needs a moment to exit."""
     deadline = time.monotonic() + LEAVE_SECONDS_MAX
     while differences := node.client.audit()["differences"]:
         if time.monotonic() > deadline:
-            raise GpulayerError(f"audit of {node.name}: {differences[0]['text']}", hint="report this")
+            raise GpulayerError(f"audit of {node.name}: {differences[0]['text']}", hint="report this as a bug")
 
 
 def _when_ready(job: Job) -> list[Document]:
-    """Its replicas, by index."""
+    """Wait until the job is ready, and return its replicas."""
     for status in job.watch(READY_SECONDS_MAX):
         if is_all_ready(status):
             return list(status["replicas"])
-    raise GpulayerError("the service ended before it was ready", hint="report this")
+    raise GpulayerError("the service ended before it was ready", hint="report this as a bug")
 
 
 def _kill_replica(cluster: _Cluster, job: Job, victim: Document, traffic: _Traffic) -> Document:
     cluster.tell(
-        f"kill -9 {victim['pid']} (replica 0); {traffic.answered} requests answered so far, {traffic.failed} failed"
+        f"kill -9 {victim['pid']} (replica 0); {traffic.answered} requests succeeded so far, {traffic.failed} failed"
     )
     os.kill(victim["pid"], signal.SIGKILL)
     killed_at = time.monotonic()
@@ -157,8 +153,7 @@ def _kill_replica(cluster: _Cluster, job: Job, victim: Document, traffic: _Traff
 
 
 def _parts(cluster: _Cluster, job: Job) -> tuple[_Node, _Node]:
-    """The node whose daemon is killed: it has a replica and does not hold the log. And the one that is asked all along:
-    its daemon stays."""
+    """Choose the node whose daemon is killed, which has a replica and is not the first, and the node to query."""
     hosts = {replica["node"] for replica in job.status()["replicas"]}
     doomed = next(node for node in cluster.nodes[1:] if node.name in hosts)
     return doomed, next(node for node in cluster.nodes[1:] if node is not doomed)
@@ -166,39 +161,40 @@ def _parts(cluster: _Cluster, job: Job) -> tuple[_Node, _Node]:
 
 def _kill_daemon(cluster: _Cluster, job: Job, node: _Node, other: _Node, traffic: _Traffic) -> None:
     failed = traffic.failed
-    cluster.tell(f"kill -9 {node.process.pid} (the daemon of {node.name}); its replica goes on")
+    cluster.tell(f"kill -9 {node.process.pid} (the daemon of {node.name}); its replica keeps serving")
     node.process.kill()
     node.process.wait()
     killed_at = time.monotonic()
     _wait_for(lambda: _seen_by(other, node.name)["state"] == "unsupervised", f"{other.name} to notice")
     cluster.tell(
-        f"{other.name} says {time.monotonic() - killed_at:.2f}s after the kill: {node.name} is unsupervised "
-        "(its host answers, its daemon does not)"
+        f"{time.monotonic() - killed_at:.2f}s after the kill, {other.name} reports {node.name} as unsupervised "
+        "(its host is up, its daemon is down)"
     )
     time.sleep(CALM_SECONDS)
-    cluster.tell(f"requests failed meanwhile: {traffic.failed - failed}; gpulayer up on {node.name} again")
+    cluster.tell(f"requests failed meanwhile: {traffic.failed - failed}; restarting the daemon of {node.name}")
     node.start()
     node.wait_until_ready()
     _wait_for(lambda: _seen_by(other, node.name)["state"] == "alive", f"{node.name} to be alive again")
     _wait_for(lambda: job.status()["state"] == "running", "the service to be running")
-    cluster.tell(f"{node.name} is alive again and has taken up its replica, whose pid is the same")
+    cluster.tell(f"{node.name} is alive again and has adopted its replica, whose pid is unchanged")
 
 
 def _kill_leader(cluster: _Cluster) -> None:
-    """The next command works, whoever it is that dies."""
+    """Kill the leader, and show that the next submit succeeds."""
     votes = cluster.nodes[0].client
-    _wait_for(lambda: len(votes.cluster()["voters"]) == NODES, "all three to vote")
-    name = _wait_for(lambda: votes.cluster()["leader"], "one of them to lead")
+    _wait_for(lambda: len(votes.cluster()["voters"]) == NODES, "three voters")
+    name = _wait_for(lambda: votes.cluster()["leader"], "a leader")
     led = next(node for node in cluster.nodes if node.name == name)
     other = next(node for node in cluster.nodes if node is not led)
-    cluster.tell(f"kill -9 {led.process.pid} (the daemon of {led.name}, which leads the cluster)")
+    cluster.tell(f"kill -9 {led.process.pid} (the daemon of {led.name}, the leader)")
     led.process.kill()
     led.process.wait()
     killed_at = time.monotonic()
     other.client.submit(batch(["true"], name="next"))
     taken = time.monotonic() - killed_at
     cluster.tell(
-        f"{taken:.2f}s after the kill {other.name} has taken the next job; {other.client.cluster()['leader']} leads now"
+        f"failover: {taken:.2f}s after the kill, {other.name} accepted the next job; "
+        f"{other.client.cluster()['leader']} is the new leader"
     )
     led.start()
     led.wait_until_ready()
@@ -213,7 +209,9 @@ def _wait_for(what: Callable[[], T], told: str) -> T:
     deadline = time.monotonic() + NOTICE_SECONDS_MAX
     while not (found := what()):
         if time.monotonic() > deadline:
-            raise GpulayerError(f"waited {NOTICE_SECONDS_MAX:g} s in vain for {told}", hint="report this")
+            raise GpulayerError(
+                f"timed out after {NOTICE_SECONDS_MAX:g}s waiting for {told}", hint="report this as a bug"
+            )
         time.sleep(0.02)
     return found
 
@@ -226,13 +224,11 @@ def _restarted(job: Job, victim: Document) -> Document:
                 return replica
     except WaitTimeout:
         pass
-    raise GpulayerError(f"replica 0 was not ready again within {RESTART_SECONDS_MAX:g} s", hint="report this")
+    raise GpulayerError(f"replica 0 was not ready again within {RESTART_SECONDS_MAX:g}s", hint="report this as a bug")
 
 
 class _Traffic:
-    """Asks the ready endpoints in turn, and counts. The endpoints come from the daemon, as any client would have
-    them.
-    """
+    """Sends requests to the ready endpoints in turn, looking them up as any client would, and counts the results."""
 
     def __init__(self, job: Job) -> None:
         self.answered = 0
@@ -274,7 +270,7 @@ def _answers(endpoint: str) -> bool:
         connection.close()
 
 
-# --- what it needs, and takes away again --------------------------------------------------------------------------
+# --- the demo cluster ---------------------------------------------------------------------------------------------
 
 
 @contextmanager
@@ -307,7 +303,7 @@ def _temporary_directory() -> Iterator[Path]:
         with suppress(OSError):
             directory.rmdir()
         if keeps_logs and directory.exists():
-            say_now(f"the logs of its daemons are in {directory}")
+            say_now(f"the daemons' logs are in {directory}")
 
 
 class _Node:
@@ -317,7 +313,7 @@ class _Node:
         self.name = name
         self.data_dir = directory / name
         self.log = directory / f"{name}.log"
-        # An empty file: the host's own configuration and environment must not change what is shown.
+        # An empty file keeps the host's own configuration out of the demo.
         config = directory / "gpulayer.toml"
         config.touch()
         words = ("up", "--data-dir", str(self.data_dir), "--config", str(config), "--name", name)
@@ -337,7 +333,7 @@ class _Node:
                 stderr=log,
                 env=self._environment,
                 cwd="/",
-                # A session of its own: Ctrl-C is for us, and the daemon is asked to leave after it.
+                # A separate session keeps Ctrl-C from reaching the daemon, which is asked to leave instead.
                 start_new_session=True,
             )
 
@@ -346,9 +342,11 @@ class _Node:
         while not self.client.ready():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 last = self.log.read_text(errors="replace").strip().splitlines()[-5:]
-                how = "did not answer" if self.process.poll() is None else f"ended with code {self.process.returncode}"
-                words = " | ".join(last) or "it said nothing"
-                raise GpulayerError(f"the daemon of {self.name} {how}: {words}", hint="report this")
+                how = (
+                    "did not respond" if self.process.poll() is None else f"exited with code {self.process.returncode}"
+                )
+                words = " | ".join(last) or "its log is empty"
+                raise GpulayerError(f"the daemon of {self.name} {how}: {words}", hint="report this as a bug")
             time.sleep(0.02)
 
     def leave(self) -> None:
@@ -357,13 +355,14 @@ class _Node:
         try:
             code = self.process.wait(LEAVE_SECONDS_MAX)
         except subprocess.TimeoutExpired:
-            raise GpulayerError(f"{self.name} said good-bye, but did not end", hint="report this") from None
+            raise GpulayerError(
+                f"{self.name} left the cluster, but its daemon did not exit", hint="report this as a bug"
+            ) from None
         if code != 0:
-            raise GpulayerError(f"the daemon of {self.name} ended with code {code}", hint="report this")
+            raise GpulayerError(f"the daemon of {self.name} exited with code {code}", hint="report this as a bug")
 
     def end(self) -> None:
-        """After a failure, or Ctrl-C: ask first, then kill. Bounded from outside: a daemon that hangs must not hang
-        us."""
+        """Ask the daemon to leave, and kill it after a timeout. Used after a failure or Ctrl-C."""
         if self.process.poll() is None:
             asking = threading.Thread(target=self._leave_quietly, daemon=True)
             asking.start()
@@ -383,7 +382,7 @@ class _Node:
 
 
 class _Cluster:
-    """Three daemons whose end, and that of all they started, is certain when the block is left."""
+    """Three daemons. Leaving the block ends them and everything that they started."""
 
     def __init__(self, directory: Path, begun: float) -> None:
         self.directory = directory
@@ -404,9 +403,9 @@ class _Cluster:
     def _start(self) -> None:
         self.nodes.append(first := _Node(self.directory, "n1"))
         first.wait_until_ready()
-        self.tell("n1 runs: gpulayer up")
+        self.tell("n1 is running: gpulayer up")
         made = first.client.create_join_token(uses=NODES - 1, advertise="127.0.0.1")
-        self.tell(f"n1 makes a token for {NODES - 1} more: gpulayer token create --join --uses {NODES - 1}")
+        self.tell(f"n1 creates a token for {NODES - 1} more nodes: gpulayer token create --join --uses {NODES - 1}")
         for number in range(2, NODES + 1):
             self.nodes.append(_Node(self.directory, f"n{number}", "--join", made["seed"], token=made["token"]))
         for node in self.nodes[1:]:
@@ -421,14 +420,14 @@ class _Cluster:
         say_now(f"{time.monotonic() - self._begun:6.2f}s  {text}")
 
     def leave(self) -> None:
-        """The node with the log last; then nothing is left."""
+        """Let all nodes leave, the first one last."""
         for node in reversed(self.nodes):
             node.leave()
-        # A supervisor that was let go has its last steps to do.
+        # A released shim needs a moment to exit.
         _wait_for(lambda: not _processes_under(self.directory), "the last process to end")
 
     def _end(self) -> None:
-        """Whatever is left is only what was started below the directory."""
+        """End the daemons, then kill any remaining process that was started from the demo's directory."""
         for node in reversed(self.nodes):
             node.end()
         for pid in _processes_under(self.directory):
@@ -437,9 +436,7 @@ class _Cluster:
 
 
 def _processes_under(directory: Path) -> list[int]:
-    """Processes whose environment, command or working directory names the temporary directory, as all that the demo
-    starts do.
-    """
+    """Return the processes whose environment, command or working directory names the demo's directory."""
     mark = os.fsencode(directory)
     found = []
     for entry in os.listdir("/proc"):
@@ -449,7 +446,7 @@ def _processes_under(directory: Path) -> list[int]:
             text = b"".join(Path(f"/proc/{entry}/{name}").read_bytes() for name in ("environ", "cmdline"))
             text += os.fsencode(os.readlink(f"/proc/{entry}/cwd"))
         except OSError:
-            # Another user's, or gone.
+            # It belongs to another user, or has ended.
             continue
         if mark in text:
             found.append(int(entry))

@@ -1,4 +1,4 @@
-"""gpulayer login, logout: which cluster this user talks to from elsewhere, how it is known, and with which token."""
+"""gpulayer login and logout."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import sys
 
 from gpulayer.cli.known_nodes import endpoints_of
+from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, fitted_table, note, say_json
 from gpulayer.client import cluster_calls, logins
 from gpulayer.client.address import Secure, Trust, https_url, parse_url
@@ -27,53 +28,53 @@ def login(
     fingerprint: str | None = None,
     token_file: str | None = None,
     list: bool = False,
-    json: bool = False,
+    json: Json = False,
 ) -> None:
-    """Keep a cluster's CA and a token, so that commands on this host talk to it.
+    """Save a cluster's CA and a token, so that commands on this machine use that cluster.
 
-    The token is asked for, or comes from --token-file or $GPULAYER_TOKEN. Without --fingerprint you are asked whether
-    the CA is the right one.
+    The token comes from --token-file, $GPULAYER_TOKEN or a prompt. Without --fingerprint, you are asked to confirm the
+    CA.
 
     Parameters
     ----------
     url
-        Of any node: https://10.0.0.5:7450 (the port may be left out).
+        The URL of any node, such as https://10.0.0.5:7450. The port is optional.
     fingerprint
-        sha256:… of the cluster's CA, as `gpulayer cluster status` on a node shows it.
+        The CA's sha256:… fingerprint, as `gpulayer cluster status` shows it on a node.
     token_file
-        A file with the token in it; - reads it from stdin.
+        A file that holds the token, or - for stdin.
     list
-        Show the clusters that you are logged in to.
-    json
-        With --list: one JSON document, without the tokens.
+        List the saved logins, without their tokens. Only this form uses --json.
     """
     if list:
         _list_logins(json)
         return
     if url is None:
-        raise InvalidRequest("log in where?", hint="gpulayer login https://HOST:7450; --list shows what there is")
+        raise InvalidRequest(
+            "no URL was given", hint="use gpulayer login https://HOST:7450; --list shows the saved logins"
+        )
     address = _address(url)
     known = _known(address)
     ca_pem = _confirmed_ca(address, fingerprint, known)
     trust = Trust(cluster="", ca_pem=ca_pem, token=_token(token_file))
     made = _tried(address, trust)
     save(made, os.environ)
-    note(f"logged in to cluster {made.cluster} at {address}; commands here ask it where no daemon of your own runs")
+    note(f"logged in to cluster {made.cluster} at {address}; commands use it unless you run a local daemon")
 
 
 def logout(url: str, /) -> None:
-    """Forget a cluster's CA and token. The token itself stays good: `gpulayer token revoke` ends it.
+    """Remove a saved login. The token stays valid until `gpulayer token revoke`.
 
     Parameters
     ----------
     url
-        Of any node of it that is known, or the cluster's id.
+        The URL of any known node, or the cluster's id.
     """
     known = read_logins(os.environ)
     found = [each for each in known if each.cluster == url]
     found = found or [each for each in known if _address(url).endpoints[0] in each.endpoints]
     if not found:
-        raise NotFound(f"you are not logged in to {url}", hint="gpulayer login --list shows what there is")
+        raise NotFound(f"you are not logged in to {url}", hint="gpulayer login --list shows the saved logins")
     for each in found:
         forget(each, os.environ)
         note(f"logged out of cluster {each.cluster}")
@@ -101,7 +102,7 @@ def _address(url: str) -> Secure:
         address = parse_url(url)
         if not isinstance(address, Secure):
             raise InvalidRequest(
-                f"url: {url} needs no login", hint="it is on this host; say it with --url, and --token for http"
+                f"url: {url} needs no login", hint="it is on this host; pass it with --url, and add --token for http"
             )
         return address
     return Secure((split_host_port(url, API_PORT, "url"),))
@@ -112,7 +113,7 @@ def _known(address: Secure) -> Login | None:
 
 
 def _confirmed_ca(address: Secure, wanted: str | None, known: Login | None) -> str:
-    """The CA, once it is certain that it is the right one."""
+    """Fetch the CA, and return it once a fingerprint, an earlier login or the user has confirmed it."""
     said = _checked_fingerprint(wanted) if wanted is not None else ""
     ca_pem = fetch_ca(address)
     found = logins.fingerprint(ca_pem)
@@ -120,19 +121,23 @@ def _confirmed_ca(address: Secure, wanted: str | None, known: Login | None) -> s
         if said != found:
             raise PermissionDenied(
                 f"the CA at {address} is {found}, not {said}",
-                hint="is it another cluster? If not, somebody is in between: do not log in",
+                hint="check the URL; if it is the right cluster, the connection is being intercepted",
                 code="wrong_authority",
             )
         return ca_pem
     if known is not None and logins.fingerprint(known.ca_pem) != found:
         raise PermissionDenied(
             f"the CA at {address} has changed: it was {logins.fingerprint(known.ca_pem)} and is {found}",
-            hint=f"somebody may be in between; if the cluster was made anew, gpulayer logout {known.cluster} first",
+            hint=(
+                "the connection may be intercepted; if the cluster was recreated, run gpulayer logout "
+                f"{known.cluster} first"
+            ),
             code="wrong_authority",
         )
     if known is None and not _asked(address, found):
         raise PermissionDenied(
-            f"the CA at {address} was not confirmed", hint="gpulayer cluster status, on a node, shows the right one"
+            f"the CA at {address} was not confirmed",
+            hint="gpulayer cluster status on a node shows the right fingerprint",
         )
     return ca_pem
 
@@ -141,7 +146,7 @@ def _checked_fingerprint(text: str) -> str:
     match = _FINGERPRINT.fullmatch(text.strip().lower().replace("sha256:", "", 1).replace(":", ""))
     if match is None:
         raise InvalidRequest(
-            f"fingerprint: {text!r:.100} is none", hint="write sha256: and 64 hexadecimal digits, as the node shows it"
+            f"fingerprint: {text!r:.100} is malformed", hint="use sha256: followed by 64 hexadecimal digits"
         )
     return f"sha256:{match[1]}"
 
@@ -149,13 +154,11 @@ def _checked_fingerprint(text: str) -> str:
 def _asked(address: Secure, found: str) -> bool:
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise InvalidRequest(
-            f"there is no terminal to ask whether {found} is the CA of your cluster",
+            f"cannot confirm the CA {found} without a terminal",
             hint=f"compare it with gpulayer cluster status on a node, then add --fingerprint {found}",
         )
-    print(
-        f"The CA at {address} is\n  {found}\nIs that the one gpulayer cluster status shows on a node?", file=sys.stderr
-    )
-    print("Type yes to go on: ", end="", file=sys.stderr, flush=True)
+    print(f"The CA at {address} is\n  {found}\nDoes gpulayer cluster status on a node show the same?", file=sys.stderr)
+    print("Type yes to continue: ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("yes", "y")
 
 
@@ -169,7 +172,7 @@ def _token(path: str | None) -> str:
 
         return getpass("Token (not shown): ").strip()
     raise InvalidRequest(
-        "a token is needed", hint="--token-file FILE or GPULAYER_TOKEN; gpulayer token create, on a node, makes one"
+        "a token is needed", hint="use --token-file FILE or GPULAYER_TOKEN; gpulayer token create on a node issues one"
     )
 
 
@@ -182,24 +185,24 @@ def _token_in(path: str) -> str:
     except (OSError, ValueError) as error:
         why = (error.strerror if isinstance(error, OSError) else None) or "it is not text"
         raise InvalidRequest(
-            f"token-file: cannot read {path}: {why}", hint="name a file with the token in it"
+            f"token-file: cannot read {path}: {why}", hint="name a file that holds the token"
         ) from error
 
 
 def _tried(address: Secure, trust: Trust) -> Login:
-    """What is to be kept: the CA has issued the node's certificate, and the token is good."""
+    """Verify the node's certificate and the token with a request, and return the login to save."""
     if not trust.token:
-        raise InvalidRequest("the token is empty", hint="gpulayer token create, on a node, makes one")
+        raise InvalidRequest("the token is empty", hint="gpulayer token create on a node issues one")
     if trust.token.startswith("gpj_"):
         raise InvalidRequest(
-            "this is a token for hosts that join, not one of the API",
-            hint="gpulayer token create --role submit, on a node, makes one",
+            "this is a join token, not an API token",
+            hint="gpulayer token create --role submit on a node issues one",
         )
     transport = Transport(Secure(address.endpoints, (trust,)), None)
     status = transport.call(cluster_calls.status(transport))
     cluster = status.get("cluster_id")
     if not isinstance(cluster, str):
-        raise GpulayerError(f"what answers at {address} is not a gpulayer daemon", hint="check the URL")
+        raise GpulayerError(f"the server at {address} is not a gpulayer daemon", hint="check the URL")
     nodes = transport.call(cluster_calls.nodes(transport))
     endpoints = dict.fromkeys((*address.endpoints, *endpoints_of(nodes)))
     return Login(cluster=cluster, endpoints=tuple(endpoints), ca_pem=trust.ca_pem, token=trust.token)

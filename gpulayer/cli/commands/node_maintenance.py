@@ -1,4 +1,4 @@
-"""gpulayer node cordon, uncordon, block, unblock, drain, remove."""
+"""gpulayer node cordon, uncordon, block, unblock, drain and remove."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
-from gpulayer.cli.commands.recovery import ask_first
+from gpulayer.cli.commands.recovery import confirm
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.render import clean, counted, note, reason_sentence, say, say_json
 from gpulayer.client.stream import OUTAGE_REPORTED_AFTER_SECONDS, RECONNECT_SECONDS_MAX
 from gpulayer.client.sync import Client
@@ -17,39 +18,23 @@ from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.node import BLOCK_SECONDS_MAX
 from gpulayer.model.units import format_duration, format_moment, parse_duration
 
-LOOKS_SECONDS = 0.5
+POLL_SECONDS = 0.5
 
 
-def node_cordon(node: str, /, *, json: bool = False, connection: Connection = LOCAL) -> None:
-    """Place nothing new on a node. What is there stays; gpulayer node uncordon ends it.
-
-    Parameters
-    ----------
-    node
-        A name, an id, or an unambiguous beginning of one.
-    json
-        One JSON document.
-    """
+def node_cordon(node: NodeName, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Stop placing new replicas on a node, until gpulayer node uncordon. Running replicas stay."""
     done = connection.client().cordon(node)
-    say_json(done) if json else say(f"{done['name']}: nothing new is placed on it")
+    say_json(done) if json else say(f"{done['name']}: cordoned; no new replicas are placed on it")
 
 
-def node_uncordon(node: str, /, *, json: bool = False, connection: Connection = LOCAL) -> None:
-    """Place on a node again, and end its drain: what has not moved yet stays.
-
-    Parameters
-    ----------
-    node
-        A name, an id, or an unambiguous beginning of one.
-    json
-        One JSON document.
-    """
+def node_uncordon(node: NodeName, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Allow placement on a node again, and end its drain. Replicas that have not moved yet stay."""
     done = connection.client().uncordon(node)
     if json:
         say_json(done)
     else:
         blocked = _blocks_of(done, None)
-        say(f"{done['name']}: {blocked[0]['text'] if blocked else 'it is placed on again'}")
+        say(f"{done['name']}: {blocked[0]['text'] if blocked else 'uncordoned; it accepts new replicas'}")
 
 
 def node_block(
@@ -59,29 +44,27 @@ def node_block(
     gpu: str | None = None,
     lasts: Annotated[str, Parameter(name="--for")] = "24h",
     reason: str = "",
-    json: bool = False,
+    json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Place nothing new on a node, or on one GPU of it, for a time. What runs there stays.
+    """Temporarily exclude a node or one of its GPUs from placement. Running replicas stay.
 
     Parameters
     ----------
     node
-        A name, an id, or an unambiguous beginning of one; or JOB.N, the node on which that replica runs or ran last.
+        A node's name, id or unique prefix; or JOB.N for the node on which that replica runs or last ran.
     gpu
-        Only this GPU of it, as gpulayer node status names it, or its UUID, or the beginning of one of these.
+        Block only this GPU: its name in gpulayer node status, its UUID, or a prefix of either.
     lasts
-        How long, e.g. 15m or 7d; 30d at most.
+        The duration, such as 15m or 7d, up to 30d. Default: 24h.
     reason
-        What others are to know, and see wherever something waits for it.
-    json
-        One JSON document.
+        A note that is shown wherever the block keeps a job waiting.
     """
     seconds = parse_duration(lasts, "--for")
     if not 1.0 <= seconds <= BLOCK_SECONDS_MAX:
         raise InvalidRequest(
             f"--for: {lasts} is not between 1s and {format_duration(BLOCK_SECONDS_MAX)}",
-            hint="gpulayer node cordon lasts until it is taken back",
+            hint="gpulayer node cordon has no time limit",
         )
     done = connection.client().block(node, gpu=gpu, lasts_seconds=seconds, reason=reason)
     if json:
@@ -91,57 +74,52 @@ def node_block(
         say(f"{done['name']}{' ' + block['gpu'] if block['gpu'] else ''}: {clean(block['text'])}")
 
 
-def node_unblock(node: str, /, *, gpu: str | None = None, json: bool = False, connection: Connection = LOCAL) -> None:
-    """Place on a node again before its block is over: on it and all of its GPUs.
+def node_unblock(
+    node: NodeName, /, *, gpu: str | None = None, json: Json = False, connection: Connection = LOCAL
+) -> None:
+    """End the blocks of a node and all of its GPUs early.
 
     Parameters
     ----------
-    node
-        A name, an id, or an unambiguous beginning of one.
     gpu
-        Only this GPU of it, as gpulayer node status names it, or its UUID, or the beginning of one of these.
-    json
-        One JSON document.
+        Unblock only this GPU: its name in gpulayer node status, its UUID, or a prefix of either.
     """
     done = connection.client().unblock(node, gpu=gpu)
     if json:
         say_json(done)
         return
     left = [f"{block['gpu'] or 'the node'} is {clean(block['text'])}" for block in done["blocks"]]
-    left += [f"it is {mark}" for mark in done["marks"] if mark != "blocked"]
+    left += [f"it is still {mark}" for mark in done["marks"] if mark != "blocked"]
     what = gpu or "it"
     say(f"{done['name']}: {what} is not blocked any more" + (f"; {'; '.join(left)}" if left else ""))
 
 
 def _blocks_of(state: Mapping[str, Any], gpu: str | None) -> list[Mapping[str, Any]]:
-    """Of the node itself, or of this GPU."""
+    """Return the blocks of one GPU, or of the node itself if `gpu` is None."""
     return [each for each in state["blocks"] if each["gpu"] == gpu]
 
 
 def node_drain(
-    node: str,
+    node: NodeName,
     /,
     *,
     deadline: str | None = None,
     wait: bool = False,
-    json: bool = False,
+    json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Take everything off a node: each service is ready elsewhere before it is stopped there; a batch runs to its end.
+    """Move all replicas off a node, and keep it empty until gpulayer node uncordon.
 
-    What has no other place stays, and it is said what it waits for. The node stays empty until gpulayer node uncordon.
+    Each service replica is ready elsewhere before it is stopped here. Batch jobs run to their end. A replica that fits
+    nowhere else stays, and the output shows what it waits for.
 
     Parameters
     ----------
-    node
-        A name, an id, or an unambiguous beginning of one.
     deadline
-        After this long, e.g. 15m or 0s, what is still there is stopped, and waits for a place, where a batch begins
-        anew (default: it stays, or as an earlier drain has said).
+        After this long, such as 15m or 0s, stop the remaining replicas and queue them; a batch then starts over.
+        Default: an earlier drain's deadline, or none.
     wait
-        Return when nothing of it runs there any more.
-    json
-        One JSON document: what is left there.
+        Return only when the node is empty.
     """
     client = connection.client()
     seconds = parse_duration(deadline, "deadline") if deadline is not None else None
@@ -151,45 +129,43 @@ def node_drain(
     if json:
         say_json(state)
     elif state["left"]:
-        say(f"{state['name']}: {counted(len(state['left']), 'replica')} left there")
+        say(f"{state['name']}: {counted(len(state['left']), 'replica')} remaining")
         for line in why_left(state):
             say(f"  {line}")
     else:
-        say(f"{state['name']}: nothing is left there")
+        say(f"{state['name']}: drained; no replicas remain")
 
 
 def node_remove(
-    node: str,
+    node: NodeName,
     /,
     *,
     abandon_replicas: bool = False,
     yes: bool = False,
-    json: bool = False,
+    json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Forget a node that is gone for good. One that is there leaves by itself: gpulayer leave.
+    """Remove a node that is permanently gone. On a node that is up, use gpulayer leave.
 
     Parameters
     ----------
-    node
-        A name, an id, or an unambiguous beginning of one.
     abandon_replicas
-        Nothing of it runs any more, though its host is up: it was set up anew. What it had counts as lost, and is
-        placed again or ends. What runs there all the same is ended by nobody, and may run twice.
+        Treat its replicas as lost even though its host is up, for example after a reinstall. Any that still run there
+        are never stopped, and may run twice.
     yes
-        Do not ask.
-    json
-        One JSON document.
+        Do not ask for confirmation.
     """
     client = connection.client()
     if abandon_replicas and not yes:
         left = client.drained(node)["left"]
         names = [f"{each['name']}.{each['replica']}" for each in left]
         if names:
-            note(f"given up with {node}: " + ", ".join(names[:5]) + (f" and {len(names) - 5} more" * (len(names) > 5)))
-        ask_first(f"what {node} had counts as lost; if it runs there still nobody ends it, and it may run twice")
+            note(f"abandoning on {node}: " + ", ".join(names[:5]) + (f" and {len(names) - 5} more" * (len(names) > 5)))
+        confirm(
+            f"the replicas of {node} will count as lost; any that still run there are never stopped, and may run twice"
+        )
     done = client.remove_node(node, abandon_replicas=abandon_replicas)
-    say_json(done) if json else say(f"{done['name']}: it is no longer of the cluster")
+    say_json(done) if json else say(f"{done['name']}: removed from the cluster")
 
 
 def _wait_until_empty(client: Client, state: Mapping[str, Any]) -> dict[str, Any]:
@@ -198,14 +174,18 @@ def _wait_until_empty(client: Client, state: Mapping[str, Any]) -> dict[str, Any
         lines = why_left(state)
         if lines != told:
             told = lines
-            note(f"{counted(len(lines), 'replica')} left: " + "; ".join(lines[:5]) + (" …" if len(lines) > 5 else ""))
-        time.sleep(LOOKS_SECONDS)
-        state = _look_again(client, state["id"])
+            note(
+                f"{counted(len(lines), 'replica')} remaining: "
+                + "; ".join(lines[:5])
+                + (" …" if len(lines) > 5 else "")
+            )
+        time.sleep(POLL_SECONDS)
+        state = _poll_drain(client, state["id"])
     return dict(state)
 
 
-def _look_again(client: Client, node: str) -> Mapping[str, Any]:
-    """Also through an election or a restart of the daemon that is asked: a drain may take hours."""
+def _poll_drain(client: Client, node: str) -> Mapping[str, Any]:
+    """Poll the drain, retrying through an election or a daemon restart, because a drain may take hours."""
     lost_at = time.monotonic()
     is_told = False
     while True:
@@ -216,14 +196,14 @@ def _look_again(client: Client, node: str) -> Mapping[str, Any]:
                 raise
             if not is_told and time.monotonic() - lost_at > OUTAGE_REPORTED_AFTER_SECONDS:
                 is_told = True
-                note(f"{clean(error.message)}; waiting for it to be over (the drain goes on; Ctrl-C leaves it)")
-            time.sleep(LOOKS_SECONDS)
+                note(f"{clean(error.message)}; retrying (the drain continues; Ctrl-C stops waiting)")
+            time.sleep(POLL_SECONDS)
         else:
             return state
 
 
 def why_left(state: Mapping[str, Any]) -> list[str]:
-    """For each replica that is there still what becomes of it: `web.0 has no other place: 0 of 1 GPU free on n2`."""
+    """Describe each remaining replica: `web.0 fits nowhere else: 0 of 1 GPU free on n2`."""
     by_utc = state["stops_at_utc"]
     until = format_moment(by_utc, seen_from_utc=time.time()) if by_utc is not None else ""
     return [f"{left['name']}.{left['replica']} {_why_left(left, until)}" for left in state["left"]]
@@ -232,13 +212,13 @@ def why_left(state: Mapping[str, Any]) -> list[str]:
 def _why_left(left: Mapping[str, Any], until: str) -> str:
     waits_for = left["waits_for"]
     if left["stopping"]:
-        return "is being stopped"
+        return "is stopping"
     if waits_for is not None and waits_for["code"] == "queued":
-        return reason_sentence(waits_for)  # it has a place
+        return reason_sentence(waits_for)  # its replacement has been placed
     if waits_for is not None:
-        return f"has no other place: {reason_sentence(waits_for)}"
+        return f"fits nowhere else: {reason_sentence(waits_for)}"
     if left["kind"] == "service":
-        return "is on its way"
+        return "is moving"
     if not until:
         return "runs to its end"
-    return f"runs to its end, or until {until}: then it is stopped, and begins anew, elsewhere or later"
+    return f"runs to its end or until {until}, when it is stopped and queued to start over"

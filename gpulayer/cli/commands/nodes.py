@@ -1,4 +1,4 @@
-"""gpulayer node list, status: who is there, by the word of the node that is asked."""
+"""gpulayer node list and status, and the node tables that `gpulayer status` shares."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.known_nodes import refresh
+from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.render import (
     Row,
     clean,
@@ -24,23 +25,18 @@ from gpulayer.model.units import format_duration, format_size
 
 NODE_HEADERS = ("NODE", "STATE", "ADDRESS", "CPUS FREE", "MEMORY FREE", "GPUS FREE")
 
-# Of a node that is alive; both last some hundred milliseconds.
-_NOT_SAID = {
-    "none": "it is joining: what it has and runs is not known here yet",
-    "earlier": "it has restarted: what is shown is what it said before",
+# Notes for an alive node whose record has not arrived. Both states last a fraction of a second.
+_PENDING_RECORD_NOTES = {
+    "none": "joining: its capacity and replicas are not known yet",
+    "earlier": "restarted: this is its report from before the restart",
 }
 
 
-def node_list(*, json: bool = False, connection: Connection = LOCAL) -> None:
-    """The nodes of the cluster: alive or since when not, GPUs free and all, and what is wrong with them.
+def node_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """List the nodes with their state, free capacity and problems.
 
-    Any node answers, by what it knows itself, also while nobody leads. VERSION is the node's gpulayer version and,
-    after the slash, the feature level that it supports.
-
-    Parameters
-    ----------
-    json
-        One JSON document: an array of objects.
+    Any node responds from its own view, even without a leader. A node that accepts no new replicas shows - as its free
+    capacity. VERSION is the gpulayer version and, after the slash, the feature level that it supports.
     """
     found = connection.client().nodes()
     refresh(connection, found)
@@ -60,16 +56,8 @@ def _version_cell(node: Mapping[str, Any]) -> str:
     return version if level is None else f"{version}/{level}"
 
 
-def node_status(node: str, /, *, json: bool = False, connection: Connection = LOCAL) -> None:
-    """All that is known of one node: how it is seen, what it has, who holds what of it, and what runs there.
-
-    Parameters
-    ----------
-    node
-        A name, an id, or an unambiguous beginning of one.
-    json
-        One JSON document.
-    """
+def node_status(node: NodeName, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Show one node's state, capacity, GPUs and replicas."""
     found = connection.client().node(node)
     if json:
         say_json(found)
@@ -135,7 +123,7 @@ def _replica_row(replica: Mapping[str, Any]) -> Row:
     )
 
 
-# --- what status shows too --------------------------------------------------------------------------------------------
+# --- shared with `gpulayer status` ------------------------------------------------------------------------------------
 
 
 def node_cells(node: Mapping[str, Any]) -> tuple[object, ...]:
@@ -145,10 +133,15 @@ def node_cells(node: Mapping[str, Any]) -> tuple[object, ...]:
         node["name"],
         _state_and_marks(node),
         node["address"] or "-",
-        f"{node['cpus_free']:g}/{node['cpus']:g}",
-        f"{format_size(node['memory_free_mib'])}/{format_size(node['memory_mib'])}",
-        f"{free:g}/{len(gpus)}" if gpus else "-",
+        free_of(node, f"{node['cpus_free']:g}", f"{node['cpus']:g}"),
+        free_of(node, format_size(node["memory_free_mib"]), format_size(node["memory_mib"])),
+        free_of(node, f"{free:g}", len(gpus)) if gpus else "-",
     )
+
+
+def free_of(node: Mapping[str, Any], free: object, total: object) -> str:
+    """Format `free/total`. A node that accepts no new replicas shows `-/total`, because 0 would make it look full."""
+    return f"{'-' if node['marks'] else free}/{total}"
 
 
 def _state_and_marks(node: Mapping[str, Any]) -> str:
@@ -156,17 +149,17 @@ def _state_and_marks(node: Mapping[str, Any]) -> str:
 
 
 def state_of(node: Mapping[str, Any]) -> str:
-    """`alive`, or `silent 42s`: how long it has not been heard."""
+    """Return `alive`, or the state with the time since the node was last seen: `silent 42s`."""
     if node["state"] == "alive":
         return "alive"
     return f"{node['state']} {format_duration(max(1, round(node['age_seconds'])))}"
 
 
 def troubles(node: Mapping[str, Any]) -> list[str]:
-    """What is wrong with it, in a sentence each."""
+    """Describe each of the node's problems."""
     found = [str(node["reason"])] if node["reason"] else []
     if node["record"] != "current" and node["state"] == "alive" and not node["is_self"]:
-        found.append(_NOT_SAID[node["record"]])
+        found.append(_PENDING_RECORD_NOTES[node["record"]])
     found += [
         f"{device['index'] if device['index'] is not None else device['uuid']} ({device['model']}) is unhealthy: "
         f"{device['unhealthy']}"
@@ -176,7 +169,7 @@ def troubles(node: Mapping[str, Any]) -> list[str]:
     found += [
         block["text"] if block["gpu"] is None else f"{block['gpu']} is {block['text']}" for block in node["blocks"]
     ]
-    # A node without a GPU need not excuse itself.
+    # Detection notes are irrelevant on a node without GPUs.
     found += node["undetected"] if node["gpu_detect"] == "error" else []
     return found
 
@@ -196,11 +189,11 @@ def say_devices(nodes: Iterable[Mapping[str, Any]]) -> None:
 def _device_rows(node: Mapping[str, Any]) -> list[Row]:
     gpus = gpus_of(node)
     names = short_names(gpus, node["id"])
-    return [_device_row(node["name"], names[device["uuid"]], device) for device in gpus]
+    return [_device_row(node, names[device["uuid"]], device) for device in gpus]
 
 
-def _device_row(node: str, name: str, device: Mapping[str, Any]) -> Row:
-    """What is wrong with it is said in its row, and why under it."""
+def _device_row(node: Mapping[str, Any], name: str, device: Mapping[str, Any]) -> Row:
+    """Return a GPU's row, with the details of any problem as notes."""
     held = [
         f"{holder['name']}.{holder['replica']}" + ("" if holder["share"] == 1 else f" {holder['share']:g}")
         for holder in device["held_by"]
@@ -210,12 +203,14 @@ def _device_row(node: str, name: str, device: Mapping[str, Any]) -> Row:
     held[:0] = ["unhealthy"] if device["unhealthy"] else []
     notes = [f"unhealthy: {device['unhealthy']}"] if device["unhealthy"] else []
     notes += [f"used by others: {device['foreign']}"] if device["foreign"] else []
-    free = f"{device['share_free']:g}"
-    return Row((node, name, device["model"], format_size(device["memory_mib"]), free, ", ".join(held) or "-"), notes)
+    free = "-" if node["marks"] or device["blocked"] else f"{device['share_free']:g}"
+    return Row(
+        (node["name"], name, device["model"], format_size(device["memory_mib"]), free, ", ".join(held) or "-"), notes
+    )
 
 
 def away_sentences(away: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Of nodes that are not alive, one each."""
+    """Describe each node that is not alive."""
     return [
         f"{node['name']} is {clean(state_of(node))}"
         + (f", with {counted(node['gpus'], 'GPU')}" if node["gpus"] else "")

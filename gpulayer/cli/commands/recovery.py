@@ -1,4 +1,4 @@
-"""gpulayer cluster recover, backup, restore: for the day on which most of the voters are gone, or all."""
+"""gpulayer cluster recover, backup and restore."""
 
 from __future__ import annotations
 
@@ -13,23 +13,22 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Json
 from gpulayer.cli.render import clean, counted, note, say_json, utc
 from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
 
 
-def cluster_recover(*, yes: bool = False, json: bool = False, connection: Connection = LOCAL) -> None:
-    """Go on with this node's copy of the log, when most of the voters are gone for good.
+def cluster_recover(*, yes: bool = False, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Continue from this node's log after quorum is permanently lost.
 
-    Says first what is lost with it, and asks. Refused while anybody leads, or a node that answers has more of the log.
-    Voters that come back later give up their own copies. Works on a stopped daemon's data directory too, also on a copy
-    of one that is gone for good.
+    The command shows what would be lost and asks for confirmation. It is refused while there is a leader, or while a
+    reachable node has a longer log. Voters that return later discard their own logs. It also works on a stopped
+    daemon's data directory, or on a copy of one.
 
     Parameters
     ----------
     yes
-        Do not ask.
-    json
-        One JSON document.
+        Do not ask for confirmation.
     """
     try:
         client = connection.client()
@@ -39,36 +38,36 @@ def cluster_recover(*, yes: bool = False, json: bool = False, connection: Connec
         return
     if not yes:
         _say_plan(plan)
-        ask_first("it goes on alone, and what only the missing ones have is lost")
+        confirm("this node becomes the only voter, and entries that only the missing nodes have are lost")
     found = client.recover(confirmed=True)
     if json:
         say_json(found)
     else:
-        note(f"{found['node']} leads the cluster, in generation {found['generation']}; others get its log as they come")
+        note(
+            f"{found['node']} is the leader, in generation {found['generation']}; other nodes get its log as they "
+            "return"
+        )
 
 
 def _say_plan(plan: Mapping[str, Any]) -> None:
-    note(
-        f"{plan['node']} has the log up to entry {plan['last_index']}; the last change in it is of "
-        f"{utc(plan['last_change_utc'])}"
-    )
+    note(f"the log of {plan['node']} ends at entry {plan['last_index']}, written at {utc(plan['last_change_utc'])}")
     for name, why in plan["missing"].items():
         note(f"missing: {name}: {clean(why)}")
     if plan["giving_up"]:
-        note(f"give up their own copy: {', '.join(plan['giving_up'])}")
+        note(f"will discard their logs: {', '.join(plan['giving_up'])}")
 
 
-def ask_first(what: str) -> None:
-    """Of a person who is there; `what` will be so afterwards."""
+def confirm(what: str) -> None:
+    """Ask for confirmation on the terminal. `what` states the consequence."""
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        raise InvalidRequest(f"nobody can be asked here: {what}", hint="add --yes to do it")
-    print(f"{what[0].upper()}{what[1:]}. Type yes to go on: ", end="", file=sys.stderr, flush=True)
+        raise InvalidRequest(f"cannot ask for confirmation without a terminal: {what}", hint="add --yes to confirm")
+    print(f"{what[0].upper()}{what[1:]}. Type yes to continue: ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("yes", "y"):
-        raise InvalidRequest("not confirmed: nothing was done", hint="type yes, or add --yes")
+        raise InvalidRequest("not confirmed; nothing was changed", hint="type yes, or add --yes")
 
 
 def _stopped(connection: Connection, error: Unreachable) -> Path:
-    """The data directory of the daemon that would have answered, where it does not run."""
+    """Return the data directory of the local daemon if it is stopped. Otherwise raise `error`."""
     from gpulayer.client.address import UnixSocket
     from gpulayer.client.discovery import find_address
 
@@ -85,35 +84,39 @@ def _recover_stopped(path: Path, *, is_confirmed: bool, as_json: bool) -> None:
     from gpulayer.node.raft.offline_recovery import look_at_stopped, recover_stopped
     from gpulayer.runtime.observe.logging_setup import configure_logs
 
-    configure_logs("auto", least=logging.ERROR)  # what a daemon would log is told here in other words
+    configure_logs("auto", least=logging.ERROR)  # this command reports the progress itself
     if not is_confirmed:
         found = look_at_stopped(path)
         note(
-            f"the daemon of {path} does not run, so no other node can be asked how much of the log it has; this one "
-            f"ends at entry {found.state.index}, of {utc(found.state.time_utc)}"
+            f"the daemon of {path} is not running, so its log cannot be compared with those of other nodes; it "
+            f"ends at entry {found.state.index}, written at {utc(found.state.time_utc)}"
         )
-        ask_first("its next start leads alone, and what only others have is lost")
+        confirm("this node will start as the only voter, and entries that only other nodes have are lost")
     found = recover_stopped(path)
     if as_json:
         say_json({"node": found.name, "index": found.state.index, "generation": found.state.generation})
     else:
-        note(f"done: gpulayer up with this data directory leads the cluster, in generation {found.state.generation}")
+        note(
+            "recovered: gpulayer up on this data directory will lead the cluster, in generation "
+            f"{found.state.generation}"
+        )
 
 
 def cluster_backup(
     file: Annotated[str, Parameter(allow_leading_hyphen=True)], /, *, connection: Connection = LOCAL
 ) -> None:
-    """Write all that is agreed into a file: jobs, nodes, tokens, keys. Not what runs, and not what it has written.
+    """Back up the cluster state to a file: jobs, nodes, tokens and keys.
 
-    It has the secrets of the cluster and of its jobs: keep it like a private key.
+    Sandboxes and logs are not included. The file contains the secrets of the cluster and its jobs, so protect it like a
+    private key.
 
     Parameters
     ----------
     file
-        To be made, readable by you alone; - writes to stdout.
+        The file to create, readable only by you; or - for stdout.
     """
     if file.startswith("-") and file != "-":
-        raise InvalidRequest(f"unknown option {file}", hint=f"a file of that name is ./{file}; - is stdout")
+        raise InvalidRequest(f"unknown option {file}", hint=f"use ./{file} for a file of that name, or - for stdout")
     found = connection.client().backup()
     content = json_format.dumps(found).encode() + b"\n"
     if file == "-":
@@ -123,32 +126,34 @@ def cluster_backup(
     from gpulayer.runtime.storage.data_dir import atomic_write
 
     if os.path.lexists(file):
-        raise InvalidRequest(f"{file} exists already", hint="name another file: a backup is never written over")
+        raise InvalidRequest(f"{file} already exists", hint="choose another name; backups are never overwritten")
     try:
         atomic_write(file, content)
     except OSError as error:
-        raise StorageFailed(f"cannot write {file}: {error.strerror}", hint="choose another place for it") from error
-    note(f"{counted(found['jobs'], 'job')} and {counted(found['nodes'], 'node')} in {file}, and the cluster's secrets")
+        raise StorageFailed(f"cannot write {file}: {error.strerror}", hint="choose another location") from error
+    note(
+        f"wrote {counted(found['jobs'], 'job')}, {counted(found['nodes'], 'node')} and the cluster's secrets to {file}"
+    )
 
 
 def cluster_restore(
     file: str, /, *, data_dir: str | None = None, config: str | None = None, name: str | None = None
 ) -> None:
-    """Begin a cluster from a backup, on this host, when no node that has the log is left.
+    """Restore a cluster from a backup on this host, when no node with a log replica is left.
 
-    It takes the place of the lost node of its name, and is started with gpulayer up, at that one's address: then the
-    nodes that are still there find it. While a node has the log, gpulayer cluster recover on that one loses less.
+    This host replaces the lost node of the same name. Start it with gpulayer up at that node's address, so that the
+    surviving nodes find it. If any node still has the log, gpulayer cluster recover there loses less.
 
     Parameters
     ----------
     file
-        As gpulayer cluster backup has written it.
+        A file from gpulayer cluster backup.
     data_dir
-        Of the daemon that is to be started; it must not be of a cluster yet ($GPULAYER_DATA_DIR).
+        The new daemon's data directory, which must not belong to a cluster ($GPULAYER_DATA_DIR).
     config
-        Configuration file of that daemon ($GPULAYER_CONFIG).
+        That daemon's configuration file ($GPULAYER_CONFIG).
     name
-        Of the node (default: the host's).
+        The node's name. Default: the host name.
     """
     from gpulayer.node.config import UpOptions, load_config
     from gpulayer.node.raft.offline_recovery import restore
@@ -164,11 +169,11 @@ def cluster_restore(
     restore(given.data_dir, found, given.name)
     words = [f"--data-dir {data_dir}"] * bool(data_dir) + [f"--name {name}"] * bool(name)
     note(
-        f"{counted(len(found.state.jobs), 'job')} of {utc(found.made_at_utc)} restored; start it with: "
+        f"restored {counted(len(found.state.jobs), 'job')} as of {utc(found.made_at_utc)}; start the daemon with: "
         + " ".join(["gpulayer up", *words])
     )
     if len(found.state.nodes) > 1:
         note(
-            "nodes that follow it end what was submitted since; if one of them still has the log, "
-            "gpulayer cluster recover there keeps that"
+            "nodes that rejoin will stop the jobs that were submitted after the backup; if one of them still "
+            "has the log, gpulayer cluster recover there keeps those jobs"
         )

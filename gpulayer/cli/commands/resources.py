@@ -1,4 +1,4 @@
-"""gpulayer resources detect, list: what this machine has, and the stock over the cluster."""
+"""gpulayer resources detect and list."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from gpulayer.cli.commands.nodes import away_sentences
+from gpulayer.cli.commands.nodes import away_sentences, free_of
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, clean, fitted_table, note, say, say_json, say_wrapped, short_names
 from gpulayer.model.units import MILLI, format_size
 
@@ -25,25 +26,23 @@ _COMMAND_CHARS_MAX = 120
 # --- detect -------------------------------------------------------------------------------------------------------
 
 
-def resources_detect(*, json: bool = False, config: str | None = None, data_dir: str | None = None) -> int:
-    """What this machine has, found without a daemon: CPUs, memory, disk, NUMA nodes, GPUs and who is on them; what
-    would be handed out and what not, what could not be detected, and why.
+def resources_detect(*, json: Json = False, config: str | None = None, data_dir: str | None = None) -> int:
+    """Detect this machine's CPUs, memory, disk, NUMA nodes and GPUs, without a daemon.
 
-    Exit code 1 where there are signs of a GPU that could not be read; what is known is printed all the same.
+    The output shows which GPUs jobs could use, who else uses them, and what could not be detected. Exits with 1 if
+    there are signs of a GPU that could not be read.
 
     Parameters
     ----------
-    json
-        One JSON document, with everything.
     config
-        Configuration file (default /etc/gpulayer/gpulayer.toml, if it is there).
+        The configuration file. Default: /etc/gpulayer/gpulayer.toml, if it exists.
     data_dir
-        Data directory of the daemon whose disk and declared devices are meant ($GPULAYER_DATA_DIR).
+        The data directory whose disk and declared devices are meant ($GPULAYER_DATA_DIR).
     """
     gc.enable()
     from gpulayer.runtime.accelerators.survey import DriverAsked, survey
 
-    asked = DriverAsked()  # it takes as long as all that follows
+    asked = DriverAsked()  # start early, because it takes as long as everything below
     from gpulayer.node.config import UpOptions, load_config
     from gpulayer.runtime.host.detect import detect_host
 
@@ -70,7 +69,7 @@ def resources_detect(*, json: bool = False, config: str | None = None, data_dir:
 def _drivers(host: Host, found: Survey, given: Config) -> dict[str, str]:
     from gpulayer.runtime.accelerators.declared import declared_drivers
 
-    # The driver's own word comes after that of the kernel's module, which is there also where it fails.
+    # The driver's own report overrides the kernel module's, which exists even when the driver fails.
     return dict(sorted({**declared_drivers(given.accelerators), **dict(host.drivers), **dict(found.drivers)}.items()))
 
 
@@ -182,7 +181,7 @@ def _device_row(found: Surveyed, name: str) -> Row:
     more = max(found.user_count, len(users)) - USERS_SHOWN_MAX
     notes += [f"and {more} more processes"] if more > 0 else []
     cells = (
-        # An instance stands below its GPU.
+        # Indent a MIG instance below its GPU.
         f" {name}" if device.parent else name,
         device.model or "-",
         format_size(device.memory_mib) if device.memory_mib else "-",
@@ -204,10 +203,10 @@ _STATES = {"in_use": "in use", "unhealthy": "unhealthy", "excluded": "excluded",
 
 
 def _user_words(user: User) -> str:
-    """`pid 4711 of anna, 20GiB: python train.py`."""
+    """Describe a process: `pid 4711 of root, 20GiB: python train.py`."""
     whose = f" of {user.user}" if user.user else ""
     size = "" if user.memory_mib is None else f", {format_size(user.memory_mib)}"
-    ours = {"managed": " (below gpulayer)", "gone": " (gone)", "foreign": ""}[user.kind]
+    ours = {"managed": " (started by gpulayer)", "gone": " (gone)", "foreign": ""}[user.kind]
     command = user.command if len(user.command) <= _COMMAND_CHARS_MAX else user.command[:_COMMAND_CHARS_MAX] + "…"
     return f"pid {user.pid}{whose}{size}{ours}{command and ': ' + command}"
 
@@ -221,7 +220,7 @@ def _say_undetected(reasons: Sequence[str]) -> None:
         say_wrapped(reason, indent="    ", first="  - ")
 
 
-# --- topology, in short -------------------------------------------------------------------------------------------
+# --- topology -----------------------------------------------------------------------------------------------------
 
 
 def _short_names(found: Survey) -> dict[str, str]:
@@ -232,7 +231,7 @@ def _short_names(found: Survey) -> dict[str, str]:
 
 
 def _names_by_numa(found: Survey) -> dict[int, list[str]]:
-    """Of GPUs; an instance is where its GPU is."""
+    """Return the GPUs of each NUMA node, without MIG instances."""
     names = _short_names(found)
     near: dict[int, list[str]] = {}
     for each in found.devices:
@@ -242,7 +241,7 @@ def _names_by_numa(found: Survey) -> dict[int, list[str]]:
 
 
 def _links(found: Survey) -> list[str]:
-    """`0-7, each to each`, else a line for each GPU with the ones that it has a link to."""
+    """Describe the NVLinks: `0-7, fully connected`, or else one line per GPU with its peers."""
     names = _short_names(found)
     peers = {
         each.device.uuid: sorted({*each.device.nvlink_peers} & names.keys())
@@ -257,7 +256,7 @@ def _links(found: Survey) -> list[str]:
         group = {uuid, *peers[uuid]}
         if all({member, *peers.get(member, ())} == group for member in group):
             members = [member for member in peers if member in group]
-            lines.append(f"{_ranges([names[member] for member in members])}, each to each")
+            lines.append(f"{_ranges([names[member] for member in members])}, fully connected")
             for member in members:
                 del left[member]
         else:
@@ -267,7 +266,7 @@ def _links(found: Survey) -> list[str]:
 
 
 def _ranges(names: Sequence[str]) -> str:
-    """`0-3,6` of numbers; other names as they are."""
+    """Compress numbers to ranges such as `0-3,6`, and keep other names."""
     numbers = sorted(int(name) for name in names if name.isdecimal())
     parts: list[list[int]] = []
     for number in numbers:
@@ -282,14 +281,10 @@ def _ranges(names: Sequence[str]) -> str:
 # --- list ---------------------------------------------------------------------------------------------------------
 
 
-def resources_list(*, json: bool = False, connection: Connection = LOCAL) -> None:
-    """The stock over the cluster: GPUs by model, idle and all, and the largest number idle on one node; CPUs, memory
-    and disk by node.
+def resources_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Show the cluster's idle and total capacity, by GPU model and by node.
 
-    Parameters
-    ----------
-    json
-        One JSON document.
+    MOST is the largest number of idle GPUs of a model on one node.
     """
     found = connection.client().resources()
     if json:
@@ -318,9 +313,9 @@ def resources_list(*, json: bool = False, connection: Connection = LOCAL) -> Non
 
 
 def _model_row(model: Mapping[str, Any]) -> Row:
-    """Where all are idle, there is no more to be said."""
+    """Return a model's row, with a note about the GPUs that are not idle."""
     taken = [f"{model[use]} {words}" for use, words in _USES.items() if model[use]]
-    taken += [f"{model['share_open']:g} open for shares"] if model["share_open"] else []
+    taken += [f"{model['share_open']:g} available as shares"] if model["share_open"] else []
     cells = (
         model["model"],
         format_size(model["memory_mib"]),
@@ -335,7 +330,7 @@ def _model_row(model: Mapping[str, Any]) -> Row:
 _USES = {
     "held": "held",
     "foreign": "used by others",
-    "blocked": "closed to new work",
+    "blocked": "blocked or cordoned",
     "unhealthy": "unhealthy",
     "away": "on nodes that are not alive",
 }
@@ -344,16 +339,17 @@ _USES = {
 def _node_row(node: Mapping[str, Any]) -> Row:
     drivers = dict(node["drivers"])
     cuda = drivers.pop("cuda", "-")
+    remarks = node["marks"] if node["state"] == "alive" else [node["state"]]
     cells = (
-        node["name"] if node["state"] == "alive" else f"{node['name']} ({node['state']})",
-        f"{node['cpus_idle']:g}/{node['cpus']:g}",
-        f"{format_size(node['memory_idle_mib'])}/{format_size(node['memory_mib'])}",
-        f"{node['gpus_idle']}/{node['gpus']}" if node["gpus"] else "-",
-        f"{format_size(node['disk_idle_mib'])}/{format_size(node['disk_usable_mib'])}",
+        f"{node['name']} ({','.join(remarks)})" if remarks else node["name"],
+        free_of(node, f"{node['cpus_idle']:g}", f"{node['cpus']:g}"),
+        free_of(node, format_size(node["memory_idle_mib"]), format_size(node["memory_mib"])),
+        free_of(node, node["gpus_idle"], node["gpus"]) if node["gpus"] else "-",
+        free_of(node, format_size(node["disk_idle_mib"]), format_size(node["disk_usable_mib"])),
         drivers.get("nvidia") or ", ".join(drivers.values()) or "-",
         cuda,
     )
-    # A node without a GPU need not excuse itself.
+    # Detection notes are irrelevant on a node without GPUs.
     reasons = [] if node["gpu_detect"] == "none" else node["undetected"]
     notes = [f"volumes: {', '.join(node['volumes'])}"] if node["volumes"] else []
     return Row(cells, [*notes, *(f"not detected: {reason}" for reason in reasons)])

@@ -1,18 +1,18 @@
-"""gpulayer status, events: the cluster as a whole."""
+"""gpulayer status and events."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any
-
-from cyclopts import Parameter
+from typing import Any
 
 from gpulayer.cli.commands.nodes import NODE_HEADERS, is_troubled, node_cells, say_devices, troubles
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Follow, Json, JsonLines
 from gpulayer.cli.render import (
     Row,
     clean,
     fitted_table,
+    location,
     pairs,
     reason_text,
     say,
@@ -23,20 +23,16 @@ from gpulayer.cli.render import (
 )
 from gpulayer.model.units import format_duration
 
-# Up to so many, each node has its line; of more only those that something is wrong with.
+# Larger clusters list only the nodes that have a problem.
 NODES_EACH_MAX = 12
 TROUBLED_SHOWN_MAX = 10
+SERVICES_SHOWN_MAX = 10
 
 
-def status(*, json: bool = False, connection: Connection = LOCAL) -> None:
-    """The cluster on one screen: nodes, GPUs free and all by model, services and their health, what is queued and why.
+def status(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Show the cluster on one screen: nodes, GPUs, services, and what is queued and why.
 
-    Any node answers, by what it knows itself; what is queued only the leader knows.
-
-    Parameters
-    ----------
-    json
-        One JSON document.
+    Any node responds from its own view. Only the leader knows the queue.
     """
     found = connection.client().status()
     if json:
@@ -46,7 +42,7 @@ def status(*, json: bool = False, connection: Connection = LOCAL) -> None:
 
 
 def say_cluster(found: Mapping[str, Any]) -> None:
-    """The status as people read it: one screen, of however many nodes."""
+    """Print the status on one screen, however many nodes there are."""
     say_wrapped(
         pairs(
             cluster=found["cluster_id"] or None,
@@ -77,13 +73,18 @@ def say_cluster(found: Mapping[str, Any]) -> None:
     say()
     by_state = ", ".join(f"{count} {state}" for state, count in found["jobs"].items() if count)
     if found["log_unknown"]:
-        say(f"jobs that run: {by_state or 'none'} (by the nodes' own word)")
-        _say_job(f"what is queued is not known here: {clean(found['log_unknown'])}")
+        say(f"running jobs: {by_state or 'none'} (as reported by the nodes)")
+        _say_job(f"the queue is unknown: {clean(found['log_unknown'])}")
         return
     say(f"jobs: {by_state or 'none'}")
+    services = found.get("services", [])  # a 0.1.0 daemon reports none
+    for job in services[:SERVICES_SHOWN_MAX]:
+        _say_job(f"{job['name']} is running, {job['ready']} of {job['replicas']} ready: {location(job)}")
+    if len(services) > SERVICES_SHOWN_MAX:
+        _say_job("more services are running: gpulayer job list")
     queued = {job["id"] for job in found["queued"]}
     for job in found["queued"]:
-        _say_job(f"{job['name']} waits: {reason_text(job['reason']) or 'to be placed'}")
+        _say_job(f"{job['name']} is waiting: {reason_text(job['reason']) or 'about to be placed'}")
     for job in found["unhealthy"]:
         if job["id"] not in queued:
             why = reason_text(job["reason"])
@@ -92,7 +93,7 @@ def say_cluster(found: Mapping[str, Any]) -> None:
 
 
 def _say_nodes(found: Mapping[str, Any], *, is_folded: bool) -> None:
-    told = set(found["warnings"])  # of the node that answers, its own
+    told = set(found["warnings"])  # the responding node's warnings have been printed
     shown = [node for node in found["nodes"] if not is_folded or is_troubled(node)]
     if is_folded:
         say("nodes: " + ", ".join(f"{count} {state}" for state, count in found["nodes_by_state"].items()))
@@ -112,33 +113,31 @@ def _say_job(text: str) -> None:
 
 def events(
     *,
-    follow: Annotated[bool, Parameter(name=("--follow", "-f"))] = False,
+    follow: Follow = False,
     since: str | None = None,
     offsets: bool = False,
-    json: bool = False,
+    json: JsonLines = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """The cluster's event feed: every change once, in order per source.
+    """Show the cluster's events.
 
     Parameters
     ----------
     follow
-        Go on with what happens, until Ctrl-C.
+        Keep printing new events until Ctrl-C.
     since
-        Offset to go on behind, as --offsets and --json show them; left out, from the oldest kept.
+        Resume after this offset, as shown by --offsets and --json. Default: the oldest retained event.
     offsets
-        Begin each line with its offset.
-    json
-        One JSON document a line.
+        Start each line with its offset.
     """
-    client = connection.client(meanwhile="jobs run on; Ctrl-C ends this")
+    client = connection.client(meanwhile="jobs keep running; Ctrl-C stops waiting")
     say_events(client.events(after=since, follow=follow), json=json, follow=follow, offsets=offsets)
 
 
 def say_events(found: Iterable[dict[str, Any]], *, json: bool, follow: bool, offsets: bool) -> None:
-    """One line each: time, what it is about, where, text."""
+    """Print one line per event: time, subject, node and text."""
     if not (json or follow or offsets):
-        # What a node had to tell when it came back stands behind what others told before.
+        # A node that was unreachable delivers its events late, so sort them by time.
         found = sorted(found, key=lambda event: float(event["at_utc"]))
     for event in found:
         if json:

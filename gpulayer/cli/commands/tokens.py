@@ -1,4 +1,4 @@
-"""gpulayer token create, list, revoke."""
+"""gpulayer token create, list and revoke."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, fitted_table, note, say, say_json, utc
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
@@ -23,34 +24,37 @@ def token_create(
     lasts: Annotated[str | None, Parameter(name="--for")] = None,
     advertise: str | None = None,
     node: str | None = None,
-    json: bool = False,
+    json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Make a token and print it, alone, on stdout; with --join the command for the next host. It is never shown again.
+    """Create a token and print it. It is never shown again.
+
+    With --join, the output is the command to run on the joining host.
 
     Parameters
     ----------
     role
-        Of a token for the API: read may look; submit may also submit, cancel and restart jobs; admin everything.
+        Create an API token. read can view status and logs. submit can also submit, change and cancel any job, and read
+        its environment. admin can do everything.
     label
-        What it is for, to know it by in the list.
+        A description for gpulayer token list.
     join
-        A token that lets hosts join the cluster, as the command to run on them.
+        Create a token that admits hosts to the cluster.
     uses
-        How many hosts it lets in (default 1).
+        How many hosts it admits. Default: 1.
     lasts
-        For how long, such as 15m or 24h (default 1h).
+        How long the join token is valid, such as 15m or 24h. Default: 1h.
     advertise
-        Address to join by (default: the one of this node). 127.0.0.1: for more nodes on this host.
+        The address to join through. Default: this node's. Use 127.0.0.1 for more nodes on this host.
     node
-        A node, by name or id, that is a member already and has lost its certificate, or let it expire: only that one.
-    json
-        One JSON document, with the id.
+        Readmit only this member, by name or id, after it has lost its certificate or let it expire.
     """
     client = connection.client()
     if join:
         if role is not None or label:
-            raise InvalidRequest("--join and --role are for different tokens", hint="create one after the other")
+            raise InvalidRequest(
+                "--join cannot be combined with --role or --label", hint="create the two tokens separately"
+            )
         seconds = parse_duration(lasts if lasts is not None else "1h", "--for")
         made = client.create_join_token(
             uses=1 if uses is None else uses, lasts_seconds=seconds, advertise=advertise or "", node=node
@@ -62,22 +66,21 @@ def token_create(
         within, revoke = format_duration(seconds), f"revoke it with: gpulayer token revoke {made['id']}"
         if made["node"] is not None:
             note(
-                f"lets node {made['node']} in again within {within}; run it there, with what else it is started with "
-                f"(--data-dir and the like); {revoke}"
+                f"readmits node {made['node']} within {within}; run this there with its usual options, such as "
+                f"--data-dir; {revoke}"
             )
             return
         hosts = "1 host" if made["uses_left"] == 1 else f"{made['uses_left']} hosts"
-        own = " and a --data-dir of its own" if made["bind"] is None and made["uses_left"] > 1 else ""
-        note(f"lets {hosts} in within {within}, each with this command{own}; {revoke}")
+        own = " and its own --data-dir" if made["bind"] is None and made["uses_left"] > 1 else ""
+        note(f"admits {hosts} within {within}, each with this command{own}; {revoke}")
         return
     if role is None:
         raise InvalidRequest(
-            "what kind of token?", hint="--role admin, submit or read for the API; --join for a host that joins"
+            "the kind of token was not given",
+            hint="use --role admin, submit or read for the API, or --join for a new host",
         )
     if uses is not None or lasts is not None or advertise is not None or node is not None:
-        raise InvalidRequest(
-            "--uses, --for, --advertise and --node are for --join", hint="leave them out, or say --join"
-        )
+        raise InvalidRequest("--uses, --for, --advertise and --node require --join", hint="add --join, or remove them")
     made = client.create_token(role, label)
     if json:
         say_json(made)
@@ -87,24 +90,18 @@ def token_create(
 
 
 def _command_to_join(made: dict[str, Any]) -> str:
-    """The token as a variable: who may list processes sees their words, and not what they were given beside."""
+    """Return the join command. The token is in a variable, because other users can read process arguments."""
     if made["bind"] is not None:
         where = f"--bind {made['bind']} "
-    elif made["node"] is not None:  # it has a directory and ports of its own
+    elif made["node"] is not None:  # a member already has its directory and ports
         where = ""
-    else:  # one more node on this host: what it has of its own is not what the first one has
+    else:  # another node on this host needs its own directory and ports
         where = f"--data-dir ./gpulayer-{made['id']} --api-port 0 --peer-port 0 "
     return f"GPULAYER_JOIN_TOKEN={made['token']} gpulayer up {where}--join {shlex.quote(made['seed'])}"
 
 
-def token_list(*, json: bool = False, connection: Connection = LOCAL) -> None:
-    """Tokens by id, role and label, those for joining with what is left of them; never the secrets.
-
-    Parameters
-    ----------
-    json
-        One JSON document: an array.
-    """
+def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """List the API tokens and join tokens, without their secrets."""
     found = connection.client().tokens()
     if json:
         say_json(found)
@@ -125,16 +122,16 @@ def _left_of(token: dict[str, Any]) -> str:
 
 
 def token_revoke(token_id: str, /, *, connection: Connection = LOCAL) -> None:
-    """Refuse a token from now on; other nodes hear of it within seconds.
+    """Revoke a token. Other nodes stop accepting it within seconds.
 
     Parameters
     ----------
     token_id
-        As `gpulayer token list` shows it.
+        The id from `gpulayer token list`.
     """
     connection.client().revoke_token(token_id)
     alone = format_duration(APPROVED_SECONDS_ALONE)
     note(
-        f"token {token_id} is revoked: nobody joins and nothing is changed with it any more, and in "
-        f"{format_duration(APPROVED_SECONDS)} no node answers it (one that does not reach the log: in {alone})"
+        f"revoked token {token_id}: it can no longer join or change anything, and stops working for reads within "
+        f"{format_duration(APPROVED_SECONDS)} ({alone} on a node that cannot reach the leader)"
     )

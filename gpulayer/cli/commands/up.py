@@ -1,4 +1,4 @@
-"""gpulayer up: the daemon. Only reads the words; node/config.py judges them, node/startup.py runs."""
+"""gpulayer up. node/config.py validates the options, and node/startup.py runs the daemon."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from cyclopts import Parameter
 
 from gpulayer.cli.options import key_value
 
-# How long a thread keeps the interpreter when others wait for it. The event loop waits several times a request for the
-# threads that read logs: beside 100 readers of long ones a status takes 60 ms with Python's own 5 ms, and 9 with this.
+# The GIL switch interval. The event loop competes with log reader threads several times per request: with 100 readers,
+# a status takes 60 ms at Python's default of 5 ms, and 9 ms at this value.
 SWITCH_SECONDS = 0.0005
 
 
@@ -32,44 +32,43 @@ def up(
     log_format: Literal["auto", "json", "text"] | None = None,
     abandon_state: bool = False,
 ) -> int:
-    """Run the daemon of this host, in the foreground, until SIGTERM or Ctrl-C; replicas go on without it.
+    """Run this host's daemon in the foreground, until SIGTERM or Ctrl-C. Replicas keep running without it.
 
-    In an empty data directory it makes a new cluster, or with --join becomes a node of another one.
-    Flags win over $GPULAYER_* and those over the configuration file.
+    With an empty data directory, it creates a new cluster, or joins one with --join. Options override $GPULAYER_*
+    variables, which override the configuration file.
 
     Parameters
     ----------
     data_dir
-        Where it keeps everything (default /var/lib/gpulayer as root, else ~/.local/state/gpulayer).
+        The data directory. Default: /var/lib/gpulayer for root, else ~/.local/state/gpulayer.
     config
-        Configuration file (default /etc/gpulayer/gpulayer.toml, if it is there).
+        The configuration file. Default: /etc/gpulayer/gpulayer.toml, if it exists.
     bind
-        Address to listen on, 0.0.0.0 or :: for all (default 127.0.0.1). Beyond loopback it speaks TLS only.
+        The address to listen on; 0.0.0.0 or :: for all. Beyond loopback, only TLS is accepted. Default: 127.0.0.1.
     advertise
-        Address that other hosts reach this one at (default: that of --bind, or that of the way to the others).
+        The address at which other hosts reach this one. Default: that of --bind, or of the route to the other nodes.
     api_port
-        Port of the HTTP API on that address, 0 for any that is free (default 7450).
+        The HTTP API's port; 0 for any free one. Default: 7450.
     peer_port
-        Port for other nodes on that address, TCP and UDP, 0 for the one that it had last, else any that is free
-        (default 7451).
+        The TCP and UDP port for other nodes; 0 for its previous one, or else any free one. Default: 7451.
     join
-        HOST[:PORT] of a node whose cluster to join; repeat it for several.
+        A node of the cluster to join. Repeatable.
     token
-        From `gpulayer token create --join`. As ps shows it to everybody, better $GPULAYER_JOIN_TOKEN or --token-file.
+        The join token. Prefer $GPULAYER_JOIN_TOKEN or --token-file, because ps shows arguments to all users.
     token_file
-        A file that has the token in it.
+        A file that holds the join token.
     name
-        Name of this node (default: the host's).
+        This node's name. Default: the host name.
     label
-        K=V that `submit --label` can ask for; repeat it for several.
+        K=V that `submit --label` can require. Repeatable.
     voter
-        Whether this node votes on what the cluster agrees on: yes is chosen before others, no never (default auto).
+        Whether this node is a Raft voter: yes is preferred over other nodes, and no never votes. Default: auto.
     log_format
-        How it logs to stderr: auto and text are for people, json is a document a line (default auto).
+        The format of the log on stderr: auto and text for people, json for one object per line. Default: auto.
     abandon_state
-        Put aside what is in the data directory and start as a new node: its jobs and its cluster are forgotten.
+        Move the data directory's content aside and start as a new node, without its jobs and its cluster.
     """
-    import gpulayer.runtime.observe.lean_structlog  # noqa: F401  (first)
+    import gpulayer.runtime.observe.lean_structlog  # noqa: F401  (must be imported first)
     from gpulayer.node.config import UpOptions
     from gpulayer.node.startup import run
 

@@ -1,14 +1,16 @@
-"""gpulayer job update, rollback and history: a service that is changed while it runs."""
+"""gpulayer job update, rollback and history."""
 
-# Without `from __future__ import annotations`, as in submit.py, whose options these are.
-from typing import Any
+# No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
+from typing import Annotated, Any
+
+from cyclopts import Parameter
 
 from gpulayer.cli.check_options import CHECK_OPTIONS, check_keys, validate_change
-from gpulayer.cli.commands.jobs import seconds_to_stay, stay
+from gpulayer.cli.commands.job_control import follow_change, wait_limit
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
-from gpulayer.cli.options import whole_job
+from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.render import Row, ago, clean, fitted_table, note, reason_sentence, say_json
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import changes_of
@@ -17,55 +19,49 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import parse_duration
 
 _OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable)
+_MaxUnavailable = Annotated[int, Parameter(help="Replace this many replicas at a time. Default: 1.", metavar="N")]
+_MinHealthy = Annotated[
+    str,
+    Parameter(
+        help="How long a new replica must stay ready before the next is replaced. Default: 5s.", metavar="DURATION"
+    ),
+]
 
 
 def job_update(
-    job: str,
+    job: JobName,
     /,
     *command: str,
     file: str | None = None,
     unset: tuple[str, ...] = (),
     renew: bool = False,
-    max_unavailable: int = 1,
-    min_healthy: str = "5s",
-    wait: str | None = None,
-    detach: bool = False,
-    json: bool = False,
+    max_unavailable: _MaxUnavailable = 1,
+    min_healthy: _MinHealthy = "5s",
+    wait: Wait = None,
+    detach: Detach = False,
+    json: Json = False,
     connection: Connection = LOCAL,
     **options: Any,
 ) -> None:
-    """Change a service while it runs: gpulayer job update JOB [options] [-- CMD ARG…]
+    """Update a running service: gpulayer job update JOB [options] [-- CMD ARG…]
 
-    Its replicas are replaced one after the other: each new one is ready before the old one ends, or where there is no
-    room for both, the old one ends first. What is not named stays as it is. If a replica of the new revision fails, the
-    service goes back to what it was by itself (exit code 1).
+    Replicas are replaced in turn. Each new one is ready before the old one stops, unless there is no room for both.
+    Options that are not given keep their values. If a new replica fails, the service is rolled back and the command
+    exits with 1.
 
     Parameters
     ----------
-    job
-        JOB, a service.
     command
-        The new program and its arguments; left out, it stays.
+        The new program and its arguments.
     file
-        Make it what this TOML file says, as of gpulayer submit --file; what is not in it gets its default.
+        Replace the specification with this job file. Options that it omits get their defaults.
     unset
-        Take an option back to its default, like timeout, or remove a variable or a label, like env.DEBUG; repeat it
-        for several.
+        Reset an option, such as timeout, or remove a variable or label, such as env.DEBUG. Repeatable.
     renew
-        Replace its processes also where nothing of it changes, as after a file of its --workdir has.
-    max_unavailable
-        Replace so many replicas at a time (default 1).
-    min_healthy
-        A new one has to be ready for so long before it is the turn of the next (default 5s).
-    wait
-        Wait no longer than this, e.g. 5m, for all to be replaced; exit code 124 after it, and the update goes on.
-    detach
-        Return at once.
-    json
-        One JSON document.
+        Replace the replicas even if nothing differs, for example after a file in --workdir has changed.
     """
     whole_job(job, "update")
-    wait_seconds, healthy = seconds_to_stay(wait, detach), parse_duration(min_healthy, "min-healthy")
+    wait_seconds, healthy = wait_limit(wait, detach), parse_duration(min_healthy, "min-healthy")
     asked = given_keys({**options, "command": command})
     request, changes = None, dict[str, Any]()
     if file is None:
@@ -77,12 +73,14 @@ def job_update(
         changes = {"replicas": request.spec.replicas} if "replicas" in keys else {}
     if not changes and request is None and not renew:
         raise InvalidRequest(
-            "nothing was named that is to change",
-            hint=f"write gpulayer job update {job} -- CMD ARG…, or options as of gpulayer submit; "
-            f"--renew replaces its processes all the same",
+            "the update names no change",
+            hint=(
+                f"use gpulayer job update {job} -- CMD ARG…, any option of gpulayer submit, or --renew to replace "
+                "the replicas anyway"
+            ),
         )
     if request is not None and unset:
-        raise InvalidRequest("--unset and --file exclude each other", hint="leave the key out of the file")
+        raise InvalidRequest("--unset and --file cannot be combined", hint="remove the key from the file instead")
     handle = connection.client().job(job)
     before = handle.status()
     if changes.get("check"):
@@ -92,7 +90,7 @@ def job_update(
 
 
 def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
-    """As gl.service(…) takes them; None: back to the default."""
+    """Return the changes as arguments of `gl.service(…)`. None resets an option."""
     changes = python_arguments(asked)
     if check := check_keys(asked):
         changes["check"] = check
@@ -101,21 +99,21 @@ def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
         kind, _, name = word.partition(".")
         key = kind.removeprefix("--").replace("-", "_")
         if key == "check_path":
-            raise InvalidRequest(f"unset: {word!r} is no option of a service", hint="--unset check removes the check")
+            raise InvalidRequest(f"unset: {word!r} is not a service option", hint="--unset check removes the check")
         if key not in _OPTIONS and not (name and key in ("env", "label")):
             from gpulayer.wire.api.fields import nearest
 
             known = [each.replace("_", "-") for each in _OPTIONS]
-            raise InvalidRequest(f"unset: {word!r} is no option of a service", hint=nearest(kind, known))
+            raise InvalidRequest(f"unset: {word!r} is not a service option", hint=nearest(kind, known))
         python = FLAGS[key].option.python
         if key in CHECK_OPTIONS and key != "check" and not name and key not in asked:
             changes.setdefault("check", {})[CHECK_OPTIONS[key]] = None
         elif name and key in ("env", "label"):
             changes.setdefault(python, {})[name] = None
         elif name:
-            raise InvalidRequest(f"unset: {word!r} is no option of a service", hint="only env and label take a name")
+            raise InvalidRequest(f"unset: {word!r} is not a service option", hint="only env and label take a name")
         elif python in changes or key in asked:
-            raise InvalidRequest(f"--{kind} and --unset {kind} exclude each other", hint="leave out one of them")
+            raise InvalidRequest(f"--{kind} and --unset {kind} cannot be combined", hint="remove one of them")
         else:
             changes[python] = None
     return changes
@@ -129,72 +127,55 @@ def _followed(
     *,
     detach: bool,
     json: bool,
-    otherwise: str = "new processes",
+    otherwise: str = "renewing the replicas",
 ) -> None:
-    """`otherwise`: what is changed where nothing of its specification is."""
+    """Report and follow an update. `otherwise` describes one that changes no option."""
     if answer["warning"]:
         note(f"warning: {reason_sentence(answer['warning'])}")
         note(f"hint: {clean(answer['warning']['hint'])}")
     if answer["revision"] == answer["was"] and not answer["changed"]:
-        told = f"{answer['name']} is so already (revision {answer['revision']})"
+        told = f"{answer['name']} is unchanged (revision {answer['revision']})"
     elif answer["revision"] == answer["was"]:
-        told = f"{answer['name']} is scaled, and keeps revision {answer['revision']}"
+        told = f"scaling {answer['name']}, which keeps revision {answer['revision']}"
     else:
-        what = ", ".join(answer["changed"]) or otherwise
-        told = f"{answer['name']} has revision {answer['revision']} from here on: {what}"
+        what = f"changed: {', '.join(answer['changed'])}" if answer["changed"] else otherwise
+        told = f"updating {answer['name']} to revision {answer['revision']} ({what})"
     revision = answer["revision"] if answer["revision"] != answer["was"] else 0
-    stay(job, before, answer, told, wait_seconds, detach=detach, json=json, revision=revision)
+    follow_change(job, before, answer, told, wait_seconds, detach=detach, json=json, revision=revision)
 
 
 def job_rollback(
-    job: str,
+    job: JobName,
     /,
     *,
     to: int | None = None,
-    max_unavailable: int = 1,
-    min_healthy: str = "5s",
-    wait: str | None = None,
-    detach: bool = False,
-    json: bool = False,
+    max_unavailable: _MaxUnavailable = 1,
+    min_healthy: _MinHealthy = "5s",
+    wait: Wait = None,
+    detach: Detach = False,
+    json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Update a service to what it was in an earlier revision. What runs of that still is not touched.
+    """Roll a service back to an earlier revision. Replicas that still run it are not touched.
 
     Parameters
     ----------
-    job
-        JOB, a service.
     to
-        The revision, as gpulayer job history shows it (default: the one before the update that is under way, else the
-        last one that all replicas were of).
-    max_unavailable
-        Replace so many replicas at a time (default 1).
-    min_healthy
-        A new one has to be ready for so long before it is the turn of the next (default 5s).
-    wait
-        Wait no longer than this, e.g. 5m, for all to be replaced; exit code 124 after it, and the update goes on.
-    detach
-        Return at once.
-    json
-        One JSON document.
+        The revision, from gpulayer job history. Default: the one before the current update, or else the last complete
+        one.
     """
     whole_job(job, "rollback")
-    wait_seconds, healthy = seconds_to_stay(wait, detach), parse_duration(min_healthy, "min-healthy")
+    wait_seconds, healthy = wait_limit(wait, detach), parse_duration(min_healthy, "min-healthy")
     handle = connection.client().job(job)
     before = handle.status()
     answer = handle.rollback(to, max_unavailable=max_unavailable, min_healthy=healthy)
-    _followed(handle, before, answer, wait_seconds, detach=detach, json=json, otherwise="no more new processes")
+    _followed(handle, before, answer, wait_seconds, detach=detach, json=json, otherwise="cancelling the renewal")
 
 
-def job_history(job: str, /, *, json: bool = False, connection: Connection = LOCAL) -> None:
-    """The revisions of a job, the newest first: what was changed when, and which failed.
+def job_history(job: JobName, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """List a job's revisions, newest first, with their changes and failures.
 
-    Parameters
-    ----------
-    job
-        JOB.
-    json
-        One JSON document: an array, with the whole specification of each.
+    --json includes the complete specification of each.
     """
     whole_job(job, "history")
     found = connection.client().job(job).history()

@@ -108,6 +108,9 @@ class _JobFields(Named):
 
 class JobJson(_JobFields):
     replicas: Positive
+    node: Annotated[str | None, doc("The node of its first placed replica.")]
+    nodes: Annotated[Count, doc("The number of nodes that its replicas are or were placed on.")]
+    endpoint: Annotated[str | None, doc("The endpoint of its first ready replica.")]
 
 
 class _Rollout(TypedDict):
@@ -166,7 +169,14 @@ def devices_to_json(devices: Iterable[DeviceShare]) -> list[HeldDevice]:
 
 
 def job_summary(view: JobView, spec: JobSpec) -> JobJson:
-    return {**_job_fields(view, spec), "replicas": spec.replicas}
+    nodes = dict.fromkeys(replica.node for replica in view.replicas if replica.node)
+    return {
+        **_job_fields(view, spec),
+        "replicas": spec.replicas,
+        "node": next(iter(nodes), None),
+        "nodes": len(nodes),
+        "endpoint": next((str(replica.endpoint) for replica in view.replicas if replica.endpoint is not None), None),
+    }
 
 
 def _job_fields(view: JobView, spec: JobSpec) -> _JobFields:

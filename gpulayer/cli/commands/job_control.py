@@ -1,0 +1,268 @@
+"""gpulayer job wait, restart, scale, stop and cancel."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+
+from gpulayer.cli.commands.jobs import check_replica, job_handle
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import (
+    Detach,
+    JobName,
+    JobOrReplica,
+    Json,
+    Wait,
+    job_and_replica,
+    whole_job,
+)
+from gpulayer.cli.render import (
+    clean,
+    counted,
+    note,
+    reason_sentence,
+    say_json,
+)
+from gpulayer.client.calls import Document
+from gpulayer.client.sync import Job
+from gpulayer.client.waits import UntilEnded, ended
+from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, WaitTimeout
+from gpulayer.model.units import parse_duration
+
+_NUMBER = re.compile(r"[+-]?[0-9]{1,9}")
+
+
+def job_wait(*job: str, timeout: str | None = None, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Wait for one or more jobs to end.
+
+    Exits with 0 if all succeeded, and otherwise with 1. --json prints the last status, or an array for several jobs.
+
+    Parameters
+    ----------
+    job
+        One or more jobs.
+    timeout
+        Wait up to this long in total, such as 2h. Exits with 124 on a timeout, unless a job has failed.
+    """
+    seconds = math.inf if timeout is None else parse_duration(timeout, "timeout")
+    if not job:
+        raise InvalidRequest("no job was given", hint="use gpulayer job wait JOB; gpulayer job list shows the jobs")
+    for name in job:
+        whole_job(name, "wait")
+    client = connection.client()
+    handles = [client.job(name) for name in job]
+    deadline = time.monotonic() + seconds
+    statuses: list[Document] = []
+    failed: list[JobEnded] = []
+    late: list[WaitTimeout] = []
+    for asked in handles:
+        until = UntilEnded(asked.name, seconds)
+        try:
+            status = asked.wait(max(0.0, deadline - time.monotonic()))
+        except WaitTimeout:
+            status = asked.status()
+        statuses.append(status)
+        if not until.is_over(status):
+            late.append(until.timeout())
+        elif status["state"] != "succeeded":
+            failed.append(ended(status))
+            if len(failed) > 1 or asked is not handles[-1]:
+                note(f"gpulayer: {failed[-1].message}")  # report it now, because the others may take hours
+        elif not json:
+            note(f"job {status['name']} succeeded")
+    if json:
+        say_json(statuses[0] if len(job) == 1 else statuses)
+    for error in late if failed else late[1:]:
+        note(f"gpulayer: {error.message}")
+    if failed or late:
+        raise [*failed, *late][0]
+
+
+def job_restart(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Restart all replicas of a service at once, or one replica, on their current nodes.
+
+    Replicas that have ended permanently start again too. For a rolling restart, use gpulayer job update JOB --renew.
+    """
+    name, index = job_and_replica(job)
+    asked = job_handle(connection.client(), name)
+    if index is not None:
+        check_replica(asked.status(), index)
+    answer = asked.restart(None if index is None else [index])
+    if json:
+        say_json(answer)
+        return
+    for sentence in answer.get("skipped", ()):
+        note(f"skipped: {clean(sentence)}")
+    which = ", ".join(str(replica) for replica in answer["replicas"])
+    number = "replica" if len(answer["replicas"]) == 1 else "replicas"
+    note(f"restarting {number} {which} of {answer['name']}; see: gpulayer job status {answer['name']}")
+
+
+def job_scale(
+    job: JobName,
+    replicas: str,
+    /,
+    *,
+    wait: Wait = None,
+    detach: Detach = False,
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """Change a service's number of replicas, and wait until all are ready.
+
+    Replicas that stay are not touched. Scaling down stops unready replicas first, then the highest indexes.
+
+    Parameters
+    ----------
+    replicas
+        The new number of replicas.
+    """
+    whole_job(job, "scale")
+    if not _NUMBER.fullmatch(replicas):
+        raise InvalidRequest(f"replicas: {replicas!r} is not a number", hint=f"for example: gpulayer job scale {job} 3")
+    wait_seconds = wait_limit(wait, detach)
+    asked = connection.client().job(job)
+    before = asked.status()
+    answer = asked.scale(_number_of_replicas(replicas, before))
+    if answer["warning"]:
+        note(f"warning: {reason_sentence(answer['warning'])}")
+        note(f"hint: {clean(answer['warning']['hint'])}")
+    told = f"scaling {answer['name']} to {counted(answer['replicas'], 'replica')}"
+    follow_change(asked, before, answer, told, wait_seconds, detach=detach, json=json)
+
+
+def _number_of_replicas(text: str, status: Document) -> int:
+    """Parse the number. A relative one such as `+1` is refused, because a retry would apply it twice."""
+    number = int(text)
+    if text[0] not in "+-":
+        return number
+    now = sum(not replica["surplus"] for replica in status["replicas"])
+    raise InvalidRequest(
+        f"{text} is a relative number, but scale takes the total; {status['name']} has {now} now",
+        hint=f"gpulayer job scale {status['name']} {max(1, now + number)}",
+    )
+
+
+def job_stop(
+    job: str,
+    /,
+    *,
+    shrink: bool = False,
+    wait: Wait = None,
+    detach: Detach = False,
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """Stop one replica of a service, and wait for its replacement.
+
+    Parameters
+    ----------
+    job
+        The replica, as JOB.N.
+    shrink
+        Do not replace it, so that the service has one replica less.
+    """
+    name, index = job_and_replica(job)
+    if index is None:
+        raise InvalidRequest(
+            f"stop takes a replica, but {job} is a job",
+            hint=f"use gpulayer job stop {job}.0, or gpulayer job cancel {job} to end the whole job",
+        )
+    wait_seconds = wait_limit(wait, detach)
+    asked = connection.client().job(name)
+    before = asked.status()
+    check_replica(before, index)
+    answer = asked.stop(index, shrink)
+    then = f"the service shrinks to {counted(answer['replicas'], 'replica')}" if shrink else "it will be replaced"
+    told = f"stopping {answer['name']}.{index}; {then}"
+    follow_change(asked, before, answer, told, wait_seconds, detach=detach, json=json)
+
+
+def wait_limit(wait: str | None, detach: bool) -> float | None:
+    if detach and wait is not None:
+        raise InvalidRequest("--wait and --detach cannot be combined", hint="remove one of them")
+    return None if wait is None else parse_duration(wait, "wait")
+
+
+def follow_change(
+    job: Job,
+    before: Document,
+    answer: Document,
+    told: str,
+    wait_seconds: float | None,
+    *,
+    detach: bool,
+    json: bool,
+    revision: int = 0,
+) -> None:
+    """Print `told`, then follow the change unless `detach` is set. `revision` is the one that an update must reach."""
+    if detach and json:
+        say_json(answer)
+        return
+    try:
+        note(told)
+        if not detach:
+            from gpulayer.cli.follow import until_ready
+
+            until_ready(job, wait_seconds, restarts_forever=False, json=json, before=before, revision=revision)
+    except KeyboardInterrupt:
+        # The change was accepted, but following it had not begun.
+        from gpulayer.cli.follow import left_running
+
+        raise left_running(job, before, revision) from None
+
+
+def job_cancel(
+    *job: str,
+    wait: str | None = None,
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """Stop all replicas of one or more jobs permanently.
+
+    --json prints one object, or an array for several jobs.
+
+    Parameters
+    ----------
+    job
+        One or more jobs.
+    wait
+        Wait up to this long, such as 30s, until no process is left. Exits with 124 on a timeout.
+    """
+    # Validate everything first, so that one bad argument cancels nothing.
+    wait_seconds = None if wait is None else parse_duration(wait, "wait")
+    if not job:
+        raise InvalidRequest("no job was given", hint="use gpulayer job cancel JOB; gpulayer job list shows the jobs")
+    for name in job:
+        whole_job(name, "cancel", "to restart only that replica: gpulayer job restart")
+    client = connection.client()
+    try:
+        handles = [client.job(name) for name in job]
+    except GpulayerError as error:
+        if len(job) == 1:
+            raise
+        raise type(error)(f"{error.message}; nothing was cancelled", hint=error.hint, code=error.code) from error
+    answers: dict[str, Document] = {}
+    failed: list[GpulayerError] = []
+    for asked in handles:
+        try:
+            answers[asked.id] = asked.cancel()
+        except GpulayerError as error:
+            failed.append(error)
+    if wait_seconds is not None:
+        deadline = time.monotonic() + wait_seconds
+        for asked in handles:
+            try:
+                if asked.id in answers:
+                    answers[asked.id] = asked.wait(max(0.0, deadline - time.monotonic()))
+            except WaitTimeout as error:
+                failed.insert(0, error)
+    if json and (answers or len(job) > 1):
+        say_json(next(iter(answers.values())) if len(job) == 1 else list(answers.values()))
+    for answer in () if json else answers.values():
+        note(f"job {answer['name']} is {answer['state']}")
+    for other in failed[1:]:
+        note(f"gpulayer: {other.message}")
+    if failed:
+        raise failed[0]

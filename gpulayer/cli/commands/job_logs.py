@@ -1,0 +1,117 @@
+"""gpulayer job logs."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from cyclopts import Parameter
+from msgspec.structs import asdict, replace
+
+from gpulayer.cli.commands.jobs import check_replica
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import (
+    Follow,
+    JobOrReplica,
+    JsonLines,
+    job_and_replica,
+    parse_time,
+)
+from gpulayer.cli.render import (
+    log_text,
+    note,
+    say,
+    say_json,
+    say_now,
+    utc,
+)
+from gpulayer.client.calls import Document
+from gpulayer.client.logs import LogLine
+from gpulayer.client.sync import Job
+from gpulayer.model.errors import InvalidRequest, Unreachable
+
+
+def job_logs(
+    job: JobOrReplica,
+    /,
+    *,
+    follow: Follow = False,
+    replica: int | None = None,
+    previous: bool = False,
+    run: int | None = None,
+    since: str | None = None,
+    tail: int | None = None,
+    timestamps: Annotated[bool, Parameter(name=("--timestamps", "-t"))] = False,
+    json: JsonLines = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """Show the retained output of a job's replicas.
+
+    With several replicas, each line starts with its replica's index. Lines that start with --- are the shim's notes
+    about starts, exits and lost lines. During an update, `--- revision 3:` shows whose lines follow.
+
+    Parameters
+    ----------
+    follow
+        Keep printing new lines until the job ends or Ctrl-C.
+    replica
+        Show only this replica.
+    previous
+        Show only the runs that have ended, oldest first.
+    run
+        Show only this run of the current attempt, as numbered by `gpulayer job status`.
+    since
+        Show only lines since this time, such as 15m or 2026-01-31T12:00:00Z.
+    tail
+        Start with this many last lines of the current or last attempt.
+    timestamps
+        Start each line with its time in UTC.
+    """
+    name, index = job_and_replica(job)
+    if replica is not None and index is not None and replica != index:
+        raise InvalidRequest(f"{job} and --replica {replica} name different replicas", hint="remove one of them")
+    chosen = index if replica is None else replica
+    if tail is not None and tail < 0:
+        raise InvalidRequest(f"tail: {tail} is not between 0 and {10**6}", hint="for example: --tail 100")
+    if run is not None and run < 1:
+        raise InvalidRequest(f"run: {run} is not a run number", hint="runs are numbered from 1")
+    if previous and run is not None:
+        raise InvalidRequest("--previous and --run cannot be combined", hint="remove one of them")
+    since_utc = None if since is None else parse_time("since", since)
+    client = connection.client()
+    status: Document | None = None
+    try:
+        asked = client.job(name)
+        status = asked.status()
+    except Unreachable as error:
+        if error.code != "no_leader":
+            raise
+        # Without a leader, the node can still serve the logs of the replicas that it knows.
+        note(f"{error.message}; showing the logs that this node knows of")
+        asked = Job(client, name, name)
+    if chosen is not None and status is not None:
+        check_replica(status, chosen)
+    prefixed = chosen is None and (status is None or len(status["replicas"]) > 1)
+    lines = asked.logs(follow=follow, replica=chosen, previous=previous, run=run, since=since_utc, tail=tail)
+    line = None
+    last: dict[int, LogLine] = {}
+    for line in lines:
+        if json:
+            say_json(asdict(line), indent=None)
+            continue
+        at = f"{utc(line.at_utc)} " if timestamps else ""
+        # A run's start line already shows whose lines follow.
+        before = last.get(line.replica, line)
+        if before.attempt != line.attempt and line.kind != "run_started":
+            (say_now if follow else say)(at + log_text(_whose(line, before), prefixed))
+        last[line.replica] = line
+        (say_now if follow else say)(at + log_text(line, prefixed))
+    if line is None and run is not None:
+        note(f"no output of run {run} of {job} is retained; gpulayer job status {name} shows the current run")
+
+
+def _whose(line: LogLine, before: LogLine) -> LogLine:
+    """Return a header for a change of instance, as `tail -f` prints for a change of file."""
+    # The two instances of a replica that is being moved have the same revision.
+    is_told_by_revision = line.revision is not None and line.revision != before.revision
+    whose = f"revision {line.revision}" if is_told_by_revision else f"attempt {line.attempt}"
+    return replace(line, kind="supervisor", text=f"{whose}:")

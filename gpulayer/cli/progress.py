@@ -1,0 +1,354 @@
+"""Report a job's progress on stderr while a command follows it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from gpulayer.cli.render import clean, note, reason_sentence
+from gpulayer.client.logs import LogLine
+from gpulayer.client.sync import Job
+from gpulayer.client.waits import waiting_for
+from gpulayer.model.errors import GpulayerError
+
+# Reasons that every healthy start passes through. They are reported only if they persist.
+_NORMAL_START_REASONS = frozenset(("starting", "not_listening", "queued"))
+# Reasons for a restart that do not indicate a failure.
+_NO_FAILURES = frozenset(("restart_requested", "interrupted"))
+# The events of a batch that is placed again after it had started.
+_START_OVER_EVENTS = frozenset(("replica.drained", "replica.lost"))
+# Most services are ready by then, and need no progress report.
+_QUIET_SECONDS = 1.0
+_REMIND_SECONDS = 5.0
+# The interval for repeating an unchanged reminder.
+_REPEAT_SECONDS = 60.0
+_NAMED_MAX = 5
+# Replica warnings that are printed while waiting, because the user can fix them by changing the submission.
+_GPU_WARNINGS = ("no_gpu_index", "gpu_not_held")
+_LAST_LINES = 5
+# A run's last lines are accompanied by the shim's notes about its start, its end and the consequence.
+_LINES_ABOUT_A_RUN = 4
+
+
+def _say_output(lines: Iterable[LogLine]) -> None:
+    for line in [line for line in lines if line.kind == "output"][-_LAST_LINES:]:
+        note(f"  {clean(line.text)}")
+
+
+class ProgressLine(NamedTuple):
+    """A progress line to follow `replica 0`. Nothing is printed if `text` is empty."""
+
+    text: str = ""
+    hint: str = ""
+    is_warning: bool = False
+    """The state will not change without a user's action."""
+
+
+def waiting_line(replica: Mapping[str, Any]) -> ProgressLine:
+    """Describe why a replica is not placed, unless it is about to be."""
+    reason = replica["reason"]
+    if replica["state"] != "waiting" or not reason or reason["code"] in _NORMAL_START_REASONS:
+        return ProgressLine()
+    sentence = reason_sentence(reason)
+    if reason["code"] == "never_fits":
+        return ProgressLine(sentence, reason["hint"], is_warning=True)
+    return ProgressLine(f"waiting: {sentence}", reason["hint"])
+
+
+class _Progress(ABC):
+    """Reports each problem and hint once, and reminds the user what is pending when nothing happens."""
+
+    prefix = ""
+
+    def __init__(self) -> None:
+        self._told: dict[int, object] = {}
+        self._hints: set[str] = set()
+        self._warnings: set[str] = set()
+        self._latest: Mapping[str, Any] | None = None
+        self._news_at = time.monotonic()
+        self._is_late = False
+        self._lock = threading.Lock()
+        self._has_ended = threading.Event()
+
+    def begin(self) -> None:
+        """Start printing reminders, until `end` is called."""
+        threading.Thread(target=self._remind, name="remind", daemon=True).start()
+
+    def end(self) -> None:
+        self._has_ended.set()
+
+    def tell(self, status: Mapping[str, Any]) -> None:
+        with self._lock:
+            self._latest = status
+            self._tell(status)
+
+    def know(self, status: Mapping[str, Any]) -> None:
+        """Treat this status as already reported."""
+        for replica in status["replicas"]:
+            self._told[replica["index"]] = (replica["attempt"], replica["run"], self._words(replica).text)
+
+    def _tell(self, status: Mapping[str, Any]) -> None:
+        # Replicas with the same news share one line.
+        news: dict[ProgressLine, list[int]] = {}
+        for replica in status["replicas"]:
+            words = self._words(replica)
+            if words.text and self._told.get(replica["index"]) != (replica["attempt"], replica["run"], words.text):
+                news.setdefault(words, []).append(replica["index"])
+            self._told[replica["index"]] = (replica["attempt"], replica["run"], words.text)
+        for words, indexes in news.items():
+            self._say(indexes, words)
+        for replica in status["replicas"]:
+            warning = replica["warning"]
+            if warning and warning["code"] in _GPU_WARNINGS and warning["text"] not in self._warnings:
+                self._warnings.add(warning["text"])
+                note(f"{self.prefix}warning: {clean(warning['text'])}")
+                self._advise(warning["hint"])
+
+    def _say(self, indexes: list[int], words: ProgressLine) -> None:
+        self._news_at = time.monotonic()
+        said = f"warning: {_named(indexes)} {words.text}" if words.is_warning else f"{_named(indexes)}: {words.text}"
+        note(f"{self.prefix}{said}")
+        self._advise(words.hint)
+
+    def _advise(self, hint: str) -> None:
+        if hint and hint not in self._hints:
+            self._hints.add(hint)
+            note(f"hint: {clean(hint)}")
+
+    @abstractmethod
+    def _words(self, replica: Mapping[str, Any]) -> ProgressLine:
+        """Return the line that a replica's state deserves, if any."""
+
+    @abstractmethod
+    def _is_held(self, replica: Mapping[str, Any]) -> bool:
+        """Return whether the replica belongs in a reminder."""
+
+    def _hint_for_waiting(self, held: list[Mapping[str, Any]]) -> str:
+        """Return the hint that follows a reminder, if any."""
+        return ""
+
+    def _remind(self) -> None:
+        said, said_at = "", self._news_at
+        while not self._has_ended.wait(_QUIET_SECONDS):
+            with self._lock:
+                if self._latest is None:
+                    continue
+                if not self._is_late:
+                    self._is_late = True
+                    self._tell(self._latest)
+                held = [replica for replica in self._latest["replicas"] if self._is_held(replica)]
+                words = clean(waiting_for({"replicas": held}))
+                quiet_seconds = time.monotonic() - max(self._news_at, said_at)
+                if held and quiet_seconds >= (_REPEAT_SECONDS if words == said else _REMIND_SECONDS):
+                    said, said_at = words, time.monotonic()
+                    note(f"{self.prefix}still waiting: {words}")
+                    self._advise(self._hint_for_waiting(held))
+
+
+def _named(indexes: Iterable[int]) -> str:
+    listed = [str(index) for index in indexes]
+    if len(listed) == 1:
+        return f"replica {listed[0]}"
+    if len(listed) > _NAMED_MAX:
+        return f"replicas {', '.join(listed[:_NAMED_MAX])} and {len(listed) - _NAMED_MAX} more"
+    return f"replicas {', '.join(listed[:-1])} and {listed[-1]}"
+
+
+class ServiceProgress(_Progress):
+    """Also reports slow placements, readiness and failed runs."""
+
+    def __init__(self, job: Job, *, restarts_forever: bool, in_foreground: bool, revision: int = 0) -> None:
+        super().__init__()
+        self._revision = revision
+        self._job = job
+        self._restarts_forever = restarts_forever
+        self._in_foreground = in_foreground
+        self._exits: dict[int, tuple[int, int]] = {}
+        self._placed: dict[int, int] = {}
+        """By replica: the attempt whose node needs no further mention."""
+        self._is_explained = False
+        self._attempts: dict[int, int] = {}
+        """By replica: the attempt from before the change."""
+
+    def know(self, status: Mapping[str, Any]) -> None:
+        super().know(status)
+        self._attempts = {replica["index"]: replica["attempt"] for replica in status["replicas"]}
+        for replica in status["replicas"]:
+            if replica["last_exit"]:
+                self._exits[replica["index"]] = (replica["attempt"], replica["last_exit"]["run"])
+
+    def _tell(self, status: Mapping[str, Any]) -> None:
+        super()._tell(status)
+        for replica in status["replicas"]:
+            failed_run = self._ended_run(replica)
+            if failed_run and not self._is_explained:
+                self._is_explained = True
+                self._explain(replica, failed_run)
+
+    def _ended_run(self, replica: Mapping[str, Any]) -> int:
+        """Return the number of a newly failed run that will be restarted, or 0. Reports an exit that the state
+        hides."""
+        last_exit, state = replica["last_exit"], replica["state"]
+        if state == "backing_off":
+            is_failure = not replica["reason"] or replica["reason"]["code"] not in _NO_FAILURES
+            self._exits[replica["index"]] = (replica["attempt"], replica["run"])
+            return int(replica["run"]) if is_failure else 0
+        if last_exit is None or state in ("stopping", "ended"):
+            return 0
+        which = (replica["attempt"], last_exit["run"])
+        is_told = self._exits.get(replica["index"]) == which
+        self._exits[replica["index"]] = which
+        if is_told:
+            return 0
+        self._say([replica["index"]], ProgressLine(clean(last_exit["text"])))
+        return int(last_exit["run"]) if last_exit["ended_by"] == "itself" else 0
+
+    def _explain(self, replica: Mapping[str, Any], run: int) -> None:
+        """Show the output of the first failed run, and what happens next."""
+        if not self._in_foreground:
+            self._show_last_output(replica, run)
+        reason = replica["reason"]
+        if reason and reason["hint"] and reason["code"] not in _NORMAL_START_REASONS:
+            self._hints.add(reason["hint"])
+            note(f"hint: {clean(reason['hint'])}")
+        if self._restarts_forever:
+            note(
+                "it will be restarted until Ctrl-C stops it"
+                if self._in_foreground
+                else (
+                    "it will be restarted until it is cancelled: Ctrl-C stops waiting, `gpulayer job cancel "
+                    f"{self._job.name}` stops the job"
+                )
+            )
+
+    def show_successor_output(self) -> None:
+        """Show the last output of a failed new instance, unless a failure has been shown already."""
+        if not self._is_explained:
+            lines = self._last_lines(previous=True)
+            _say_output(line for line in lines if line.attempt > self._attempts.get(line.replica, 0))
+
+    def _show_last_output(self, replica: Mapping[str, Any], run: int) -> None:
+        lines = self._last_lines(replica=replica["index"], run=run)
+        # Another attempt may have a run with the same number.
+        _say_output(line for line in lines if line.attempt == replica["attempt"])
+
+    def _last_lines(self, **which: Any) -> list[LogLine]:
+        try:
+            return list(self._job.logs(**which, tail=_LAST_LINES + _LINES_ABOUT_A_RUN))
+        except GpulayerError:
+            return []
+
+    def _words(self, replica: Mapping[str, Any]) -> ProgressLine:
+        reason = replica["reason"]
+        match replica["state"]:
+            case "ready" if replica["successor"]:
+                return self._words_of(replica["successor"])
+            case "ready" if self._revision and not self._is_new(replica):
+                # The old instance being ready says nothing about the update.
+                return ProgressLine()
+            case "ready":
+                return ProgressLine(f"ready at {replica['endpoint']}" if replica["endpoint"] else "ready")
+            case "waiting":
+                return self._unless_it_is_routine(waiting_line(replica))
+            case "assigned" | "starting" if not reason or reason["code"] in _NORMAL_START_REASONS:
+                if not self._is_late or self._placed.get(replica["index"]) == replica["attempt"]:
+                    return ProgressLine()
+                self._placed[replica["index"]] = replica["attempt"]
+                return ProgressLine(f"placed on {replica['node']}")
+            case "assigned" | "starting":
+                return ProgressLine(reason_sentence(reason), reason["hint"])
+            case "backing_off":
+                self._placed[replica["index"]] = replica["attempt"]
+                # Its hint follows its last output.
+                return ProgressLine(reason_sentence(reason) or "restarts")
+            case "stopping" if reason and reason["code"] == "never_ready":
+                # The same reason is reported in a moment, when the run has ended.
+                return ProgressLine()
+            case state:
+                words = state.replace("_", " ")
+                hint = reason["hint"] if reason and state == "unready" else ""
+                return ProgressLine(f"{words}: {reason_sentence(reason)}" if reason else words, hint)
+
+    def _is_new(self, replica: Mapping[str, Any]) -> bool:
+        is_begun_since = replica["attempt"] > self._attempts.get(replica["index"], 0)
+        return is_begun_since and bool(replica["revision"] == self._revision)
+
+    def _unless_it_is_routine(self, words: ProgressLine) -> ProgressLine:
+        """Hide the wait for capacity during an update, which is normal when all GPUs are in use."""
+        return ProgressLine() if self._revision and not words.is_warning else words
+
+    def _words_of(self, successor: Mapping[str, Any]) -> ProgressLine:
+        """Describe the new instance that will take over."""
+        what, reason = f"revision {successor['revision']}", successor["reason"]
+        if not successor["node"]:
+            if not reason or reason["code"] in _NORMAL_START_REASONS:
+                return ProgressLine()
+            words = waiting_line({"state": "waiting", "reason": reason})
+            if words.is_warning:
+                return words._replace(text=f"at revision {successor['revision']} {words.text}")
+            return self._unless_it_is_routine(words._replace(text=f"{what}: {words.text}"))
+        return ProgressLine(f"{what} placed on {successor['node']}")
+
+    def _is_held(self, replica: Mapping[str, Any]) -> bool:
+        # A replica that keeps failing already gets a line for each failure.
+        return bool(replica["successor"]) or replica["state"] not in ("ready", "backing_off", "ended")
+
+    def _hint_for_waiting(self, held: list[Mapping[str, Any]]) -> str:
+        if self._in_foreground:
+            return ""
+        if all((replica["successor"] or replica)["state"] != "starting" for replica in held):
+            return "Ctrl-C only stops waiting"
+        return f"follow its output with: gpulayer job logs {self._job.name} -f; Ctrl-C only stops waiting"
+
+
+class BatchProgress(_Progress):
+    """Reports only what keeps a batch from running. The lines are prefixed, because they mix with its output."""
+
+    prefix = "gpulayer: "
+
+    def __init__(self, job: Job, *, in_foreground: bool) -> None:
+        super().__init__()
+        self._job = job
+        self._in_foreground = in_foreground
+        self._begun: dict[int, int] = {}
+        """By replica: the attempt that was seen running."""
+
+    def _tell(self, status: Mapping[str, Any]) -> None:
+        for replica in status["replicas"]:
+            index, attempt = replica["index"], replica["attempt"]
+            begun = self._begun.get(index, attempt)
+            if index in self._begun and (replica["state"] == "waiting" or attempt > begun):
+                del self._begun[index]
+                self._report_start_over(index, begun)
+            if replica["pid"]:
+                self._begun[index] = attempt
+        super()._tell(status)
+
+    def _report_start_over(self, index: int, attempt: int) -> None:
+        """Report that a replica starts over. Only the events still have the cause."""
+        why = f"replica {index} was stopped and will start over; `gpulayer job events {self._job.name}` shows why"
+        try:
+            for event in self._job.events():
+                is_of_it = event["replica"] == index and event["data"].get("attempt") == str(attempt)
+                if is_of_it and event["kind"] in _START_OVER_EVENTS:
+                    why = event["text"]
+        except GpulayerError:
+            pass  # use the generic text
+        self._news_at = time.monotonic()
+        note(f"{self.prefix}{clean(why)}")
+
+    def _words(self, replica: Mapping[str, Any]) -> ProgressLine:
+        return waiting_line(replica)
+
+    def _say(self, indexes: list[int], words: ProgressLine) -> None:
+        super()._say(indexes, words)
+        if words.is_warning and not self._in_foreground:
+            self._advise(
+                f"it stays in the queue; Ctrl-C leaves it there, `gpulayer job cancel {self._job.name}` removes it"
+            )
+
+    def _is_held(self, replica: Mapping[str, Any]) -> bool:
+        return bool(replica["state"] == "waiting")
