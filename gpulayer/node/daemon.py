@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -25,28 +25,14 @@ from gpulayer.api.http.server import BoundSockets, serve
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.agent.gpu_health import Inventory
 from gpulayer.core.cluster.commands import (
-    AdmitNode,
     Command,
-    CreateCluster,
-    FoundTrust,
-    RaiseFeatureLevel,
 )
-from gpulayer.core.cluster.feature_levels import members_of
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
-from gpulayer.core.gossip.messages import MemberChanged
 from gpulayer.core.leader.node_loss import while_away
 from gpulayer.core.orders.messages import (
     FollowOrders,
-    Orders,
-    OrdersAsked,
-    OrdersConfirmed,
-    OrdersDelta,
-    OrdersDenied,
-    OrderStamp,
     RegistryLearned,
-    ReportAnswered,
-    Reported,
 )
 from gpulayer.core.orders.reports import LogReport, report_of
 from gpulayer.core.replica.messages import (
@@ -58,27 +44,28 @@ from gpulayer.core.replica.messages import (
 )
 from gpulayer.model.address import Address
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.locations import SOCKET_NAME
-from gpulayer.model.member import DISK_LOW, SLUGGISH, Run
+from gpulayer.model.member import Run
 from gpulayer.model.replica import DeviceShare
 from gpulayer.node.api_backend import Facade
+from gpulayer.node.bootstrap import bootstrap, raise_level_if_only_member
 from gpulayer.node.config import Config, DeviceOwner
-from gpulayer.node.leader.leader_loop import Leading
-from gpulayer.node.leader.leader_loop import Outside as LeadersOutside
+from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.leader.planning import Planning
-from gpulayer.node.membership.admission import Admission
 from gpulayer.node.membership.certificates import Certificates
+from gpulayer.node.membership.membership_file import MembershipFile
 from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.node_context import Place
 from gpulayer.node.raft.peers import LogLinks, cluster_lives
-from gpulayer.node.raft.raft_server import Standing, Voter
+from gpulayer.node.raft.raft_server import Voter
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
+from gpulayer.node.rpc.peer_router import PeerRouter
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.node.worker.agent_loop import AgentLoop
-from gpulayer.node.worker.event_relay import EventRelay, keep_events
+from gpulayer.node.worker.event_relay import EventRelay
+from gpulayer.node.worker.health_flags import watch_disk, watch_supervision
 from gpulayer.node.worker.leader_session import Following, Ways
 from gpulayer.node.worker.node_events import OwnEvents
 from gpulayer.node.worker.node_record import OwnRecord
@@ -89,50 +76,24 @@ from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.exclude import is_excluded
 from gpulayer.runtime.accelerators.nvml import pci_gpus
 from gpulayer.runtime.host.detect import detect_host
-from gpulayer.runtime.host.load import disk_free_mib
-from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.net.peer_sockets import PeerSockets
 from gpulayer.runtime.observe.lag import LagMonitor
-from gpulayer.runtime.pki import x509
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.process.supervisor import Supervisor
-from gpulayer.runtime.storage.data_dir import DataDir, Membership, atomic_write, membership, note_membership
+from gpulayer.runtime.storage.data_dir import DataDir, Membership, atomic_write, membership
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.runtime.storage.known_devices import KnownDevices
-from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME
 from gpulayer.runtime.storage.order_store import open_order_store
 from gpulayer.runtime.storage.peer_cache import PeerCache
-from gpulayer.runtime.ticks import next_look
 from gpulayer.runtime.timing import gossip_profile
 from gpulayer.runtime.watch import Watch
-from gpulayer.wire.peer.messages import (
-    CertificateGiven,
-    CertificateWanted,
-    EventsKept,
-    EventsOffered,
-    EventsTold,
-    HostTryAnswered,
-    HostTryWanted,
-    JoinForwardAnswered,
-    JoinForwarded,
-    JoinRejected,
-    PeerFrame,
-)
 
 log = structlog.get_logger()
 
 # How long the last answers may take once the daemon was told to stop; systemd waits much longer (TimeoutStopSec).
 SHUTDOWN_SECONDS = 3.0
-# One election. Whoever does not take over by then finds out by itself that this node is gone.
-HAND_OVER_SECONDS = 0.5
 # A node that is the only voter leads within milliseconds of its start, unless its log is long or its disk slow.
 ALONE_SECONDS = 30.0
-# What nodes ask of a leader between its election and its first commit: one question each.
-EARLY_MAX = 8192
-# Supervision that has not turned for so long gets nothing new.
-SLUGGISH_SECONDS = 5.0
-SLUGGISH_LOOKS_SECONDS = 1.0
-DISK_LOOKS_SECONDS = 1.0
 
 
 class Daemon:
@@ -149,9 +110,8 @@ class Daemon:
         self._view: Watch[int] = Watch(0)
         self._lag = LagMonitor()
 
-        self._place = Place(data.node_id, voter, to_self=lambda frame: self._peer_frame(self._run, frame))
+        self._place = Place(data.node_id, voter, to_self=lambda frame: self._router.route_frame(self._run, frame))
         self._placeable = Placeable(self._node, self._place, table=lambda: self.facade.table())
-        self._log_links: LogLinks | None = None
         self._planning = Planning(voter, tell=lambda text: self._own_events.tell_of_plan(text))
         voter.outside = replace(
             voter.outside,
@@ -160,11 +120,6 @@ class Daemon:
             send_snapshot=self._send_snapshot,
             on_members=self._members_changed,
         )
-        self._early: list[tuple[NodeId, PeerFrame]] = []
-        self._relay: EventRelay | None = None
-        self._peer_api: PeerApi | None = None
-        self._peers_served = trio.Event()
-        self._registry_heard: RegistryLearned | None = None
         self._trust = TrustFiles(data.path)
         self._certificates = Certificates(node=self._node, config=config, files=self._trust, place=self._place)
 
@@ -236,6 +191,19 @@ class Daemon:
             view=self._view,
             lag=self._lag,
         )
+        self._membership = MembershipFile(data, has_left=lambda: self.facade.has_left)
+        self._leadership = Leadership(
+            self._place,
+            config,
+            own_record=self._own_record,
+            own_events=self._own_events,
+            planning=self._planning,
+            placeable=self._placeable,
+            membership_file=self._membership,
+            table=self.facade.table,
+            on_change=self._bump,
+        )
+        self._router: PeerRouter
 
     # --- life ---------------------------------------------------------------------------------------------------
 
@@ -244,6 +212,7 @@ class Daemon:
         is true. `peers`: None for a node that is alone for good."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            self._router = PeerRouter(self._place, self._leadership, self._certificates, self._events, nursery)
             if sockets.port is not None:
                 self._own_record.api_address = Address(self._config.advertise, sockets.port)
             await nursery.start(self._devices.run)
@@ -262,22 +231,23 @@ class Daemon:
             await self._look_at_devices()
             shutdown = trio.Event()
             if mesh is not None:
-                self._peer_api = PeerApi(make_peer_app(self.facade), shutdown)
-                self._peers_served.set()
+                self._router.start_serving(PeerApi(make_peer_app(self.facade), shutdown))
                 await nursery.start(mesh.run)
                 nursery.start_soon(self._certificates.run)
-                nursery.start_soon(self._look_whether_sluggish, mesh)
-                nursery.start_soon(self._look_whether_disk_is_low, mesh)
+                nursery.start_soon(watch_supervision, mesh, self._agent_loop, self._supervisor)
+                nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib)
             nursery.start_soon(self._own_record.run)
             nursery.start_soon(self._lag.run)
             nursery.start_soon(self._planning.run)
             nursery.start_soon(self._known_devices.run, lambda: self._devices.inventory.accelerators)
             nursery.start_soon(self._placeable.run)
-            await nursery.start(self._follow_standing)
+            await nursery.start(self._leadership.run)
             if self._is_alone:
                 # Nobody else can answer in its place.
                 with trio.move_on_after(ALONE_SECONDS):
-                    while not (self._place.leads and self._following.is_current) and self._place.voter.failed is None:
+                    while (
+                        not (self._place.leads and self._place.session.is_current) and self._place.voter.failed is None
+                    ):
                         await self.facade.wait_for_change(self._view.value)
             served = trio.Event()
             port = await nursery.start(self._serve, sockets, shutdown, served)
@@ -305,8 +275,8 @@ class Daemon:
             hint = while_away(specs, others=others)
             log.info("daemon.stopping", replicas_left_running=len(specs), **({"hint": hint} if hint else {}))
             if mesh is not None and not self.facade.has_left:
-                await self._hand_over()
-                await mesh.say_restarting()
+                await self._leadership.hand_over()
+                await mesh.announce_restart()
             shutdown.set()
             with trio.move_on_after(SHUTDOWN_SECONDS):
                 await served.wait()
@@ -319,7 +289,7 @@ class Daemon:
             raise cluster_lives()
         nursery.start_soon(voter.run)
         if self._is_alone:
-            await self._found(closes_the_circle=peers is not None)
+            await self._bootstrap(with_peers=peers is not None)
         member = membership(self._data.path)
         first = NodeId(member.voter) if member is not None and member.voter else None
         store, recovered = open_order_store(self._data.path)
@@ -335,23 +305,23 @@ class Daemon:
                 send=self._place.send,
                 reach=self._place.reach,
                 voters=self._place.voters,
-                on_leader=self._leader_changed,
+                on_leader=self._leadership.leader_changed,
             ),
             on_orders=self._follow_orders,
-            on_registry=self._registry_learned,
+            on_registry=self._leadership.registry_learned,
             found=self._agent.found_here,
             on_lease=self._supervisor.renew_leases,
         )
         if peers is not None:
             assert member is not None, "founded or joined before"
             if heard is not None and heard.registry:
-                self._registry_heard = RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)
+                self._leadership.registry_learned(RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp))
             await self._meet(nursery, peers, member, first)
-        await nursery.start(self._following.run)
+        await nursery.start(self._place.session.run)
 
     async def _meet(self, nursery: trio.Nursery, peers: PeerSockets, member: Membership, first: NodeId | None) -> None:
-        self._relay = EventRelay(self._events, self._node, self._tell_keeper)
-        nursery.start_soon(self._relay.run)
+        self._place.relay = EventRelay(self._events, self._node, self._router.send_events)
+        nursery.start_soon(self._place.relay.run)
         mesh = Mesh(
             own=self._run,
             name=self._config.name,
@@ -366,47 +336,34 @@ class Daemon:
             leader=first if first != self._node or self._is_alone else None,
             entropy=secrets.token_bytes(64),
             profile=gossip_profile(),
-            on_frame=self._peer_frame,
-            on_link=self._link_changed,
-            on_member=self._member_changed,
-            on_record=self._record_changed,
+            on_frame=self._router.route_frame,
+            on_link=self._router.link_changed,
+            on_member=self._leadership.member_changed,
+            on_record=self._leadership.record_changed,
             on_change=self._bump,
-            on_join=self._following.admit,
-            on_bulk=self._serve_peer,
-            is_led=lambda: self._following.is_current,
+            on_join=self._place.session.admit,
+            on_bulk=self._router.serve_stream,
+            is_led=lambda: self._place.session.is_current,
             feature_level=lambda: self._place.voter.last_known.feature_level,
         )
-        mesh.set_ring(self._place.state.key_ring)
+        mesh.keys.set_ring(self._place.state.key_ring)
         self._place.mesh, self._place.bulk = mesh, BulkRequests(mesh.open_stream)
-        self._tell_registry()
-        self._log_links = LogLinks(
+        self._leadership.sync_registry()
+        self._place.log_links = LogLinks(
             self._place.voter,
             path=self._data.path / "voters.json",
             open_stream=partial(mesh.open_stream, use="raft"),
-            note=self._note_log,
-            has_leader=lambda: self._following.is_current,
+            note=self._membership.note_log,
+            has_leader=lambda: self._place.session.is_current,
             heard=mesh.heard,
             is_restored=member.is_restored,
-            note_needless=lambda: self._note(lambda known: replace(known, is_needless=True)),
+            note_needless=self._membership.note_needless,
         )
         nursery.start_soon(self._place.bulk.run)
         await nursery.start(mesh.listen)
         # Before anything that runs here is looked after: what it has to do is done there.
-        await mesh.make_sure_of_itself()
-        await nursery.start(self._log_links.run)
-
-    async def _hand_over(self) -> None:
-        """So that nobody notices that this daemon is restarted."""
-        voter = self._place.voter
-        if self._place.leads and not voter.is_alone:
-            voter.hand_over()
-            with trio.move_on_after(HAND_OVER_SECONDS):
-                await voter.standing.wait_for(lambda standing: standing.role != "leader")
-
-    @property
-    def _following(self) -> Following:
-        assert self._place.following is not None, "before its peers"
-        return self._place.following
+        await mesh.clones.check_at_start()
+        await nursery.start(self._place.log_links.run)
 
     @property
     def _is_alone(self) -> bool:
@@ -414,49 +371,19 @@ class Daemon:
         agreement = self._place.voter.agreement
         return agreement is not None and agreement.consensus.config.voters == {self._node}
 
-    async def _found(self, *, closes_the_circle: bool) -> None:
-        """What the log begins with: the cluster, its authority and first key, this node."""
-        voter = self._place.voter
-        await voter.standing.wait_for(lambda standing: standing.is_settled or standing.role == "failed")
-        if voter.failed is not None:
-            raise voter.failed
-        known = voter.state.value.nodes.get(self._node)
-        if known is None:  # nothing runs here that would wait for it
+    async def _bootstrap(self, *, with_peers: bool) -> None:
+        async def detect_devices() -> None:
             self._attempts_found.set()
             await self._look_at_devices()
-        if not voter.state.value.cluster_id:
-            # What another cluster had ordered is nobody's word here.
-            (self._data.path / ORDERS_NAME).unlink(missing_ok=True)
-            await self._own_record.pin(SUPPORTED_LEVEL)
-            await voter.propose(CreateCluster(cluster_id="c-" + secrets.token_hex(8), feature_level=SUPPORTED_LEVEL))
-        state = voter.state.value
-        if closes_the_circle and state.authority is None:
-            key = x509.new_gossip_key(secrets.token_bytes(32), state.time_utc)
-            await voter.propose(FoundTrust(authority=x509.new_authority(state.cluster_id), key=key))
-        wanted = AdmitNode(
-            node=self._node,
-            name=self._config.name,
-            advertise=self._config.advertise,
-            capabilities=known.capabilities if known is not None else self._own_record.capabilities(),
-        )
-        if known is None or (known.name, known.advertise) != (wanted.name, wanted.advertise):
-            await voter.propose(wanted)
-        self._note_membership(voter.state.value.cluster_id)
-        if closes_the_circle:
-            self._certificates.certify_self(voter.state.value)
-        await self._raise_level_if_only_member()
 
-    async def _raise_level_if_only_member(self) -> None:
-        """Raise the feature level of an upgraded single-node cluster before its first request is served."""
-        voter = self._place.voter
-        if voter.state.value.feature_level >= SUPPORTED_LEVEL or members_of(voter.state.value) != {self._node}:
-            return
-        try:
-            await self._own_record.pin(SUPPORTED_LEVEL)
-            await voter.propose(RaiseFeatureLevel(level=SUPPORTED_LEVEL, nodes=frozenset({self._node})))
-        except GpulayerError as error:
-            # A full disk must not stop supervision (P10). The leader retries.
-            log.warning("feature_level.not_raised", reason=error.message, hint=error.hint)
+        voter, record = self._place.voter, self._own_record
+        await bootstrap(
+            voter, self._config, self._data.path, record, with_peers=with_peers, detect_devices=detect_devices
+        )
+        self._membership.create(voter.state.value.cluster_id, self._config.name)
+        if with_peers:
+            self._certificates.certify_self(voter.state.value)
+        await raise_level_if_only_member(voter, record)
 
     async def _serve(
         self,
@@ -492,199 +419,26 @@ class Daemon:
             with suppress(OSError):
                 path.unlink(missing_ok=True)
 
-    def _note_membership(self, cluster_id: str) -> None:
-        try:
-            known = membership(self._data.path) or Membership(cluster_id=cluster_id, voter=self._node)
-            note_membership(self._data, replace(known, name=self._config.name))
-        except OSError as error:
-            log.warning("cluster.not_noted", path=str(self._data.path), reason=error.strerror)
-
     async def _look_at_devices(self) -> None:
         with trio.move_on_after(self._config.first_look_seconds):
             await self._devices.first_look()
-
-    async def _look_whether_sluggish(self, mesh: Mesh) -> None:
-        """Gossip that is alive must not hide a supervision that stands still."""
-        was_sluggish = False
-        while True:
-            await next_look(SLUGGISH_LOOKS_SECONDS)
-            waits = max(self._agent_loop.waits_seconds(), self._supervisor.listeners_checked_seconds_ago())
-            is_sluggish = waits > SLUGGISH_SECONDS
-            if is_sluggish != was_sluggish:
-                log.warning("daemon.sluggish" if is_sluggish else "daemon.not_sluggish_any_more")
-                mesh.set_flag(SLUGGISH, is_sluggish)
-                was_sluggish = is_sluggish
-
-    async def _look_whether_disk_is_low(self, mesh: Mesh) -> None:
-        """What cannot even be prepared fails at once, so that a node without room would take all that is queued."""
-        was_low = False
-        while True:
-            await next_look(DISK_LOOKS_SECONDS)
-            free_mib = disk_free_mib(self._data.path)
-            # A quarter more until it is well again, so that what comes and goes is not told each time.
-            least_mib = self._config.disk_free_min_mib * (1.25 if was_low else 1.0)
-            is_low = free_mib is not None and free_mib < least_mib
-            if is_low != was_low:
-                log.warning(
-                    "disk.low" if is_low else "disk.not_low_any_more", path=str(self._data.path), free_mib=free_mib
-                )
-                mesh.set_flag(DISK_LOW, is_low)
-                was_low = is_low
 
     def _bump(self) -> None:
         self._view.set(self._view.value + 1)
 
     # --- the log ----------------------------------------------------------------------------------------------------
 
-    async def _follow_standing(self, task_status: trio.TaskStatus[None]) -> None:
-        """Leads when it is its turn, and follows whoever does else. For good."""
-        voter, seen = self._place.voter, Standing(why="not looked at yet")
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._follow_state)
-            task_status.started()
-            while True:
-                standing = await voter.standing.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
-                seen, leading = standing, self._place.leading
-                if leading is not None and not (standing.is_settled and standing.term == leading.term):
-                    self._place.leading = None
-                    leading.end(standing.leader)
-                    leading.scope.cancel()
-                    log.info("leader.ended", term=leading.term, reason=standing.why)
-                if standing.is_settled and self._place.leading is None:
-                    await nursery.start(self._lead)
-                self._following.agreed(standing.leader if standing.role in ("leader", "follower") else None)
-                mesh = self._place.mesh
-                if standing.role == "none" and mesh is not None and mesh.leader == self._node:
-                    mesh.follow(None)  # it led once, and its log is lost, or no longer its own
-                self._own_record.say()
-
-    async def _lead(self, task_status: trio.TaskStatus[None]) -> None:
-        voter, place = self._place.voter, self._place
-        leading = Leading(
-            voter,
-            observed_seconds=self._config.observed_seconds,
-            admission=self._admission() if place.mesh is not None else None,
-            planner=self._planning.planner,
-            outside=LeadersOutside(
-                table=lambda: self.facade.table(),
-                placeable=self._placeable.now,
-                leaving=self._placeable.leaving,
-                distrusted=lambda: self._log_links.distrusted if self._log_links is not None else (),
-                send=place.send,
-                tell_all=place.tell_all,
-                answers=place.answers,
-                keys_held=place.keys_held,
-                sights=place.sights,
-                host_answers=place.host_answers,
-                daemon_answers=place.daemon_answers,
-                tell_of_brake=self._own_events.tell_of_brake,
-                tell_of_hosts=lambda: self._own_record.say(),
-            ),
-        )
-        with leading.scope:
-            async with trio.open_nursery() as nursery:
-                await nursery.start(leading.run)
-                place.leading = leading
-                log.info("leader.begun", term=leading.term)
-                self._own_record.tell_leader()
-                if place.mesh is not None:
-                    self._tell_registry()
-                    place.mesh.expel_strangers()
-                    place.mesh.set_ring(place.state.key_ring, is_leaders=True)
-                    self._own_events.tell_kept(place.mesh.name_of)
-                    if len(self.facade.state.nodes) > 1:
-                        self._own_events.tell_of_lead(leading.term)
-                    for node in place.mesh.gossip.members():
-                        self._record_changed(node)
-                self._placeable.look()
-                early, self._early = self._early, []
-                for node, frame in early:
-                    leading.from_peer(node, frame)
-                task_status.started()
-
-    async def _follow_state(self) -> None:
-        """A newer state of the log that lies here."""
-        seen = None
-        while True:
-            before = seen
-            seen = state = await self._place.voter.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
-            if self._place.leads and (before is None or before.nodes is not state.nodes):
-                self._own_record.say()  # which tells everybody of the marks
-            self._tell_registry()
-            mesh = self._place.mesh
-            if mesh is not None and state.nodes:
-                mesh.set_ring(state.key_ring)
-            self._bump()
-
-    def _leader_changed(self, leader: NodeId | None) -> None:
-        if self._place.mesh is not None:
-            self._place.mesh.follow(leader)
-            if self._relay is not None:
-                self._relay.link(leader is not None and leader != self._node)
-        if leader is not None:
-            self._note_leader(leader)
-            if leader != self._node:
-                self._own_events.leader_named(leader)
-        self._bump()
-
-    def _registry_learned(self, learned: RegistryLearned) -> None:
-        self._registry_heard = learned
-        self._tell_registry()
-
-    def _tell_registry(self) -> None:
-        """The later of the leader's word and this node's log. Of a leader that is no member here no log is taken."""
-        mesh, state, heard = self._place.mesh, self._place.state, self._registry_heard
-        if mesh is None:
-            return
-        registry = {id: node.name for id, node in state.nodes.items()}
-        as_of = OrderStamp.of(state)
-        if heard is not None and (not registry or heard.stamp > as_of) and not self._place.voter.leads:
-            registry, as_of = {id: registry.get(id) or mesh.name_of(id) for id in heard.nodes}, heard.stamp
-        if registry:
-            mesh.set_registry(registry, as_of)
-
-    def _admission(self) -> Admission:
-        voter = self._place.voter
-        return Admission(
-            voter=self._node,
-            voter_name=self._config.name,
-            advertise=self._config.advertise,
-            state=lambda: voter.state.value,
-            propose=voter.propose,
-            answers=self._place.answers,
-            peers=self._place.peers,
-        )
-
     def _send_to_member(self, node: NodeId, message: Message) -> None:
-        if self._log_links is not None:
-            self._log_links.links.send(node, message)
+        if self._place.log_links is not None:
+            self._place.log_links.links.send(node, message)
 
     async def _send_snapshot(self, wanted: SendSnapshot, blob: bytes) -> bool:
-        return self._log_links is not None and await self._log_links.send_snapshot(wanted, blob)
+        return self._place.log_links is not None and await self._place.log_links.send_snapshot(wanted, blob)
 
     def _members_changed(self, config: LogConfig, has_log: bool) -> None:
-        if self._log_links is not None:
-            self._log_links.members_changed(config, has_log)
+        if self._place.log_links is not None:
+            self._place.log_links.members_changed(config, has_log)
         self._own_record.say()
-
-    def _note_log(self, has_log: bool, copies: int) -> None:
-        def noted(known: Membership) -> Membership:
-            is_restored = known.is_restored and has_log and not copies
-            return replace(known, is_voter=has_log, copies=copies, is_restored=is_restored)
-
-        self._note(noted)
-
-    def _note_leader(self, leader: NodeId) -> None:
-        self._note(lambda known: replace(known, voter=leader))
-
-    def _note(self, change: Callable[[Membership], Membership]) -> None:
-        """Where the next start begins."""
-        known = membership(self._data.path)
-        try:
-            if known is not None and not self.facade.has_left:
-                note_membership(self._data, change(known))
-        except OSError as error:
-            log.warning("cluster.not_noted", path=str(self._data.path), reason=error.strerror)
 
     # --- orders and what becomes of them ----------------------------------------------------------------------------
 
@@ -713,7 +467,7 @@ class Daemon:
     def _report(self, command: LogReport) -> None:
         """In the order of the effects: a release that overtakes its end would be refused."""
         assert self._nursery is not None
-        self._nursery.start_soon(self._report_answered, command, self._following.report_nowait(command))
+        self._nursery.start_soon(self._report_answered, command, self._place.session.report_nowait(command))
 
     async def _report_answered(self, command: Command, sent: SentReport) -> None:
         try:
@@ -721,105 +475,6 @@ class Daemon:
         except GpulayerError as error:
             # The agent says it again while the log does not show it.
             log.warning("report.not_committed", report=repr(command)[:200], reason=error.message)
-
-    # --- peers --------------------------------------------------------------------------------------------------------
-
-    def _peer_frame(self, run: Run, frame: PeerFrame) -> None:
-        """What another node says, or this one to itself."""
-        is_of_leader = run.node == self._place.leader
-        match frame:
-            case CertificateGiven() if is_of_leader:
-                assert self._nursery is not None, "peers come while it runs"
-                self._nursery.start_soon(self._certificates.take, frame)
-            case EventsOffered() | EventsTold():
-                if self._place.leads:
-                    self._place.send(run.node, keep_events(self._events, run.node, frame))
-            case EventsKept():
-                if self._relay is not None and is_of_leader:
-                    self._relay.kept(frame)
-            case HostTryWanted(node=node):
-                assert self._nursery is not None, "peers come while it runs"
-                if is_of_leader:
-                    self._nursery.start_soon(self._try_host, run.node, node)
-            case OrdersAsked() | Reported() | JoinForwarded() | CertificateWanted() if not self._place.leads:
-                self._not_leading(run.node, frame)
-            case Orders(stamp=stamp) | OrdersDelta(stamp=stamp) | OrdersConfirmed(stamp=stamp) if (
-                run.node != self._node and self._log_links is not None and self._log_links.may_refuse(stamp.generation)
-            ):
-                log.debug("orders.of_another_generation", node=run.node)  # asked for again
-            case _:
-                leading = self._place.leading
-                if not self._following.from_peer(run.node, frame) and not (
-                    leading is not None and leading.from_peer(run.node, frame)
-                ):
-                    log.debug("peer.frame_unexpected", node=run.node, frame=type(frame).__name__)
-
-    def _not_leading(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
-        standing = self._place.voter.standing.value
-        if standing.role == "leader" and len(self._early) < EARLY_MAX:
-            self._early.append((node, frame))  # it begins in a moment
-            return
-        leader = self._place.leader
-        match frame:
-            case OrdersAsked(serial=serial):
-                self._place.send(node, OrdersDenied(serial=serial, leader=leader))
-            case Reported(serial=serial):
-                text = "this node does not lead"
-                self._place.send(node, ReportAnswered(serial=serial, code="unreachable", message=text))
-            case JoinForwarded(serial=serial):
-                answer = JoinRejected(code="no_leader", message="who was asked leads no more", hint="it is tried again")
-                self._place.send(node, JoinForwardAnswered(serial=serial, answer=answer))
-            case CertificateWanted():
-                pass  # it asks again
-
-    async def _try_host(self, leader: NodeId, node: NodeId) -> None:
-        """For a leader that doubts it."""
-        has_answered = await self._place.host_answers(node)
-        self._place.send(leader, HostTryAnswered(node=node, has_answered=has_answered))
-
-    def _tell_keeper(self, frame: EventsOffered | EventsTold) -> None:
-        leader = self._place.leader
-        if leader is not None and leader != self._node:
-            self._place.send(leader, frame)
-
-    def _link_changed(self, node: NodeId, is_up: bool) -> None:
-        self._following.link(node, is_up)
-        if self._place.leading is not None:
-            self._place.leading.link(node, is_up)
-        if self._relay is not None and node == self._place.leader:
-            self._relay.link(is_up)
-
-    def _member_changed(self, change: MemberChanged) -> None:
-        node = change.after.id
-        self._record_changed(node)
-        if change.after.state == "dead":
-            self._place.voter.unreachable(node, refused=False)
-        mesh = self._place.mesh
-        if mesh is None or node == self._node:
-            return
-        if self._place.leading is not None:
-            self._place.leading.members_changed()
-            self._own_events.tell_of_member(change, mesh.name_of, host_answers=self._place.leading.host_answers(node))
-        elif self._place.leader in (None, node, self._node):  # it has been elected, and begins in a moment
-            self._own_events.keep_of_member(change)
-
-    def _record_changed(self, node: NodeId) -> None:
-        leading, mesh = self._place.leading, self._place.mesh
-        if leading is not None and mesh is not None and node != self._node:
-            member, record = mesh.gossip.member(node), mesh.record(node)
-            is_heard = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
-            statuses = {attempt: said.status for attempt, said in record.replicas.items()}
-            leading.node_said(node, record.facts, statuses, is_heard=is_heard)
-            self._placeable.look()
-
-    async def _serve_peer(self, run: Run, stream: FrameStream) -> None:
-        if stream.hello is not None and stream.hello.use == "raft":
-            assert self._log_links is not None
-            await self._log_links.serve(run, stream)
-            return
-        await self._peers_served.wait()
-        assert self._peer_api is not None
-        await self._peer_api.serve(run, stream)
 
 
 def _lock_directory() -> Path:

@@ -15,8 +15,10 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.record import NodeRecord
 from gpulayer.node.leader.leader_loop import Leading
 from gpulayer.node.membership.mesh import Mesh
+from gpulayer.node.raft.peers import LogLinks
 from gpulayer.node.raft.raft_server import Voter
 from gpulayer.node.rpc.peer_http import BulkRequests
+from gpulayer.node.worker.event_relay import EventRelay
 from gpulayer.node.worker.leader_session import Following
 from gpulayer.runtime.net.tcp_probe import is_anybody_there
 from gpulayer.wire.peer.messages import PeerFrame
@@ -39,6 +41,8 @@ class Place:
         self.mesh: Mesh | None = None
         """None for good on a node that is alone."""
         self.bulk: BulkRequests | None = None
+        self.log_links: LogLinks | None = None
+        self.relay: EventRelay | None = None
         self._to_self = to_self
 
     # --- the log --------------------------------------------------------------------------------------------------
@@ -66,6 +70,12 @@ class Place:
     # --- orders ---------------------------------------------------------------------------------------------------
 
     @property
+    def session(self) -> Following:
+        """The session with the leader, for callers that run after start-up has created it."""
+        assert self.following is not None
+        return self.following
+
+    @property
     def orders(self) -> Mapping[AttemptId, Order]:
         """This node's own."""
         return self.following.orders if self.following is not None else {}
@@ -77,7 +87,7 @@ class Place:
 
     def record(self, node: NodeId) -> NodeRecord:
         """What another node says of itself."""
-        return self.mesh.record(node) if self.mesh is not None else NodeRecord()
+        return self.mesh.peers.record(node) if self.mesh is not None else NodeRecord()
 
     def send(self, node: NodeId, frame: PeerFrame) -> None:
         if node == self.own:
@@ -87,7 +97,7 @@ class Place:
 
     def tell_all(self, frame: PeerFrame) -> None:
         if self.mesh is not None:
-            self.mesh.tell_all(frame)
+            self.mesh.broadcast(frame)
 
     def reach(self, node: NodeId) -> bool:
         """Whether a link to it stands. One is opened if not."""
@@ -114,8 +124,8 @@ class Place:
         """Whether anything on its host does, when it is tried from here: its daemon, or a service that it lists."""
         if self.mesh is None:
             return False
-        places = [(address.host, address.port) for address in self.mesh.addresses(node)]
-        listed = [said.status.endpoint for said in self.mesh.record(node).replicas.values()]
+        places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
+        listed = [said.status.endpoint for said in self.mesh.peers.record(node).replicas.values()]
         places += [(endpoint.address, endpoint.port) for endpoint in listed if endpoint is not None][:ENDPOINTS_TRIED]
         return await is_anybody_there(places, TRY_SECONDS)
 
@@ -125,7 +135,7 @@ class Place:
         that the attempt is used up. What is left for that to happen is the time of a commit."""
         if node == self.own or self.mesh is None:
             return node == self.own
-        places = [(address.host, address.port) for address in self.mesh.addresses(node)]
+        places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
         return await is_anybody_there(places, TRY_SECONDS, refusals_count=False)
 
     def sights(self) -> Mapping[NodeId, Sight]:

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from random import Random
+from typing import Literal
 
 import structlog
 import trio
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 
 from gpulayer.api.http.server import BoundSockets, bind_sockets
 from gpulayer.core.consensus.settings import Profile
+from gpulayer.core.consensus.startup import judge_log
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.locations import SOCKET_NAME
@@ -32,7 +34,8 @@ from gpulayer.node.daemon import SHUTDOWN_SECONDS, Daemon
 from gpulayer.node.membership.advertise import note_own_address, own_address
 from gpulayer.node.membership.join import Applicant, join, keep, way_in
 from gpulayer.node.membership.wipe import forget_cluster_if_left
-from gpulayer.node.raft.raft_server import TRAILING_ENTRIES, Outside, Voter
+from gpulayer.node.raft.raft_server import Outside, Voter
+from gpulayer.node.raft.snapshots import TRAILING_ENTRIES
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
 from gpulayer.runtime.accelerators.survey import DriverAsked, survey
@@ -247,30 +250,34 @@ async def run_node(
 
 
 async def _open_log(voter: Voter, data: DataDir, member: Membership | None) -> None:
-    """What was there, or the first log of a new cluster. One that is lost, or damaged, is no end where others have it
-    too. Nor is one whose last entries are missing: where it was the only one that counts, those that stand by may have
-    them; where nobody else has it a host that starts nothing at all would be the greater loss."""
+    """Open the existing log or create a new cluster's. Give up a lost or damaged log that other nodes can replace."""
     has_others = member is not None and member.copies > 0
-    damage = ""
+    found: Literal["ours", "missing", "foreign", "unreadable"] = "ours"
+    damage: LogDamaged | None = None
     try:
         await voter.open(founds=not has_others)
-        damage = voter.missing if has_others and voter.is_alone else ""
+        if member is not None and voter.cluster_id != member.cluster_id:
+            found = "foreign" if voter.cluster_id else "missing"
     except LogDamaged as error:
-        if not has_others:
-            raise
-        damage = error.message
-    if member is None or (voter.cluster_id == member.cluster_id and not damage):
+        found, damage = "unreadable", error
+    action = judge_log(
+        found, has_other_copies=has_others, is_truncated=bool(voter.missing), is_sole_voter=voter.is_alone
+    )
+    if action == "use":
         return
-    if not has_others or voter.cluster_id:
+    if action == "refuse_to_start":
+        if damage is not None:
+            raise damage
         check_cluster(data, voter.cluster_id)
+    reason = damage.message if damage is not None else voter.missing
     log.error(
         "voter.log_lost",
         path=str(data.path / "log.db"),
-        reason=damage or "it is not there",
+        reason=reason if action == "set_aside" else "it is not there",
         hint="this node votes no more until the others have put another in its place; its replicas go on. Where it was "
         "the only one that voted: gpulayer cluster recover, on a node that stands by",
     )
-    await voter.discard(is_lost=True, keeps_copy=bool(damage))
+    await voter.discard(is_lost=True, keeps_copy=action == "set_aside")
 
 
 async def _run_daemon(

@@ -25,7 +25,7 @@ BELOW: dict[str, frozenset[str]] = {
     "cli": frozenset({"model", "core", "wire", "runtime", "api", "node", "client"}),
 }
 # Of core: these stand on top of the machines, which do not know one another; base is under all of them.
-ON_TOP_OF_THE_MACHINES = frozenset({"replicated_state", "leader", "agent", "orders", "views"})
+ON_TOP_OF_THE_MACHINES = frozenset({"replicated_state", "leader", "agent", "orders", "views", "membership"})
 UNDER_THE_MACHINES = frozenset({"base"})
 PURE = ("model", "core", "wire")
 # What would let a pure floor see the time, draw a number, or touch the world.

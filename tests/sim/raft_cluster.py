@@ -64,7 +64,8 @@ from gpulayer.model.member import DISK_LOW
 from gpulayer.model.node import Capabilities
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.node.raft.peers import LOOKS_SECONDS, UNHEARD_SECONDS
-from gpulayer.node.raft.raft_server import DISK_LOOKS_SECONDS, ENDING, HUNG_SECONDS
+from gpulayer.node.raft.proposals import ENDING
+from gpulayer.node.raft.raft_server import DISK_LOOKS_SECONDS, HUNG_SECONDS
 from gpulayer.wire.codec import decode, encode
 from gpulayer.wire.peer.messages import Said
 from tests.core.cluster.states import capabilities

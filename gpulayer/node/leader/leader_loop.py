@@ -56,7 +56,8 @@ from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import ReplicaStatus
 from gpulayer.model.units import Duration
 from gpulayer.node.membership.admission import Admission
-from gpulayer.node.raft.raft_server import Proposal, Voter
+from gpulayer.node.raft.proposals import Proposal
+from gpulayer.node.raft.raft_server import Voter
 from gpulayer.node.raft.reconfigure import Members
 from gpulayer.node.worker.orders import OrdersGiven
 from gpulayer.runtime.drive import Inbox, drive, now

@@ -9,7 +9,7 @@ import errno
 import socket
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import ip_address
 
 import msgspec
 import structlog
@@ -19,11 +19,12 @@ from msgspec import Struct
 from gpulayer.core.cluster.applied import Accepted, Rejected
 from gpulayer.core.cluster.commands import Command, JoinNode
 from gpulayer.core.cluster.registry import join_node
+from gpulayer.core.membership.joining import certificate_names, check_identity, is_routable, protocols_overlap
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
-from gpulayer.model.ids import NODE_ID_PATTERN, NodeId
+from gpulayer.model.ids import NodeId
 from gpulayer.runtime.pki import x509
 from gpulayer.wire.peer.join_token import parse_join_token
 from gpulayer.wire.peer.messages import PROTOCOL, JoinAccepted, JoinRejected, JoinRequest
@@ -76,7 +77,7 @@ class Admission(Struct, frozen=True, kw_only=True):
         return answer
 
     async def _judge(self, request: JoinRequest, observed: Address) -> JoinAccepted | JoinRejected:
-        if request.protocol[0] > PROTOCOL[1] or request.protocol[1] < PROTOCOL[0]:
+        if not protocols_overlap(PROTOCOL, request.protocol):
             return _another_protocol(request)
         command = _command(request)
         foreseen = join_node(self.state(), command).result
@@ -119,16 +120,14 @@ class Admission(Struct, frozen=True, kw_only=True):
         one for the other. Its own address may be another's too, who listens on another port of one host."""
         state = self.state()
         assert state.authority is not None, "a join token without an authority"
-        others = [node for node in state.nodes.values() if node.id != request.node]
-        taken = {node.name for node in others} | {node.advertise for node in others}
-        names = x509.checked_names((*request.api_names, request.advertise))
-        wanted = dict.fromkeys((request.advertise, name, *(each for each in names if each not in taken)))
+        requested = x509.checked_names((*request.api_names, request.advertise))
+        names = certificate_names(state, request.node, name=name, advertise=request.advertise, requested=requested)
         return x509.issue(
             state.authority,
             request.node,
             state.cluster_id,
             request.public_key_pem,
-            tuple(wanted),
+            names,
             member_as_of=OrderStamp.of(state),
         )
 
@@ -167,8 +166,7 @@ class Admission(Struct, frozen=True, kw_only=True):
     async def _trouble_reaching(self, request: JoinRequest, observed: Address) -> tuple[str, bool]:
         """A sentence where its peer port does not answer from here, and whether it never will."""
         there = request.peer_address
-        is_on_one_host = all(map(_is_loopback, (there.host, observed.host, self.advertise)))
-        if not there.is_usable_elsewhere and not is_on_one_host:
+        if not is_routable(there, source=observed.host, leader=self.advertise):
             return f"no other host can reach {there}, which it advertises", True
         reason, is_final = await _refusal_to_connect(there)
         return (f"{self.voter_name} cannot reach {there}: {reason}" if reason else ""), is_final
@@ -184,13 +182,7 @@ _CODES = frozenset(
 
 def _command(request: JoinRequest) -> JoinNode:
     """InvalidRequest for what makes no sense; a text that is no token has the code of one that nobody knows."""
-    if not NODE_ID_PATTERN.fullmatch(request.node):  # gossip has no room for any other
-        raise InvalidRequest(f"{request.node!r:.100} is not the id of a node", hint="is this a gpulayer?")
-    for host in (request.advertise, request.peer_address.host):
-        if _address(host) is None:
-            raise InvalidRequest(f"{host!r:.100} is not an IP address", hint="name one with --advertise")
-    if not 1 <= request.peer_address.port <= 65535:
-        raise InvalidRequest(f"{request.peer_address.port} is not a port", hint="--peer-port says which one")
+    check_identity(request.node, request.advertise, request.peer_address)
     try:
         token = parse_join_token(request.token)
     except InvalidRequest as error:
@@ -230,19 +222,6 @@ def _cloned(request: JoinRequest, name: str) -> JoinRejected:
         hint="this data directory is a copy of its one, as in a cloned disk image: start here with --abandon-state, "
         "and make images without a data directory",
     )
-
-
-def _address(text: str) -> IPv4Address | IPv6Address | None:
-    """Without a scope, which means nothing on another host."""
-    try:
-        return ip_address(text) if "%" not in text else None
-    except ValueError:
-        return None
-
-
-def _is_loopback(text: str) -> bool:
-    address = _address(text)
-    return address is not None and address.is_loopback
 
 
 async def _refusal_to_connect(there: Address) -> tuple[str, bool]:

@@ -118,5 +118,5 @@ class Certificates:
         """What the files hold now, from the next handshake on."""
         contexts = await trio.to_thread.run_sync(self.files.contexts)
         if self._place.mesh is not None:
-            self._place.mesh.use_contexts(contexts)
+            self._place.mesh.contexts = contexts
         self._tls = None

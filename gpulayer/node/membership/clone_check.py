@@ -1,27 +1,23 @@
-"""Two daemons that are one node: a data directory that was copied with its host, as in an image of a disk.
+"""Run both sides of the clone check. core/membership/clones.py has the rules.
 
-The copy starts with a higher epoch than the original has, so that everybody would take it for the original, restarted.
-Hence a node that comes back asks some of its peers before it looks after anything or says a word: one that still hears
-the run before, from an address of its own, says so, and the newcomer ends. A restart is not kept waiting by that: where
-it calls from the address of the run before nobody else can be there now, and one that is gone answers nobody. One
-that only stands still answers nobody either, but its links stand: a peer that has one says that it cannot tell yet.
-
-Where none of them answers it looks after what it has, and goes on asking: until one has answered it calls nobody, so
-that no epoch of a copy is heard by those who know better.
+If no peer answers at start-up, the node supervises its replicas and keeps asking. It contacts no seeds through gossip
+until it has an answer, so that a clone's higher epoch never spreads.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 import trio
 
 from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.messages import Ping
+from gpulayer.core.membership.clones import CLONE, UNDECIDED, conclusion, has_replied, may_be_clone, verdict
 from gpulayer.model.address import Address
 from gpulayer.model.errors import Refused
-from gpulayer.model.member import RESTARTING, Member
+from gpulayer.model.member import Member
+from gpulayer.node.membership.peer_directory import PeerDirectory
 from gpulayer.runtime.net.frame_stream import LinkEnded
 from gpulayer.runtime.net.gossip_socket import GossipSocket
 from gpulayer.runtime.net.peer_links import PeerLinks
@@ -29,95 +25,108 @@ from gpulayer.wire.peer.messages import Goodbye, Hello
 
 log = structlog.get_logger()
 
-CODE = "duplicate_id"
-UNDECIDED = "undecided"
-# One would do; the others are asked for the case that it has just started itself, and knows nobody yet.
+# More than one, because a peer that has just started knows no other runs.
 ASKED_MAX = 3
-# Where nobody has answered nothing waits for an answer, and each is asked in turn.
+# Per round of background retries, which rotate through all peers.
 ASKED_LATER_MAX = 16
-# To connect, be greeted, and wait for what the peer waits for. Where nobody answers replicas are to be looked after.
+# Covers the handshake and the peer's pings. Short, because replicas are unsupervised meanwhile.
 ASKED_SECONDS = 1.5
-# So often while a peer cannot tell, each time for ANSWER_SECONDS: about as long as it takes to call a host dead.
+# Rounds while a peer is undecided: about as long as gossip takes to declare a host dead.
 ROUNDS_MAX = 8
-# Of the run before. On a local network an answer takes a millisecond, on a host that is starved some hundred.
+RETRY_SECONDS, RETRY_SECONDS_MAX = 0.25, 2.0
+# For the earlier run to reply: a millisecond on a LAN, some hundred on an overloaded host.
 ANSWER_SECONDS = 0.6
 PINGS = 3
-LOOK_SECONDS = 0.02
-
-
-async def objection(
-    hello: Hello, source: Address, gossip: Gossip, socket: GossipSocket, links: PeerLinks
-) -> Goodbye | None:
-    """Words for a run that greets us from `source`, where another one of its node lives and is somewhere else.
-    `gossip` has to run meanwhile, or it is nobody that is known to it."""
-    held = gossip.member(hello.run.node)
-    if held is None or held.run == hello.run or held.state in ("dead", "left") or held.flags & RESTARTING:
-        return None
-    # What it advertises may have been copied with the rest.
-    if not held.addresses or (held.addresses[0] in hello.addresses and held.addresses[0].host == source.host):
-        return None
-    if await _answers(held, gossip, socket):
-        return Goodbye(code=CODE, message=f"node {held.id} runs already, at {held.addresses[0]}", hint=_HINT)
-    # That ends with its process, with its death by gossip, and when its host has not answered for some seconds.
-    link = links.links.get(held.id)
-    if link is not None and link.run == held.run:
-        message = f"node {held.id} does not answer at {held.addresses[0]}, and is not known to have ended there"
-        return Goodbye(code=UNDECIDED, message=message, hint="it is asked again")
-    return None
-
-
-async def make_sure(links: PeerLinks, peers: Sequence[Sequence[Address]]) -> bool:
-    """Ask whoever of the cluster is at these addresses, those of each peer, whether this node runs elsewhere. Refused
-    (code `duplicate_id`): it does, by one of them. False: none has answered, or one cannot tell."""
-    for _ in range(ROUNDS_MAX):
-        said: list[LinkEnded | None] = []
-        with trio.move_on_after(ASKED_SECONDS):
-            async with trio.open_nursery() as nursery:
-                for addresses in peers:
-                    nursery.start_soon(_ask, links, addresses, said)
-        objections = {ended.code: ended.message for ended in said if ended is not None}
-        if CODE in objections:
-            raise Refused(f"this data directory is a copy: {objections[CODE]}", hint=_HINT, code=CODE)
-        if not objections:
-            return bool(said)
-        log.info("duplicate.undecided", reason=objections[UNDECIDED])
-    return False
-
-
+POLL_SECONDS = 0.02
 _HINT = (
     "start here as a node of its own with --abandon-state, and make images of disks without a data directory; "
     "if that other one is the copy, stop it first"
 )
 
 
-async def _ask(links: PeerLinks, addresses: Sequence[Address], said: list[LinkEnded | None]) -> None:
-    """Adds what was answered; None: nothing is wrong."""
-    try:
-        stream = await links.open_stream(None, addresses)
-    except LinkEnded as ended:
-        if ended.code in (CODE, UNDECIDED):
-            said.append(ended)
+class CloneCheck:
+    """Asks peers whether this node is a clone, raising Refused (`duplicate_id`) if so, and answers their requests."""
+
+    def __init__(self, gossip: Gossip, socket: GossipSocket, links: PeerLinks, peers: PeerDirectory) -> None:
+        self._gossip, self._socket, self._links, self._peers = gossip, socket, links, peers
+        self._link_opened = trio.Event()
+
+    async def check_at_start(self) -> None:
+        """Ask a few known peers. Call this after the mesh listens and before it runs."""
+        known = self._peers.all_addresses()[:ASKED_MAX]
+        self._peers.is_unique = not known or await self._ask_all(known)
+
+    async def wait_until_unique(self, seeds: Callable[[], Awaitable[list[Sequence[Address]]]]) -> None:
+        """Keep asking peers and seeds until one confirms that this node runs nowhere else."""
+        turn, delay = 0, RETRY_SECONDS
+        while not self._peers.is_unique:
+            with trio.move_on_after(delay):
+                await self._link_opened.wait()
+            self._link_opened, delay = trio.Event(), min(delay * 2, RETRY_SECONDS_MAX)
+            known = self._peers.all_addresses()
+            first = turn % max(1, len(known))
+            turn += ASKED_LATER_MAX
+            if await self._ask_all([*(known[first:] + known[:first])[:ASKED_LATER_MAX], *await seeds()]):
+                self._peers.is_unique = True
+                self._peers.changed()
+
+    def retry_now(self) -> None:
+        self._link_opened.set()
+
+    async def _ask_all(self, peers: Sequence[Sequence[Address]]) -> bool:
+        """Return True if this node is unique, and False if no peer answered or one stays undecided."""
+        for _ in range(ROUNDS_MAX):
+            answers: dict[str | None, str] = {}
+            with trio.move_on_after(ASKED_SECONDS):
+                async with trio.open_nursery() as nursery:
+                    for addresses in peers:
+                        nursery.start_soon(self._ask, addresses, answers)
+            result = conclusion(answers)
+            if result == "clone":
+                raise Refused(f"this data directory is a copy: {answers[CLONE]}", hint=_HINT, code=CLONE)
+            if result != "undecided":
+                return result == "unique"
+            log.info("duplicate.undecided", reason=answers[UNDECIDED])
+        return False
+
+    async def _ask(self, addresses: Sequence[Address], answers: dict[str | None, str]) -> None:
+        """Add the peer's verdict and message to `answers`."""
+        try:
+            stream = await self._links.open_stream(None, addresses)
+        except LinkEnded as ended:
+            if ended.code in (CLONE, UNDECIDED):
+                answers[ended.code] = ended.message
+            else:
+                log.debug("double.not_told", asked=[str(each) for each in addresses], reason=ended.message)
         else:
-            log.debug("double.not_told", asked=[str(each) for each in addresses], reason=ended.message)
-    else:
-        said.append(None)
-        await stream.aclose()
+            answers[None] = ""
+            await stream.aclose()
 
+    async def judge(self, hello: Hello, source: Address) -> Goodbye | None:
+        """Return the refusal for a connecting peer that is or may be a clone. Gossip must be running to notice one."""
+        known = self._gossip.member(hello.run.node)
+        if known is None or not may_be_clone(known, hello.run, hello.addresses, source):
+            return None
+        replied = await self._ping(known)
+        link = self._links.links.get(known.id)
+        code = verdict(known.run, replied=replied, linked=link.run if link is not None else None)
+        if code == CLONE:
+            return Goodbye(code=CLONE, message=f"node {known.id} runs already, at {known.addresses[0]}", hint=_HINT)
+        if code == UNDECIDED:
+            message = f"node {known.id} does not answer at {known.addresses[0]}, and is not known to have ended there"
+            return Goodbye(code=UNDECIDED, message=message, hint="it is asked again")
+        return None
 
-async def _answers(held: Member, gossip: Gossip, socket: GossipSocket) -> bool:
-    """Whether this run, and no later one at its address, is heard now."""
-    asked_at = trio.current_time()
-    own = gossip.own
-    # Of no round of probes: it is the packet that counts, whatever it says.
-    ping = Ping(seq=0, target=held.id, epoch=held.run.epoch, incarnation=own.incarnation, version=own.version[1])
-    for _ in range(PINGS):
-        socket.send(held.id, held.addresses[0], (ping,))
-        with trio.move_on_after(ANSWER_SECONDS / PINGS):
-            while True:
-                await trio.sleep(LOOK_SECONDS)
-                now = gossip.member(held.id)
-                if now is None or now.run != held.run or now.state == "left":
-                    return False
-                if now.heard_at > asked_at:
-                    return True
-    return False
+    async def _ping(self, known: Member) -> bool:
+        """Return whether this exact run replies."""
+        pinged_at, own = trio.current_time(), self._gossip.own
+        # Not part of a probe round: any packet from the run counts as a reply.
+        ping = Ping(seq=0, target=known.id, epoch=known.run.epoch, incarnation=own.incarnation, version=own.version[1])
+        for _ in range(PINGS):
+            self._socket.send(known.id, known.addresses[0], (ping,))
+            with trio.move_on_after(ANSWER_SECONDS / PINGS):
+                while True:
+                    await trio.sleep(POLL_SECONDS)
+                    if (replied := has_replied(known.run, self._gossip.member(known.id), pinged_at)) is not None:
+                        return replied
+        return False

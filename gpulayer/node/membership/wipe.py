@@ -9,7 +9,7 @@ from pathlib import Path
 
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.locations import LEFT_NAME
-from gpulayer.node.raft.raft_server import unlink_log
+from gpulayer.node.raft.log_files import unlink_log
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.storage.data_dir import sync_directory
 from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME

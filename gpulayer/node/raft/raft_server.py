@@ -9,44 +9,22 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
-from random import Random
 
 import structlog
 import trio
 from msgspec import Struct
-from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.applied import Accepted, Rejected, counted
+from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.apply import check
 from gpulayer.core.cluster.commands import (
-    AdmitNode,
     Command,
     ForgetJobs,
-    KeepCopy,
-    LogEntry,
-    MarkLost,
-    Reconcile,
-    RemoveNode,
-    ReplicaAccepted,
-    ReplicaEnded,
-    ReplicaRefused,
-    ReplicaReleased,
-    RevokeToken,
-    StopDrained,
-    StopJob,
 )
 from gpulayer.core.cluster.recovery import gone_on_from
-from gpulayer.core.consensus import log as core_log
 from gpulayer.core.consensus.configuration import Config
-from gpulayer.core.consensus.core import Consensus
-from gpulayer.core.consensus.log import Base, Log
 from gpulayer.core.consensus.messages import (
     ConfigWanted,
     Install,
@@ -67,7 +45,7 @@ from gpulayer.core.consensus.messages import (
 )
 from gpulayer.core.consensus.rollback_guard import DiskHeld
 from gpulayer.core.consensus.settings import Profile
-from gpulayer.core.leader.plan_check import when_placed
+from gpulayer.core.consensus.startup import recovery_generation
 from gpulayer.core.placement.plan import Verdict
 from gpulayer.core.replicated_state import (
     Advanced,
@@ -80,94 +58,28 @@ from gpulayer.core.replicated_state import (
     NotDecided,
     PlanMade,
     StateArrived,
-    base_of,
 )
-from gpulayer.model import errors
 from gpulayer.model.cluster import ClusterState
-from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused, StorageFailed
+from gpulayer.model.errors import GpulayerError, StorageFailed
 from gpulayer.model.event import Event
-from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.units import NEVER, Instant
+from gpulayer.node.raft.log_files import decode_state, load_log, replay, set_log_aside, stored_entry, unlink_log
+from gpulayer.node.raft.proposals import ENDING, NotKnown, NotLeader, PendingProposals, Proposal
+from gpulayer.node.raft.proposals import error_of as error_of
+from gpulayer.node.raft.snapshots import TRAILING_ENTRIES, Snapshots
 from gpulayer.runtime.drive import Inbox, drive, now
 from gpulayer.runtime.failpoints import failpoint
-from gpulayer.runtime.storage.ack_watermark import SUFFIX as PROMISED
-from gpulayer.runtime.storage.raft_store import Entry, HardState, LogStore, Recovered, open_store
+from gpulayer.runtime.storage.raft_store import HardState, LogStore, open_store
 from gpulayer.runtime.ticks import next_look
 from gpulayer.runtime.watch import Watch
-from gpulayer.wire.codec import DecodeError, decode, digest, encode, encode_large
+from gpulayer.wire.codec import DecodeError, digest, encode_large
 
 log = structlog.get_logger()
 
-# Commands that are accepted on a full disk too: with them people and nodes get rid of what fills it.
-ENDING = (
-    StopJob,
-    ReplicaEnded,
-    ReplicaReleased,
-    ReplicaRefused,
-    ReplicaAccepted,
-    MarkLost,
-    Reconcile,
-    KeepCopy,
-    StopDrained,
-    RemoveNode,
-    ForgetJobs,
-    RevokeToken,
-)
-# An election takes one second, and what an old leader has left is decided by the next one at once.
-DECIDED_SECONDS_MAX = 10.0
-# Entries kept behind a snapshot, for members that are a little behind and for people who explain a decision.
-TRAILING_ENTRIES = 2_000
-# States at snapshots, from which what the entries behind them say is made again.
-BASES_KEPT = 3
 # A disk that has not answered for so long is taken for one that has failed.
 HUNG_SECONDS = 10.0
 DISK_LOOKS_SECONDS = 1.0
-GENERATIONS_APART = 1_000_000
-# What fits a frame between nodes, with its company.
-ENTRY_BYTES_MAX = 1024 * 1024
-STATE_BYTES_MAX = 1024 * 1024 * 1024
-# Of a start with a long log: so many entries, and then others get their turn.
-REPLAYED_AT_ONCE = 100
-
-
-@dataclass(slots=True, eq=False)
-class Proposal:
-    """A command on its way into the log."""
-
-    command: Command
-    _done: trio.Event = field(default_factory=trio.Event)
-    _answer: Accepted | GpulayerError | None = None
-
-    def resolve(self, answer: Accepted | GpulayerError) -> None:
-        self._answer = answer
-        self._done.set()
-
-    async def wait(self) -> Accepted:
-        """The answer, or its error; NotKnown where there is none in time. A caller that is cancelled loses the answer,
-        not the commit."""
-        with trio.move_on_after(DECIDED_SECONDS_MAX):
-            await self._done.wait()
-        if self._answer is None:
-            raise NotKnown(
-                f"no majority of the voters has answered for {DECIDED_SECONDS_MAX:g} s",
-                hint="it may still be done; look before you ask again. gpulayer cluster status shows who is missing",
-            )
-        if isinstance(self._answer, GpulayerError):
-            raise self._answer
-        return self._answer
-
-
-class NotKnown(errors.Unreachable):
-    """It was asked for, and may be done or not."""
-
-    default_code = "no_answer"
-
-
-class NotLeader(errors.Unreachable):
-    """This node cannot commit anything; nothing was done."""
-
-    default_code = "no_leader"
 
 
 class Standing(Struct, frozen=True, kw_only=True):
@@ -229,20 +141,15 @@ class Voter:
         """What had been acknowledged and was not on the disk any more when the log was opened, in a sentence."""
         self._path, self._cluster_id = path, cluster_id
         self._profile = profile or Profile(trailing=TRAILING_ENTRIES)
-        self._snapshot_every, self._disk_free_min_mib = snapshot_every, disk_free_min_mib
+        self._disk_free_min_mib = disk_free_min_mib
         self._inbox: Inbox[AgreementEvent] = Inbox()
-        self._replays = trio.CapacityLimiter(1)
         self._changing = trio.Lock()
         """Held while the log is opened, thrown away or recovered."""
         self._wanted: list[CommandWanted] = []
-        self._waiting: dict[int, Proposal] = {}
-        self._id = 0
-        self._arrived: dict[int, tuple[ClusterState, bytes]] = {}
-        self._snapshot_index = 0
+        self._pending = PendingProposals()
+        self._snapshots = Snapshots(snapshot_every)
         self._stamped_utc, self._stamped_at = 0.0, now()
         """The newest time that was agreed on, and when it came."""
-        self._bases: deque[ClusterState] = deque(maxlen=BASES_KEPT)
-        self._is_snapshotting = False
         self._members: tuple[Config, bool] | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -267,86 +174,25 @@ class Voter:
             self._path, node_id=self.own, disk_free_min_bytes=self._disk_free_min_mib * 2**20
         )
         try:
-            await self._recover(store, recovered, founds=founds, is_lost=is_lost, generation=generation)
+            loaded = await load_log(
+                self._path, recovered, own=self.own, may_bootstrap=founds, generation=generation, profile=self._profile
+            )
         except BaseException:
             with trio.CancelScope(shield=True):
                 await store.close()
             raise
-        self._inbox.put_nowait(CommandsWanted())  # the loop sleeps by what there was before
-
-    async def _recover(
-        self, store: LogStore, recovered: Recovered, *, founds: bool, is_lost: bool, generation: int
-    ) -> None:
-        state = ClusterState()
-        if recovered.snapshot is not None:
-            index, _, blob = recovered.snapshot
-            try:
-                state = await trio.to_thread.run_sync(partial(decode, ClusterState, blob, bytes_max=STATE_BYTES_MAX))
-            except DecodeError as error:
-                raise _unreadable(self._path, f"snapshot at index {index}", error) from error
-            if not state.voters:  # of a version whose logs had one voter only
-                state = replace(state, voters=frozenset({self.own}))
-        entries = [_entry_of(self._path, stored) for stored in recovered.entries]
-        base = base_of(state)
-        if recovered.snapshot is None:
-            base = Base(config=Config(voters=self._founders(entries, founds=founds)))
-        hard = recovered.hard_state
-        term = max(hard.term if hard is not None else 0, entries[-1].term if entries else base.term)
-        held, promised = Log(base, entries), recovered.promised
-        if promised is not None and held.config.electors == {self.own}:
-            # Whatever was said in the terms that are gone is older than what is said from now on. With other voters it
-            # is they who judge this disk.
-            term = max(term, promised.term)
-        if promised is not None and promised.index > held.last:
-            self.missing = (
-                f"its disk has lost {counted(promised.index - held.last, 'change')} that this node had acknowledged "
-                f"(the end of {self._path}, up to entry {promised.index})"
-            )
-        consensus = Consensus(
-            self.own,
-            held,
-            term=term,
-            voted_for=hard.voted_for if hard is not None and hard.term == term else None,
-            is_vouched=False,
-            profile=self._profile,
-            random=Random(secrets.randbits(64)),
-            now=now(),
-        )
-        agreement = Agreement(consensus, state, write=_written, read=partial(decode, LogEntry))
-        try:
-            while agreement.look_ahead(REPLAYED_AT_ONCE):
-                await trio.lowlevel.checkpoint()
-        except DecodeError as error:
-            raise _unreadable(self._path, "an entry", error) from error
-        if agreement.tip.feature_level > SUPPORTED_LEVEL:
-            raise StorageFailed(
-                f"{self._path} requires feature level {agreement.tip.feature_level}, and this version supports level "
-                f"{SUPPORTED_LEVEL}",
-                hint="run the newer version of gpulayer that wrote it",
-            )
-        self._cluster_id = self._cluster_id or (hard.cluster_id if hard is not None else "") or state.cluster_id
+        consensus, state = loaded.agreement.consensus, loaded.agreement.state
+        self.missing = loaded.missing or self.missing
+        self._cluster_id = self._cluster_id or loaded.cluster_id
+        term, index = consensus.term, consensus.log.last
         self.disk = DiskHeld(
-            epoch=self.disk.epoch,
-            generation=max(hard.generation if hard is not None else generation, state.generation),
-            term=term,
-            last_index=consensus.log.last,
-            is_lost=is_lost,
+            epoch=self.disk.epoch, generation=loaded.generation, term=term, last_index=index, is_lost=is_lost
         )
-        self.store, self.agreement, self._snapshot_index = store, agreement, state.index
-        self._bases, self._opened_at = deque([state], maxlen=BASES_KEPT), state.index
+        self.store, self.agreement, self._opened_at = store, loaded.agreement, state.index
+        self._snapshots.start_from(state)
         self._publish(state)
-        log.info(
-            "voter.recovered", index=consensus.log.last, term=term, snapshot=state.index, digest=digest(state)[:16]
-        )
-
-    def _founders(self, entries: list[core_log.Entry], *, founds: bool) -> frozenset[NodeId]:
-        """Who voted before anything was agreed on."""
-        for entry in entries:
-            if entry.kind == "command":
-                command = decode(LogEntry, entry.payload).command
-                if isinstance(command, AdmitNode):
-                    return frozenset({command.node})
-        return frozenset({self.own}) if founds else frozenset()
+        log.info("voter.recovered", index=index, term=term, snapshot=state.index, digest=digest(state)[:16])
+        self._inbox.put_nowait(CommandsWanted())  # the loop sleeps by what there was before
 
     async def close(self) -> None:
         if self.store is not None:
@@ -373,7 +219,7 @@ class Voter:
     async def _discard(self, *, is_lost: bool, keeps_copy: bool) -> None:
         store, self.store, self.agreement = self.store, None, None
         # What was on its way may be with the others.
-        self._fail_waiting(
+        self._pending.fail_all(
             NotKnown("this node has no log any more", hint="look whether it is done before you ask again")
         )
         self.state.set(ClusterState(cluster_id=self._cluster_id))
@@ -382,7 +228,7 @@ class Voter:
         if store is not None:
             await store.close()
         if keeps_copy:
-            await trio.to_thread.run_sync(_put_aside, self._path)
+            await trio.to_thread.run_sync(set_log_aside, self._path)
         await trio.to_thread.run_sync(unlink_log, self._path)
         self._tell_members(Config(voters=frozenset()), False)
         log.info("voter.discarded")
@@ -401,12 +247,12 @@ class Voter:
             raise NotLeader("this node has no log", hint="recover the cluster on one that has")
         # From here on it promises nothing to those that it agreed with.
         self.agreement = None
-        self._fail_waiting(NotKnown("the cluster is recovered from this node's log", hint="look whether it is done"))
+        self._pending.fail_all(
+            NotKnown("the cluster is recovered from this node's log", hint="look whether it is done")
+        )
         self.standing.set(Standing(term=agreement.consensus.term, why="the cluster is recovered"))
-        while agreement.look_ahead(REPLAYED_AT_ONCE):
-            await trio.lowlevel.checkpoint()
-        # Of two nodes that are recovered at a time one is to give way.
-        generation = self.disk.generation + 1 + secrets.randbelow(GENERATIONS_APART)
+        await replay(agreement)
+        generation = recovery_generation(self.disk.generation, secrets.SystemRandom())
         state = gone_on_from(agreement.tip, self.own, generation)
         try:
             blob = await trio.to_thread.run_sync(encode_large, state)
@@ -478,7 +324,7 @@ class Voter:
         if refused is not None:
             proposal.resolve(refused)
         else:
-            id = self._wait(proposal)
+            id = self._pending.add(proposal)
             self._wanted.append(CommandWanted(id=id, command=command, at_utc=self.now_utc()))
             if len(self._wanted) == 1:
                 # With what comes until it is looked at.
@@ -508,14 +354,7 @@ class Voter:
         """What each node said then; None: the log has forgotten it."""
         if self.agreement is None:
             return None
-        log, replay = self.agreement.consensus.log, self.agreement.replay
-        entries = log.slice(log.first, self.state.value.index)
-        if not entries:
-            return None
-        made_again = partial(
-            when_placed, attempt, tuple(self._bases), entries, read=partial(decode, LogEntry), replay=replay
-        )
-        return await trio.to_thread.run_sync(made_again, abandon_on_cancel=True, limiter=self._replays)
+        return await self._snapshots.when_placed(attempt, self.agreement, self.state.value.index)
 
     async def change_members(self, voters: frozenset[NodeId], learners: frozenset[NodeId]) -> None:
         """Returns when the change is in the log for good. Refused: it cannot be, now."""
@@ -524,8 +363,7 @@ class Voter:
     def hand_over(self, to: NodeId | None = None) -> None:
         """Somebody else shall lead. What comes of it is told by `standing`."""
         if self.agreement is not None:
-            self._id += 1
-            self._inbox.put_nowait(TransferWanted(id=self._id, to=to))
+            self._inbox.put_nowait(TransferWanted(id=self._pending.next_id(), to=to))
 
     async def _ask(self, event: Callable[[int], AgreementEvent]) -> None:
         if self.failed is not None:
@@ -533,13 +371,8 @@ class Voter:
         if self.store is None:
             raise NotLeader("this node has no log", hint="ask the leader")
         question = Proposal(ForgetJobs())  # of which only the answer matters
-        self._inbox.put_nowait(event(self._wait(question)))
+        self._inbox.put_nowait(event(self._pending.add(question)))
         await question.wait()
-
-    def _wait(self, proposal: Proposal) -> int:
-        self._id += 1
-        self._waiting[self._id] = proposal
-        return self._id
 
     # --- what it is told --------------------------------------------------------------------------------------------
 
@@ -568,16 +401,16 @@ class Voter:
     async def take_snapshot(self, node: NodeId, term: int, session: int, blob: bytes) -> bool:
         """A whole state that a leader has sent; whether it can be read."""
         try:
-            state = await trio.to_thread.run_sync(partial(decode, ClusterState, blob, bytes_max=STATE_BYTES_MAX))
+            state = await decode_state(blob)
             check(state)
         except (DecodeError, AssertionError) as error:
             log.error("snapshot.unreadable", node=node, reason=str(error))
             return False
         if self.agreement is None:
             return False
-        self._id += 1
-        self._arrived[self._id] = state, blob
-        self._inbox.put_nowait(StateArrived(source=node, term=term, session=session, state=state, handle=self._id))
+        handle = self._pending.next_id()
+        self._snapshots.hold(handle, state, blob)
+        self._inbox.put_nowait(StateArrived(source=node, term=term, session=session, state=state, handle=handle))
         return True
 
     # --- life -------------------------------------------------------------------------------------------------------
@@ -635,10 +468,7 @@ class Voter:
             case Persist():
                 self._persist(effect)
             case Install(seq=seq, base=base, handle=handle):
-                arrived, blob = self._arrived.pop(handle)
-                self._bases = deque([arrived], maxlen=BASES_KEPT)
-                self._arrived.clear()
-                self._snapshot_index = base.index
+                blob = self._snapshots.install(handle)
                 self._write(
                     lambda done: self._store.save_snapshot_soon(
                         base.index, base.term, blob, keep_entries=TRAILING_ENTRIES, done=done
@@ -656,14 +486,12 @@ class Voter:
                 self.outside.on_events(events)
                 if plan is not None:
                     self.outside.on_plan(plan)
-                if state.index - self._snapshot_index >= self._snapshot_every and not self._is_snapshotting:
-                    self._is_snapshotting = True
+                if self._snapshots.is_due(state):
+                    self._snapshots.is_saving = True
                     assert self._nursery is not None
                     self._nursery.start_soon(self._snapshot)
-            case Decided(id=id, result=result):
-                self._resolve(id, error_of(result) if isinstance(result, Rejected) else result)
-            case NotDecided():
-                self._resolve(effect.id, _not_decided(effect))
+            case Decided() | NotDecided():
+                self._pending.resolve(effect)
             case RoleChanged(role=role, term=term, leader=leader, why=why):
                 if role in ("leader", "follower") and role != self.standing.value.role:
                     log.info(
@@ -707,16 +535,6 @@ class Voter:
         if found != before:
             self.standing.set(found)
 
-    def _resolve(self, id: int, answer: Accepted | GpulayerError) -> None:
-        proposal = self._waiting.pop(id, None)
-        if proposal is not None:
-            proposal.resolve(answer)
-
-    def _fail_waiting(self, error: GpulayerError) -> None:
-        waiting, self._waiting = self._waiting, {}
-        for proposal in waiting.values():
-            proposal.resolve(type(error)(error.message, hint=error.hint, code=error.code))
-
     # --- the disk ---------------------------------------------------------------------------------------------------
 
     def _persist(self, wanted: Persist) -> None:
@@ -726,7 +544,7 @@ class Voter:
             term=wanted.term,
             voted_for=wanted.voted_for,
         )
-        entries = [_stored(entry) for entry in wanted.entries]
+        entries = [stored_entry(entry) for entry in wanted.entries]
         self._write(
             lambda done: self._store.append_soon(
                 entries, hard_state=hard, truncate_from=wanted.truncate_from, done=done
@@ -757,7 +575,7 @@ class Voter:
         self.failed = error
         log.error("voter.storage_failed", reason=error.message, hint=error.hint)
         # Other voters may have it, and so may this disk.
-        self._fail_waiting(NotKnown(error.message, hint="look whether it is done before you ask again"))
+        self._pending.fail_all(NotKnown(error.message, hint="look whether it is done before you ask again"))
         self.standing.set(Standing(role="failed", term=self.standing.value.term, why=error.message))
 
     async def _snapshot(self) -> None:
@@ -766,20 +584,12 @@ class Voter:
             # Events of entries that the snapshot replaces could not be derived again.
             await self.outside.before_snapshot()
             state = self.state.value
-            # In a thread: 10,000 jobs take a quarter of a second to encode. The value is frozen.
-            blob = await trio.to_thread.run_sync(encode_large, state)
-            if state.index > self._snapshot_index and self.store is not None:
-                await self.store.save_snapshot(state.index, state.term, blob, keep_entries=TRAILING_ENTRIES)
-                self._snapshot_index = state.index
-                self._bases.append(state)
+            if await self._snapshots.save(state, lambda: self.store):
                 self._inbox.put_nowait(SnapshotMade(index=state.index))
-                log.info("voter.snapshot", index=state.index, jobs=len(state.jobs))
         except StorageFailed as error:
             self._latch(error)
-        except ValueError:
-            log.info("voter.snapshot_not_needed", index=state.index)  # a newer one has come from the leader meanwhile
         finally:
-            self._is_snapshotting = False
+            self._snapshots.is_saving = False
 
     async def _send_snapshot(self, wanted: SendSnapshot) -> None:
         ok = False
@@ -789,71 +599,6 @@ class Voter:
         self._inbox.put_nowait(SnapshotSent(to=wanted.to, session=wanted.session, index=wanted.index, ok=ok))
 
 
-def _put_aside(path: Path) -> None:
-    # One that could not be read was not closed either: a part of it is in its write-ahead log.
-    for suffix in ("", "-wal"):
-        with suppress(FileNotFoundError):
-            Path(f"{path}{suffix}").replace(path.with_name(f"log-given-up.db{suffix}"))
-
-
-def unlink_log(path: Path) -> None:
-    """All files of one that is closed. OSError."""
-    for suffix in ("", "-wal", "-shm", "-journal", PROMISED):
-        Path(f"{path}{suffix}").unlink(missing_ok=True)
-
-
-def _written(entry: LogEntry) -> bytes:
-    """ValueError: the log cannot hold it."""
-    payload = encode(entry)
-    if len(payload) > ENTRY_BYTES_MAX:
-        raise ValueError(f"it has {len(payload)} bytes, an entry {ENTRY_BYTES_MAX} at most")
-    return payload
-
-
-def _stored(entry: core_log.Entry) -> Entry:
-    payload = entry.payload if entry.config is None else encode(entry.config)
-    return Entry(index=entry.index, term=entry.term, kind=entry.kind, payload=payload)
-
-
-def _entry_of(path: Path, stored: Entry) -> core_log.Entry:
-    match stored.kind:
-        case "command" | "noop":
-            return core_log.Entry(index=stored.index, term=stored.term, kind=stored.kind, payload=stored.payload)
-        case "config":
-            try:
-                config = decode(Config, stored.payload)
-            except DecodeError as error:
-                raise _unreadable(path, f"entry {stored.index}", error) from error
-            return core_log.Entry(index=stored.index, term=stored.term, kind="config", config=config)
-        case _:
-            raise _unreadable(path, f"entry {stored.index}", ValueError(f"it is of kind {stored.kind!r}"))
-
-
-def _not_decided(answer: NotDecided) -> GpulayerError:
-    match answer.code:
-        case "unknown":
-            return NotKnown(answer.text, hint="look whether it is done before you ask again")
-        case "refused":
-            return Refused(answer.text, hint="try again later")
-        case "too_much":
-            return NotLeader(answer.text, hint="try again in a moment", code="busy")
-        case _:
-            return NotLeader(answer.text, hint="ask again")
-
-
-def error_of(rejected: Rejected) -> GpulayerError:
-    kinds = {"not_found": NotFound, "invalid_request": InvalidRequest}
-    kind = kinds.get(rejected.code, BY_CODE.get(rejected.code, Refused))
-    return kind(rejected.message, hint=rejected.hint, code=rejected.code)
-
-
 def _again(error: StorageFailed) -> StorageFailed:
     """A new exception with the same words, because one raised twice collects both callers' tracebacks."""
     return StorageFailed(error.message, hint=error.hint, code=error.code)
-
-
-def _unreadable(path: Path, what: str, error: Exception) -> StorageFailed:
-    return StorageFailed(
-        f"{path}: {what} cannot be read: {error}",
-        hint="it was written by another version of gpulayer, or damaged; start that version, or restore a backup",
-    )

@@ -16,7 +16,7 @@ from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, Run
 from gpulayer.model.trust import GossipKey, KeyRing
-from gpulayer.node.membership import mesh as mesh_module
+from gpulayer.node.membership import network_warnings
 from gpulayer.node.membership.mesh import Mesh
 from gpulayer.runtime.drive import uptime
 from gpulayer.runtime.net.frame_stream import FrameStream, LinkEnded
@@ -95,8 +95,8 @@ async def running(
             mesh.set_registry(named(*registry), KNOWN)
         async with trio.open_nursery() as nursery:
             await nursery.start(mesh.listen)
-            await mesh.make_sure_of_itself()
-            mesh.set_ring(given_early)
+            await mesh.clones.check_at_start()
+            mesh.keys.set_ring(given_early)
             await nursery.start(mesh.run)
             yield mesh, Address("127.0.0.1", sockets.port)
             nursery.cancel_scope.cancel()
@@ -125,7 +125,7 @@ async def test_a_newer_key_ring_is_used_kept_and_passed_on(tmp_path: Path) -> No
         tell(voter, at, KeyRingGiven(ring=NEWER), KeyRingWanted(have=1))
         await wait_for(lambda: rings_of(voter))
         assert rings_of(voter) == [NEWER]
-        assert mesh.ring == NEWER
+        assert mesh.keys.ring == NEWER
         await wait_for(lambda: TrustFiles(tmp_path / OWN).read(OWN).key_ring == NEWER)
 
 
@@ -144,7 +144,7 @@ async def test_a_key_ring_that_seals_nothing_is_not_taken_and_hurts_nobody(
     async with running(tmp_path) as (mesh, at), end(tmp_path, OTHER) as other:
         tell(other, at, KeyRingGiven(ring=KeyRing(version=9, keys=keys)), KeyRingWanted(have=0))
         await wait_for(lambda: rings_of(other))
-        assert mesh.ring == RING
+        assert mesh.keys.ring == RING
 
 
 async def test_who_is_led_takes_the_key_ring_of_its_leader_whatever_its_version_and_no_other(tmp_path: Path) -> None:
@@ -154,7 +154,7 @@ async def test_who_is_led_takes_the_key_ring_of_its_leader_whatever_its_version_
         end(tmp_path, OTHER) as other,
     ):
         tell(leader, at, KeyRingGiven(ring=RING))
-        await wait_for(lambda: mesh.ring == RING)
+        await wait_for(lambda: mesh.keys.ring == RING)
         tell(other, at, KeyRingGiven(ring=NEWER), KeyRingWanted(have=0))
         await wait_for(lambda: rings_of(other))
         assert rings_of(other) == [RING]
@@ -164,7 +164,7 @@ async def test_who_has_the_log_takes_its_key_ring_from_nobody_else(tmp_path: Pat
     async with running(tmp_path, voter=OWN) as (mesh, at), end(tmp_path, OTHER) as other:
         tell(other, at, KeyRingGiven(ring=NEWER), KeyRingWanted(have=0))
         await wait_for(lambda: rings_of(other))
-        assert mesh.ring == RING
+        assert mesh.keys.ring == RING
 
 
 @pytest.mark.parametrize(("leader", "member_as_of"), [(VOTER, EARLIER), (VOTER, KNOWN), (OWN, EARLIER), (OWN, LATER)])
@@ -179,7 +179,7 @@ async def test_the_certificate_of_a_removed_node_opens_no_link(
         tell(other, at, KeyRingGiven(ring=NEWER))
         await wait_for(lambda: other.refusals)
         assert {refusal.code for refusal in other.refusals} == {"not_a_member"}
-        assert (mesh.ring, mesh.gossip.member(OTHER)) == (RING, None)
+        assert (mesh.keys.ring, mesh.gossip.member(OTHER)) == (RING, None)
 
 
 async def test_a_newcomer_that_a_later_registry_lacks_too_has_come_and_gone(tmp_path: Path) -> None:
@@ -238,7 +238,7 @@ async def test_who_is_in_no_registry_gives_no_keys_and_gets_neither_keys_nor_ans
         with trio.fail_after(60), pytest.raises(LinkEnded) as caught:
             await stream.receive_frame()
         assert caught.value.code == "not_a_member"
-        assert (rings_of(other), mesh.ring) == ([], RING)
+        assert (rings_of(other), mesh.keys.ring) == ([], RING)
 
         mesh.set_registry(named(OWN, VOTER, OTHER), LATER)
         tell(other, at, KeyRingWanted(have=0))
@@ -331,7 +331,7 @@ async def test_a_node_that_hears_nobody_says_how_others_are_found_at_new_address
     cache.write()
     async with running(tmp_path) as (mesh, _):
         assert mesh.warnings == ()
-        monkeypatch.setattr(mesh_module, "SOLITUDE_SECONDS", 0.3)
+        monkeypatch.setattr(network_warnings, "ISOLATION_SECONDS", 0.3)
         await wait_for(lambda: any("--join ADDRESS" in text for text in mesh.warnings))
 
 
@@ -339,7 +339,7 @@ async def test_a_node_that_is_heard_and_cannot_be_connected_to_is_told_of_until_
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The links that it opened itself hid it: it was well, and its logs could not be read."""
-    monkeypatch.setattr(mesh_module, "UNREACHED_SECONDS", 0.0)
+    monkeypatch.setattr(network_warnings, "UNREACHED_SECONDS", 0.0)
     async with running(tmp_path) as (mesh, at), end(tmp_path, OTHER) as other:
         opened = mesh.links.open_stream
 
@@ -351,7 +351,7 @@ async def test_a_node_that_is_heard_and_cannot_be_connected_to_is_told_of_until_
             raise LinkEnded("timeout", "no answer")
 
         tell(other, at, GossipFrame(payload=encode([Alive(run=other.run, incarnation=0, addresses=(other.address,))])))
-        await wait_for(lambda: mesh.addresses(OTHER))
+        await wait_for(lambda: mesh.peers.addresses(OTHER))
         monkeypatch.setattr(mesh.links, "open_stream", blocked)
         with pytest.raises(LinkEnded):
             await mesh.open_stream(OTHER)

@@ -21,7 +21,8 @@ from gpulayer.model.ids import NodeId, TokenId, job_id
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Capabilities
 from gpulayer.model.replica import Reason
-from gpulayer.node.raft.raft_server import NotKnown, Voter
+from gpulayer.node.raft.proposals import NotKnown
+from gpulayer.node.raft.raft_server import Voter
 from gpulayer.runtime import failpoints
 from gpulayer.runtime.storage.raft_store import LogStats, open_store
 from gpulayer.wire.codec import decode, digest

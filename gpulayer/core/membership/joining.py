@@ -1,0 +1,54 @@
+"""Validate the addresses in a join request, and choose the names in the new node's certificate.
+
+core/cluster/registry.py checks the token and the node name, because every voter must repeat those checks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
+from gpulayer.model.address import Address
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.ids import NODE_ID_PATTERN, NodeId
+
+
+def protocols_overlap(ours: tuple[int, int], theirs: tuple[int, int]) -> bool:
+    return theirs[0] <= ours[1] and theirs[1] >= ours[0]
+
+
+def check_identity(node: NodeId, advertise: str, peer_address: Address) -> None:
+    """Raise InvalidRequest unless the node id, both IP addresses and the port are well-formed."""
+    if not NODE_ID_PATTERN.fullmatch(node):  # gossip cannot encode any other id
+        raise InvalidRequest(f"{node!r:.100} is not the id of a node", hint="is this a gpulayer?")
+    for host in (advertise, peer_address.host):
+        if _parse(host) is None:
+            raise InvalidRequest(f"{host!r:.100} is not an IP address", hint="name one with --advertise")
+    if not 1 <= peer_address.port <= 65535:
+        raise InvalidRequest(f"{peer_address.port} is not a port", hint="--peer-port says which one")
+
+
+def is_routable(peer_address: Address, *, source: str, leader: str) -> bool:
+    """Return whether other nodes could reach the address. Loopback is enough if the whole cluster is on one host."""
+    hosts = map(_parse, (peer_address.host, source, leader))
+    return peer_address.is_usable_elsewhere or all(host is not None and host.is_loopback for host in hosts)
+
+
+def certificate_names(
+    state: ClusterState, node: NodeId, *, name: str, advertise: str, requested: Iterable[str]
+) -> tuple[str, ...]:
+    """Return the names to certify, without those of other nodes, which would let the node impersonate them.
+
+    The node's own address is always included: two nodes may share a host."""
+    others = [other for other in state.nodes.values() if other.id != node]
+    taken = {other.name for other in others} | {other.advertise for other in others}
+    return tuple(dict.fromkeys((advertise, name, *(each for each in requested if each not in taken))))
+
+
+def _parse(text: str) -> IPv4Address | IPv6Address | None:
+    """Return the IP address, or None. A scoped address is rejected: the scope means nothing on another host."""
+    try:
+        return ip_address(text) if "%" not in text else None
+    except ValueError:
+        return None

@@ -1,0 +1,73 @@
+"""Bootstrap the cluster on its sole voter. Each step is skipped if an earlier start has committed it."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import structlog
+
+from gpulayer.core.cluster.commands import (
+    AdmitNode,
+    CreateCluster,
+    FoundTrust,
+    RaiseFeatureLevel,
+)
+from gpulayer.core.cluster.feature_levels import members_of
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.features import SUPPORTED_LEVEL
+from gpulayer.node.config import Config
+from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.worker.node_record import OwnRecord
+from gpulayer.runtime.pki import x509
+from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME
+
+log = structlog.get_logger()
+
+
+async def bootstrap(
+    voter: Voter,
+    config: Config,
+    data_dir: Path,
+    own_record: OwnRecord,
+    *,
+    with_peers: bool,
+    detect_devices: Callable[[], Awaitable[None]],
+) -> None:
+    """What the log begins with: the cluster, its authority and first key, this node."""
+    await voter.standing.wait_for(lambda standing: standing.is_settled or standing.role == "failed")
+    if voter.failed is not None:
+        raise voter.failed
+    known = voter.state.value.nodes.get(voter.own)
+    if known is None:  # nothing runs here that would wait for it
+        await detect_devices()
+    if not voter.state.value.cluster_id:
+        # What another cluster had ordered is nobody's word here.
+        (data_dir / ORDERS_NAME).unlink(missing_ok=True)
+        await own_record.pin(SUPPORTED_LEVEL)
+        await voter.propose(CreateCluster(cluster_id="c-" + secrets.token_hex(8), feature_level=SUPPORTED_LEVEL))
+    state = voter.state.value
+    if with_peers and state.authority is None:
+        key = x509.new_gossip_key(secrets.token_bytes(32), state.time_utc)
+        await voter.propose(FoundTrust(authority=x509.new_authority(state.cluster_id), key=key))
+    wanted = AdmitNode(
+        node=voter.own,
+        name=config.name,
+        advertise=config.advertise,
+        capabilities=known.capabilities if known is not None else own_record.capabilities(),
+    )
+    if known is None or (known.name, known.advertise) != (wanted.name, wanted.advertise):
+        await voter.propose(wanted)
+
+
+async def raise_level_if_only_member(voter: Voter, own_record: OwnRecord) -> None:
+    """Raise the feature level of an upgraded single-node cluster before its first request is served."""
+    if voter.state.value.feature_level >= SUPPORTED_LEVEL or members_of(voter.state.value) != {voter.own}:
+        return
+    try:
+        await own_record.pin(SUPPORTED_LEVEL)
+        await voter.propose(RaiseFeatureLevel(level=SUPPORTED_LEVEL, nodes=frozenset({voter.own})))
+    except GpulayerError as error:
+        # A full disk must not stop supervision (P10). The leader retries.
+        log.warning("feature_level.not_raised", reason=error.message, hint=error.hint)

@@ -1,0 +1,240 @@
+"""Start and stop the leader's loop as Raft roles change, and pass committed membership on to the mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import structlog
+import trio
+
+from gpulayer.core.gossip.messages import MemberChanged
+from gpulayer.core.membership.admission import prefers_leaders_registry
+from gpulayer.core.orders.messages import (
+    OrdersAsked,
+    OrdersDenied,
+    OrderStamp,
+    RegistryLearned,
+    ReportAnswered,
+    Reported,
+)
+from gpulayer.model.ids import NodeId
+from gpulayer.model.node_view import Table
+from gpulayer.node.config import Config
+from gpulayer.node.leader.leader_loop import Leading
+from gpulayer.node.leader.leader_loop import Outside as LeadersOutside
+from gpulayer.node.leader.placeable import Placeable
+from gpulayer.node.leader.planning import Planning
+from gpulayer.node.membership.admission import Admission
+from gpulayer.node.membership.membership_file import MembershipFile
+from gpulayer.node.node_context import Place
+from gpulayer.node.raft.raft_server import Standing
+from gpulayer.node.worker.node_events import OwnEvents
+from gpulayer.node.worker.node_record import OwnRecord
+from gpulayer.wire.peer.messages import (
+    CertificateWanted,
+    JoinForwardAnswered,
+    JoinForwarded,
+    JoinRejected,
+    PeerFrame,
+)
+
+log = structlog.get_logger()
+
+# One election. Whoever does not take over by then finds out by itself that this node is gone.
+HAND_OVER_SECONDS = 0.5
+# What nodes ask of a leader between its election and its first commit: one question each.
+EARLY_MAX = 8192
+
+
+class Leadership:
+    """This node's reactions to changes of the leader, the registry and its peers."""
+
+    def __init__(
+        self,
+        place: Place,
+        config: Config,
+        *,
+        own_record: OwnRecord,
+        own_events: OwnEvents,
+        planning: Planning,
+        placeable: Placeable,
+        membership_file: MembershipFile,
+        table: Callable[[], Table],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._place, self._node, self._config = place, place.own, config
+        self._own_record, self._own_events, self._membership = own_record, own_events, membership_file
+        self._planning, self._placeable, self._table, self._on_change = planning, placeable, table, on_change
+        self._early: list[tuple[NodeId, PeerFrame]] = []
+        self._registry_heard: RegistryLearned | None = None
+
+    async def run(self, task_status: trio.TaskStatus[None]) -> None:
+        """Leads when it is its turn, and follows whoever does else. For good."""
+        voter, seen = self._place.voter, Standing(why="not looked at yet")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._follow_state)
+            task_status.started()
+            while True:
+                standing = await voter.standing.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
+                seen, leading = standing, self._place.leading
+                if leading is not None and not (standing.is_settled and standing.term == leading.term):
+                    self._place.leading = None
+                    leading.end(standing.leader)
+                    leading.scope.cancel()
+                    log.info("leader.ended", term=leading.term, reason=standing.why)
+                if standing.is_settled and self._place.leading is None:
+                    await nursery.start(self._lead)
+                self._place.session.agreed(standing.leader if standing.role in ("leader", "follower") else None)
+                mesh = self._place.mesh
+                if standing.role == "none" and mesh is not None and mesh.peers.leader == self._node:
+                    mesh.follow(None)  # it led once, and its log is lost, or no longer its own
+                self._own_record.say()
+
+    async def _lead(self, task_status: trio.TaskStatus[None]) -> None:
+        voter, place = self._place.voter, self._place
+        leading = Leading(
+            voter,
+            observed_seconds=self._config.observed_seconds,
+            admission=self._admission() if place.mesh is not None else None,
+            planner=self._planning.planner,
+            outside=LeadersOutside(
+                table=self._table,
+                placeable=self._placeable.now,
+                leaving=self._placeable.leaving,
+                distrusted=lambda: self._place.log_links.distrusted if self._place.log_links is not None else (),
+                send=place.send,
+                tell_all=place.tell_all,
+                answers=place.answers,
+                keys_held=place.keys_held,
+                sights=place.sights,
+                host_answers=place.host_answers,
+                daemon_answers=place.daemon_answers,
+                tell_of_brake=self._own_events.tell_of_brake,
+                tell_of_hosts=self._own_record.say,
+            ),
+        )
+        with leading.scope:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(leading.run)
+                place.leading = leading
+                log.info("leader.begun", term=leading.term)
+                self._own_record.tell_leader()
+                if place.mesh is not None:
+                    self.sync_registry()
+                    place.mesh.expel_strangers()
+                    place.mesh.keys.set_ring(place.state.key_ring, from_leader=True)
+                    self._own_events.tell_kept(place.mesh.peers.name_of)
+                    if len(voter.last_known.nodes) > 1:
+                        self._own_events.tell_of_lead(leading.term)
+                    for node in place.mesh.gossip.members():
+                        self.record_changed(node)
+                self._placeable.look()
+                early, self._early = self._early, []
+                for node, frame in early:
+                    leading.from_peer(node, frame)
+                task_status.started()
+
+    async def _follow_state(self) -> None:
+        """A newer state of the log that lies here."""
+        seen = None
+        while True:
+            before = seen
+            seen = state = await self._place.voter.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
+            if self._place.leads and (before is None or before.nodes is not state.nodes):
+                self._own_record.say()  # which tells everybody of the marks
+            self.sync_registry()
+            mesh = self._place.mesh
+            if mesh is not None and state.nodes:
+                mesh.keys.set_ring(state.key_ring)
+            self._on_change()
+
+    def leader_changed(self, leader: NodeId | None) -> None:
+        if self._place.mesh is not None:
+            self._place.mesh.follow(leader)
+            if self._place.relay is not None:
+                self._place.relay.link(leader is not None and leader != self._node)
+        if leader is not None:
+            self._membership.note_leader(leader)
+            if leader != self._node:
+                self._own_events.leader_named(leader)
+        self._on_change()
+
+    def registry_learned(self, learned: RegistryLearned) -> None:
+        self._registry_heard = learned
+        self.sync_registry()
+
+    def sync_registry(self) -> None:
+        """The later of the leader's word and this node's log. Of a leader that is no member here no log is taken."""
+        mesh, state, heard = self._place.mesh, self._place.state, self._registry_heard
+        if mesh is None:
+            return
+        registry = {id: node.name for id, node in state.nodes.items()}
+        as_of = OrderStamp.of(state)
+        local, leads = as_of if registry else None, self._place.voter.leads
+        if heard is not None and prefers_leaders_registry(heard.stamp, local, is_leader=leads):
+            registry, as_of = {id: registry.get(id) or mesh.peers.name_of(id) for id in heard.nodes}, heard.stamp
+        if registry:
+            mesh.set_registry(registry, as_of)
+
+    def _admission(self) -> Admission:
+        voter = self._place.voter
+        return Admission(
+            voter=self._node,
+            voter_name=self._config.name,
+            advertise=self._config.advertise,
+            state=lambda: voter.state.value,
+            propose=voter.propose,
+            answers=self._place.answers,
+            peers=self._place.peers,
+        )
+
+    async def hand_over(self) -> None:
+        """So that nobody notices that this daemon is restarted."""
+        voter = self._place.voter
+        if self._place.leads and not voter.is_alone:
+            voter.hand_over()
+            with trio.move_on_after(HAND_OVER_SECONDS):
+                await voter.standing.wait_for(lambda standing: standing.role != "leader")
+
+    def member_changed(self, change: MemberChanged) -> None:
+        node = change.after.id
+        self.record_changed(node)
+        if change.after.state == "dead":
+            self._place.voter.unreachable(node, refused=False)
+        mesh = self._place.mesh
+        if mesh is None or node == self._node:
+            return
+        if self._place.leading is not None:
+            self._place.leading.members_changed()
+            self._own_events.tell_of_member(
+                change, mesh.peers.name_of, host_answers=self._place.leading.host_answers(node)
+            )
+        elif self._place.leader in (None, node, self._node):  # it has been elected, and begins in a moment
+            self._own_events.keep_of_member(change)
+
+    def record_changed(self, node: NodeId) -> None:
+        leading, mesh = self._place.leading, self._place.mesh
+        if leading is not None and mesh is not None and node != self._node:
+            member, record = mesh.gossip.member(node), mesh.peers.record(node)
+            is_heard = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
+            statuses = {attempt: said.status for attempt, said in record.replicas.items()}
+            leading.node_said(node, record.facts, statuses, is_heard=is_heard)
+            self._placeable.look()
+
+    def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
+        standing = self._place.voter.standing.value
+        if standing.role == "leader" and len(self._early) < EARLY_MAX:
+            self._early.append((node, frame))  # it begins in a moment
+            return
+        leader = self._place.leader
+        match frame:
+            case OrdersAsked(serial=serial):
+                self._place.send(node, OrdersDenied(serial=serial, leader=leader))
+            case Reported(serial=serial):
+                text = "this node does not lead"
+                self._place.send(node, ReportAnswered(serial=serial, code="unreachable", message=text))
+            case JoinForwarded(serial=serial):
+                answer = JoinRejected(code="no_leader", message="who was asked leads no more", hint="it is tried again")
+                self._place.send(node, JoinForwardAnswered(serial=serial, answer=answer))
+            case CertificateWanted():
+                pass  # it asks again

@@ -1,0 +1,48 @@
+"""Keep cluster.json current: it tells the next start which cluster, leader and log to expect."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import structlog
+from msgspec.structs import replace
+
+from gpulayer.model.ids import NodeId
+from gpulayer.runtime.storage.data_dir import DataDir, Membership, membership, note_membership
+
+log = structlog.get_logger()
+
+
+class MembershipFile:
+    """Updates to cluster.json. A failed write is only logged, so that a full disk does not stop supervision."""
+
+    def __init__(self, data: DataDir, has_left: Callable[[], bool]) -> None:
+        self._data, self._has_left = data, has_left
+
+    def create(self, cluster_id: str, name: str) -> None:
+        try:
+            known = membership(self._data.path) or Membership(cluster_id=cluster_id, voter=self._data.node_id)
+            note_membership(self._data, replace(known, name=name))
+        except OSError as error:
+            log.warning("cluster.not_noted", path=str(self._data.path), reason=error.strerror)
+
+    def note_needless(self) -> None:
+        self._note(lambda known: replace(known, is_needless=True))
+
+    def note_log(self, has_log: bool, copies: int) -> None:
+        def noted(known: Membership) -> Membership:
+            is_restored = known.is_restored and has_log and not copies
+            return replace(known, is_voter=has_log, copies=copies, is_restored=is_restored)
+
+        self._note(noted)
+
+    def note_leader(self, leader: NodeId) -> None:
+        self._note(lambda known: replace(known, voter=leader))
+
+    def _note(self, change: Callable[[Membership], Membership]) -> None:
+        known = membership(self._data.path)
+        try:
+            if known is not None and not self._has_left():
+                note_membership(self._data, change(known))
+        except OSError as error:
+            log.warning("cluster.not_noted", path=str(self._data.path), reason=error.strerror)

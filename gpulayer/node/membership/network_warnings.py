@@ -1,0 +1,152 @@
+"""Turn network trouble into the warnings that `gpulayer status` shows."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable
+
+import structlog
+import trio
+
+from gpulayer.core.gossip.core import Gossip
+from gpulayer.core.gossip.messages import Warned
+from gpulayer.core.membership.admission import AccessControl
+from gpulayer.core.membership.removal import RemovalReports
+from gpulayer.model.address import Address
+from gpulayer.model.ids import NodeId
+from gpulayer.model.member import DUPLICATE, IMPAIRED
+from gpulayer.model.units import format_duration
+from gpulayer.node.active_warnings import LASTS_SECONDS, Warnings
+from gpulayer.node.membership.peer_directory import PeerDirectory
+from gpulayer.runtime.net.handshake import Refusal
+from gpulayer.runtime.net.source_address import is_here
+from gpulayer.runtime.net.tcp_probe import is_anybody_there
+from gpulayer.runtime.ticks import next_look
+
+log = structlog.get_logger()
+
+# Handshake failures that an operator must fix. The others are transient, or noise from unknown peers.
+REPORTED_REFUSALS = frozenset(
+    {"protocol", "foreign_cluster", "identity", "bad_certificate", "certificate_expired", "tls_version"}
+)
+# Gossip reports these only once, so they never expire.
+PERMANENT_CODES = frozenset({"record_too_large", "duplicate_id"})
+# Long enough for peers to restart, or to boot a little later.
+ISOLATION_SECONDS = 20.0
+# An overloaded host may miss a connection or two.
+UNREACHED_SECONDS = 10.0
+ADDRESS_POLL_SECONDS = 5.0
+# Timeout for probing an advertised address that is forwarded to this host.
+FORWARDED_SECONDS = 1.0
+
+
+class NetworkWarnings:
+    """The current warnings about this node's connectivity and identity."""
+
+    def __init__(
+        self, gossip: Gossip, peers: PeerDirectory, access: AccessControl, set_flag: Callable[[int, bool], None]
+    ) -> None:
+        self.removal_reports = RemovalReports()
+        self._gossip, self._peers, self._access, self._set_flag = gossip, peers, access, set_flag
+        self._active = Warnings()
+        self._lost_address = ""
+        self._unreached_since: dict[NodeId, float] = {}
+
+    def texts(self) -> tuple[str, ...]:
+        current = [self.removal, self._address_loss(), self._isolation()]
+        return (*self._active.texts(trio.current_time()), *filter(None, current))
+
+    @property
+    def removal(self) -> str:
+        """The warning that a peer reports this node as removed, or an empty string."""
+        if not self.removal_reports.reporters:
+            return ""
+        host = min(address.host for address in self.removal_reports.reporters)
+        return (
+            f"this node is no member of its cluster any more, says the one at {host}: "
+            "it was removed, or was lost for three days"
+        )
+
+    def _address_loss(self) -> str:
+        if not self._lost_address:
+            return ""
+        return (
+            f"this host does not have the address {self._lost_address}, at which others look for this node and its "
+            "services: nothing new is placed here. Start the daemon again, with the new address if bind or advertise "
+            "names the old one"
+        )
+
+    def _isolation(self) -> str:
+        alone_for = trio.current_time() - max(self._gossip.heard_at, self._peers.listening_since)
+        if alone_for < ISOLATION_SECONDS or not self._peers.is_isolated or len(self._access.registry or ()) < 2:
+            return ""
+        return (
+            f"this node has heard no other one for {format_duration(round(alone_for))}: they are down, or the network "
+            "is cut, or all have new addresses; then start it with --join ADDRESS, that of another (no token is needed)"
+        )
+
+    async def watch_own_address(self) -> None:
+        """Detect that the host lost its advertised address (DHCP). Open links would hide that from the peers."""
+        while True:
+            own = self._gossip.own.addresses[0]
+            is_lost = not is_here(own.host) and not await is_anybody_there(
+                [(own.host, own.port)], FORWARDED_SECONDS, refusals_count=False
+            )
+            if is_lost != bool(self._lost_address):
+                log.warning("address.lost" if is_lost else "address.back", address=own.host)
+                self._lost_address = own.host if is_lost else ""
+                self._set_flag(IMPAIRED, is_lost)
+                self._peers.changed()
+            await next_look(ADDRESS_POLL_SECONDS)
+
+    def connect_timed_out(self, node: NodeId, address: Address, began: float) -> None:
+        """Warn about a peer that is alive but accepts no connections. The links that it opens would hide that."""
+        member = self._gossip.member(node)
+        if member is None or member.heard_at <= began:
+            return
+        if trio.current_time() - self._unreached_since.setdefault(node, began) >= UNREACHED_SECONDS:
+            self._warn(
+                ("unreached", node),
+                f"{self._peers.name_of(node)} is heard, and no connection to {address} can be opened from here: "
+                "is a firewall there, or is it another host's address?",
+            )
+
+    def connected(self, node: NodeId) -> None:
+        if self._unreached_since.pop(node, None) is not None:
+            self._active.end(("unreached", node))
+
+    def forget(self, node: NodeId) -> None:
+        self._unreached_since.pop(node, None)
+
+    def gossip_warned(self, warned: Warned) -> None:
+        text = self._peers.with_names(warned.text)
+        log.warning(f"gossip.{warned.code}", text=text)
+        self._warn((warned.code, text), text, is_permanent=warned.code in PERMANENT_CODES)
+
+    def refused(self, refusal: Refusal) -> None:
+        if refusal.code == "duplicate_id" and refusal.node is not None:
+            self.duplicate(refusal.node, refusal.address)
+        elif refusal.code == "not_a_member" and not refusal.by_us:
+            is_leader = refusal.node is not None and refusal.node == self._peers.leader
+            self.removal_reports.report(refusal.address, is_leader=is_leader)
+        elif refusal.code in REPORTED_REFUSALS:
+            text = f"{self._peers.with_names(refusal.text)}; {refusal.hint}" if refusal.hint else refusal.text
+            self._warn((refusal.code, refusal.node or refusal.address.host), text)
+
+    def duplicate(self, node: NodeId, at: Address) -> None:
+        is_own = node == self._peers.own
+        advice = "End the copy, or start it with --abandon-state"
+        if is_own:
+            advice = "End the copy, then restart this daemon: before that nothing new is placed here"
+        text = (
+            f"two processes say that they are node {self._peers.name_of(node)} ({node}), one of them at {at}: "
+            f"one has a copied data directory. {advice}"
+        )
+        if self._warn(("duplicate", node), text, is_permanent=is_own):
+            log.error("member.duplicate", node=node, at=str(at), text=text)
+            if is_own:
+                self._set_flag(DUPLICATE, True)
+
+    def _warn(self, about: Hashable, text: str, *, is_permanent: bool = False) -> bool:
+        """Raise or refresh a warning, and return whether it is new."""
+        return self._active.say(about, text, trio.current_time(), lasts=math.inf if is_permanent else LASTS_SECONDS)

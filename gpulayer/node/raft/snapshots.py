@@ -1,0 +1,82 @@
+"""Write Raft snapshots, hold received ones until they are installed, and replay the log from recent ones."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+import structlog
+import trio
+
+from gpulayer.core.cluster.commands import (
+    LogEntry,
+)
+from gpulayer.core.leader.plan_check import when_placed
+from gpulayer.core.placement.plan import Verdict
+from gpulayer.core.replicated_state import (
+    Agreement,
+)
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.ids import AttemptId
+from gpulayer.runtime.storage.raft_store import LogStore
+from gpulayer.wire.codec import decode, encode_large
+
+log = structlog.get_logger()
+
+# Entries kept before a snapshot, for members that lag a little and for explaining placements.
+TRAILING_ENTRIES = 2_000
+BASES_KEPT = 3
+
+
+class Snapshots:
+    """The snapshots of one Raft log. A new one is due after `every` entries."""
+
+    def __init__(self, every: int) -> None:
+        self.is_saving = False
+        self._every, self._index = every, 0
+        self._bases: deque[ClusterState] = deque(maxlen=BASES_KEPT)
+        self._received: dict[int, tuple[ClusterState, bytes]] = {}
+        self._replays = trio.CapacityLimiter(1)
+
+    def start_from(self, state: ClusterState) -> None:
+        self._index, self._bases = state.index, deque([state], maxlen=BASES_KEPT)
+
+    def is_due(self, state: ClusterState) -> bool:
+        return state.index - self._index >= self._every and not self.is_saving
+
+    def hold(self, handle: int, state: ClusterState, blob: bytes) -> None:
+        self._received[handle] = state, blob
+
+    def install(self, handle: int) -> bytes:
+        """Start from a received snapshot, drop the other received ones, and return the bytes to store."""
+        state, blob = self._received.pop(handle)
+        self._received.clear()
+        self.start_from(state)
+        return blob
+
+    async def save(self, state: ClusterState, current_store: Callable[[], LogStore | None]) -> bool:
+        """Store a snapshot and return True, unless the leader sent a newer one or the log was discarded meanwhile."""
+        try:
+            # In a thread, because 10,000 jobs take 0.25 s to encode. The state is immutable.
+            blob = await trio.to_thread.run_sync(encode_large, state)
+            store = current_store()
+            if state.index <= self._index or store is None:
+                return False
+            await store.save_snapshot(state.index, state.term, blob, keep_entries=TRAILING_ENTRIES)
+        except ValueError:
+            log.info("voter.snapshot_not_needed", index=state.index)
+            return False
+        self._index = state.index
+        self._bases.append(state)
+        log.info("voter.snapshot", index=state.index, jobs=len(state.jobs))
+        return True
+
+    async def when_placed(self, attempt: AttemptId, agreement: Agreement, up_to: int) -> tuple[Verdict, ...] | None:
+        entries = agreement.consensus.log.slice(agreement.consensus.log.first, up_to)
+        if not entries:
+            return None
+        replayed = partial(
+            when_placed, attempt, tuple(self._bases), entries, read=partial(decode, LogEntry), replay=agreement.replay
+        )
+        return await trio.to_thread.run_sync(replayed, abandon_on_cancel=True, limiter=self._replays)

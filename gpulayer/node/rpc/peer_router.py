@@ -1,0 +1,114 @@
+"""Route each frame, stream and link change from a peer to the part of the daemon that handles it."""
+
+from __future__ import annotations
+
+import structlog
+import trio
+
+from gpulayer.core.orders.messages import (
+    Orders,
+    OrdersAsked,
+    OrdersConfirmed,
+    OrdersDelta,
+    Reported,
+)
+from gpulayer.model.ids import NodeId
+from gpulayer.model.member import Run
+from gpulayer.node.leader.leadership import Leadership
+from gpulayer.node.membership.certificates import Certificates
+from gpulayer.node.node_context import Place
+from gpulayer.node.rpc.peer_http import PeerApi
+from gpulayer.node.worker.event_relay import keep_events
+from gpulayer.runtime.net.frame_stream import FrameStream
+from gpulayer.runtime.storage.event_store import EventStore
+from gpulayer.wire.peer.messages import (
+    CertificateGiven,
+    CertificateWanted,
+    EventsKept,
+    EventsOffered,
+    EventsTold,
+    HostTryAnswered,
+    HostTryWanted,
+    JoinForwarded,
+    PeerFrame,
+)
+
+log = structlog.get_logger()
+
+
+class PeerRouter:
+    """Dispatch for peer traffic. Handlers that wait run in `nursery`."""
+
+    def __init__(
+        self,
+        place: Place,
+        leadership: Leadership,
+        certificates: Certificates,
+        events: EventStore,
+        nursery: trio.Nursery,
+    ) -> None:
+        self._place, self._node, self._leadership = place, place.own, leadership
+        self._certificates, self._events, self._nursery = certificates, events, nursery
+        self._peer_api: PeerApi | None = None
+        self._peers_served = trio.Event()
+
+    def start_serving(self, api: PeerApi) -> None:
+        """Release the HTTP requests from peers, which wait until start-up has adopted the replicas."""
+        self._peer_api = api
+        self._peers_served.set()
+
+    def route_frame(self, run: Run, frame: PeerFrame) -> None:
+        """What another node says, or this one to itself."""
+        is_of_leader = run.node == self._place.leader
+        match frame:
+            case CertificateGiven() if is_of_leader:
+                self._nursery.start_soon(self._certificates.take, frame)
+            case EventsOffered() | EventsTold():
+                if self._place.leads:
+                    self._place.send(run.node, keep_events(self._events, run.node, frame))
+            case EventsKept():
+                if self._place.relay is not None and is_of_leader:
+                    self._place.relay.kept(frame)
+            case HostTryWanted(node=node):
+                if is_of_leader:
+                    self._nursery.start_soon(self._try_host, run.node, node)
+            case OrdersAsked() | Reported() | JoinForwarded() | CertificateWanted() if not self._place.leads:
+                self._leadership.defer_or_refuse(run.node, frame)
+            case Orders(stamp=stamp) | OrdersDelta(stamp=stamp) | OrdersConfirmed(stamp=stamp) if (
+                run.node != self._node
+                and self._place.log_links is not None
+                and self._place.log_links.may_refuse(stamp.generation)
+            ):
+                log.debug("orders.of_another_generation", node=run.node)  # asked for again
+            case _:
+                leading = self._place.leading
+                if not self._place.session.from_peer(run.node, frame) and not (
+                    leading is not None and leading.from_peer(run.node, frame)
+                ):
+                    log.debug("peer.frame_unexpected", node=run.node, frame=type(frame).__name__)
+
+    async def _try_host(self, leader: NodeId, node: NodeId) -> None:
+        """For a leader that doubts it."""
+        has_answered = await self._place.host_answers(node)
+        self._place.send(leader, HostTryAnswered(node=node, has_answered=has_answered))
+
+    def send_events(self, frame: EventsOffered | EventsTold) -> None:
+        leader = self._place.leader
+        if leader is not None and leader != self._node:
+            self._place.send(leader, frame)
+
+    def link_changed(self, node: NodeId, is_up: bool) -> None:
+        self._place.session.link(node, is_up)
+        if self._place.leading is not None:
+            self._place.leading.link(node, is_up)
+        if self._place.relay is not None and node == self._place.leader:
+            self._place.relay.link(is_up)
+
+    async def serve_stream(self, run: Run, stream: FrameStream) -> None:
+        if stream.hello is not None and stream.hello.use == "raft":
+            assert self._place.log_links is not None
+            await self._place.log_links.serve(run, stream)
+            return
+        await self._peers_served.wait()
+        assert self._peer_api is not None
+        await self._peer_api.serve(run, stream)

@@ -1,0 +1,49 @@
+"""Gossip the conditions that keep new replicas off this node: stalled supervision and a nearly full disk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import structlog
+
+from gpulayer.model.member import DISK_LOW, SLUGGISH
+from gpulayer.node.membership.mesh import Mesh
+from gpulayer.node.worker.agent_loop import AgentLoop
+from gpulayer.runtime.host.load import disk_free_mib
+from gpulayer.runtime.process.supervisor import Supervisor
+from gpulayer.runtime.ticks import next_look
+
+log = structlog.get_logger()
+
+# Supervision that has not turned for so long gets nothing new.
+SLUGGISH_SECONDS = 5.0
+SLUGGISH_LOOKS_SECONDS = 1.0
+DISK_LOOKS_SECONDS = 1.0
+
+
+async def watch_supervision(mesh: Mesh, agent_loop: AgentLoop, supervisor: Supervisor) -> None:
+    """Gossip that is alive must not hide a supervision that stands still."""
+    was_sluggish = False
+    while True:
+        await next_look(SLUGGISH_LOOKS_SECONDS)
+        waits = max(agent_loop.waits_seconds(), supervisor.listeners_checked_seconds_ago())
+        is_sluggish = waits > SLUGGISH_SECONDS
+        if is_sluggish != was_sluggish:
+            log.warning("daemon.sluggish" if is_sluggish else "daemon.not_sluggish_any_more")
+            mesh.set_flag(SLUGGISH, is_sluggish)
+            was_sluggish = is_sluggish
+
+
+async def watch_disk(mesh: Mesh, path: Path, free_min_mib: int) -> None:
+    """What cannot even be prepared fails at once, so that a node without room would take all that is queued."""
+    was_low = False
+    while True:
+        await next_look(DISK_LOOKS_SECONDS)
+        free_mib = disk_free_mib(path)
+        # A quarter more until it is well again, so that what comes and goes is not told each time.
+        least_mib = free_min_mib * (1.25 if was_low else 1.0)
+        is_low = free_mib is not None and free_mib < least_mib
+        if is_low != was_low:
+            log.warning("disk.low" if is_low else "disk.not_low_any_more", path=str(path), free_mib=free_mib)
+            mesh.set_flag(DISK_LOW, is_low)
+            was_low = is_low
