@@ -9,8 +9,9 @@ from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from gpulayer.core.gossip.core import Gossip
-from gpulayer.core.gossip.messages import MemberChanged, Received, RecordChanged, SetLeader, SetRegistry
+from gpulayer.core.gossip.messages import MemberChanged, Received, RecordChanged, SetLeader
 from gpulayer.core.gossip.settings import Profile
+from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId, node_id
 from gpulayer.model.member import MemberState, Run
@@ -60,6 +61,10 @@ class Cluster:
         """Those that run, by the number of the host that they are copies of."""
         self.cloned: set[NodeId] = set()
         self.registry: set[NodeId] | None = set() if has_registry else None
+        self._registry_as_of = BEFORE_ALL
+        self._certificates: dict[NodeId, OrderStamp] = {}
+        self._removed: set[NodeId] = set()
+        self._may_not_rejoin: set[NodeId] = set()
         self.leader: Host | None = None
         self.has_leader = has_leader
         self.story: deque[tuple[float, str]] = deque(maxlen=STORY_LINES)
@@ -130,7 +135,9 @@ class Cluster:
         self._names.setdefault(run.node, host.name)
         if self.has_leader and self.leader is None:
             self.leader = host
-        self.admit(host.disk.node)
+        if run.node not in self._may_not_rejoin:
+            self.admit(run.node)
+        host.process.member_as_of = self._certificates.get(run.node, BEFORE_ALL)
         self.say(f"{host.process}: starts")
         host.process.start(tuple(each.address for each in self.hosts[:3]) if seeds is None else seeds)
         return host.process
@@ -206,20 +213,31 @@ class Cluster:
             host.process.leave()
 
     def admit(self, node: NodeId) -> None:
+        """Add a node to the registry and issue its certificate."""
         if self.registry is not None and node not in self.registry:
             self.registry.add(node)
-            self._tell_registry()
+            self._removed.discard(node)
+            self._commit_registry()
+            self._certificates[node] = self._registry_as_of
 
-    def expel(self, node: NodeId) -> None:
+    def expel(self, node: NodeId, *, may_rejoin: bool = True) -> None:
+        """Remove a node from the registry. It keeps its certificate, and joins again at its next start if it may."""
         if self.registry is not None and node in self.registry:
             self.registry.remove(node)
-            self._tell_registry()
+            self._removed.add(node)
+            if not may_rejoin:
+                self._may_not_rejoin.add(node)
+            self._commit_registry()
 
-    def _tell_registry(self) -> None:
-        assert self.registry is not None
-        event = SetRegistry(nodes=frozenset(self.registry))
-        for process in self.processes():
-            process.tell(event)
+    def _commit_registry(self) -> None:
+        self._registry_as_of = OrderStamp(1, 1, self._registry_as_of.index + 1)
+        self.send_registry(*self.processes())
+
+    def send_registry(self, *processes: Process) -> None:
+        if self.registry is not None:
+            names, removed = dict.fromkeys(self.registry, ""), frozenset(self._removed)
+            for process in processes:
+                process.take_registry(names, self._registry_as_of, removed)
 
     def set_leader(self, host: Host) -> None:
         self.leader = host

@@ -41,6 +41,7 @@ And between the log, gossip, orders and processes, in system_invariants.py:
 | X6 who votes is in the registry, and no change leaves most voters away | changes_voters() |
 | X7 in calm what was asked for runs within 30 s, and nothing else does | unwell(), in calm() of consensus_run.py |
 | X8 of many silent nodes one is given up in ten seconds | _look_at_brake() |
+| X9 a removed node is never admitted after its leave grace period | _admits() of processes.py |
 | a GPU is held once; a batch is executed again only after a loss | executed() |
 """
 

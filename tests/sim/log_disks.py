@@ -15,6 +15,7 @@ from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.log import Base
 from gpulayer.core.consensus.messages import Install, Persist
 from gpulayer.core.consensus.rollback_guard import Mark
+from gpulayer.core.consensus.startup import initial_voters
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import NodeId
 from tests.core.consensus.world import Disk
@@ -48,7 +49,8 @@ class LogDisk:
     """A checksum is wrong, which the next one who opens it finds."""
 
     def found_cluster(self, founder: NodeId) -> None:
-        self.found, self.generation = Disk(Base(config=Config(voters=frozenset({founder})))), 1
+        voters = initial_voters(founder, first_admitted=None, may_bootstrap=True)
+        self.found, self.generation = Disk(Base(config=Config(voters=voters))), 1
         self.is_noted = True
         self.sync()
 

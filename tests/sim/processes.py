@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -42,6 +42,10 @@ from gpulayer.core.gossip.messages import (
     Suspended,
     Warned,
 )
+from gpulayer.core.membership.admission import AccessControl, AccessEffect, Expel
+from gpulayer.core.membership.key_ring import key_ids, supersedes
+from gpulayer.core.membership.removal import LEAVE_GRACE_SECONDS
+from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, Run
@@ -157,6 +161,8 @@ class Process:
         self._timeline, self._clock = host.cluster.timeline, host.clock
         self.run = run
         self.chance = chance
+        self.member_as_of = BEFORE_ALL
+        """The registry position in its certificate."""
         profile = self.cluster.profile
         self.gate = PacketGate(
             own=run, cluster_id=self.cluster.id, ring=host.disk.ring, challenge_secret=chance.randbytes(32)
@@ -168,7 +174,7 @@ class Process:
             random=random.Random(chance.getrandbits(64)),
             size_of=codec.size_of,
             room=profile.packet_bytes_max - OVERHEAD - codec.HEAD_BYTES,
-            key_ids=tuple(key.id for key in host.disk.ring.keys),
+            key_ids=key_ids(host.disk.ring),
         )
         self.has_ended = False
         self.is_asleep = False
@@ -176,7 +182,11 @@ class Process:
         self.warnings: list[Warned] = []
         self.departed: Departed | None = None
         self.is_leaving = False
-        self.registry: frozenset[NodeId] | None = None
+        self.access = AccessControl()
+        self.gate.set_allowed(lambda node: self.access.accepts_datagrams(node, is_leader=self._leader == run.node))
+        self._barred_from: dict[NodeId, float] = {}
+        """From when each removed node must be refused. The invariant keeps this apart from the core that it checks."""
+        self._registry: Mapping[NodeId, str] = {}
         self.dropped = 0
         """Datagrams for which its receive buffer had no room."""
         self._asleep_until = 0.0
@@ -231,9 +241,7 @@ class Process:
             self._turn()
 
     def _hear(self, event: GossipEvent) -> None:
-        if isinstance(event, SetRegistry):
-            self.registry = event.nodes
-        elif isinstance(event, SetLeader):
+        if isinstance(event, SetLeader):
             self._leader = event.node
         self._step(event)
 
@@ -306,8 +314,7 @@ class Process:
 
     def start(self, seeds: tuple[Address, ...]) -> None:
         cluster = self.cluster
-        if cluster.registry is not None:
-            self.tell(SetRegistry(nodes=frozenset(cluster.registry)))
+        cluster.send_registry(self)
         known = tuple(
             dict.fromkeys(address for address in seeds + self.host.disk.peers if address != self.host.address)
         )
@@ -436,15 +443,52 @@ class Process:
             self.cluster.say(f"{self}: its id is claimed by another run too")
             self._step(SetSelf(flags_on=DUPLICATE))
 
+    # --- admission and removal ----------------------------------------------------------------------------------
+
+    def take_registry(self, names: Mapping[NodeId, str], as_of: OrderStamp, removed: frozenset[NodeId]) -> None:
+        self._put(self._set_registry, names, as_of, removed)
+
+    def _set_registry(self, names: Mapping[NodeId, str], as_of: OrderStamp, removed: frozenset[NodeId]) -> None:
+        now, leaving = self.local_now, removed & self._registry.keys()
+        self._barred_from = {
+            node: self._barred_from.get(node, now + LEAVE_GRACE_SECONDS if node in leaving else now) for node in removed
+        }
+        self._registry = names
+        self._enforce(self.access.set_registry(names, as_of, now))
+        if leaving:
+            self._timeline.after(LEAVE_GRACE_SECONDS + 1.0, self._put, self._expire_removals)
+
+    def _expire_removals(self) -> None:
+        self._enforce(self.access.expire(self.local_now))
+        if self.access.removals.leaving:
+            self._timeline.after(1.0, self._put, self._expire_removals)
+
+    def _enforce(self, effects: list[AccessEffect]) -> None:
+        for effect in effects:
+            if isinstance(effect, SetRegistry):
+                self._step(effect)
+            elif isinstance(effect, Expel) and (link := self.links.get(effect.node)) is not None:
+                link.close(self, "goodbye")
+                self._lose_link(link, "goodbye")
+
+    def _admits(self, peer: Process) -> bool:
+        """Run the product's handshake check, and assert the invariant that a removed node is never admitted."""
+        self._enforce(self.access.expire(self.local_now))
+        node = peer.run.node
+        is_admitted = self.access.admit_link(node, peer.member_as_of, is_leader=self._leader == self.run.node)
+        is_barred = self.local_now >= self._barred_from.get(node, NEVER)
+        assert not (is_admitted and is_barred), f"{self} admitted {peer}, a removed node\n{self.cluster.tail()}"
+        return is_admitted
+
     # --- the key ring -------------------------------------------------------------------------------------------
 
     def take_ring(self, ring: KeyRing) -> None:
         """A newer ring, kept on disk and passed on to whoever is linked."""
-        if ring.version <= self.host.disk.ring.version:
+        if not supersedes(ring, self.host.disk.ring, from_leader=False):
             return
         self.host.disk.ring = ring
         self.gate.set_ring(ring)
-        self._step(SetSelf(key_ids=tuple(key.id for key in ring.keys)))
+        self._step(SetSelf(key_ids=key_ids(ring)))
         for link in self.links.values():
             link.send(self, ring)
 
@@ -510,7 +554,7 @@ class Process:
             self._hear_of_double(opener.run)
             self.cluster.timeline.after(both_ways, opener._put, opener._hear_of_double, self.run)
             self.cluster.timeline.after(both_ways, opener._fail, attempt, "failed", False)
-        elif self.registry is not None and opener.run.node not in self.registry:
+        elif not self._admits(opener):
             self.cluster.timeline.after(both_ways, opener._fail, attempt, "failed", False)
         else:
             self.cluster.timeline.after(both_ways, opener._put, opener._accepted, attempt, self)
@@ -518,7 +562,7 @@ class Process:
     def _accepted(self, attempt: Attempt, acceptor: Process) -> None:
         if attempt.is_over or acceptor.has_ended:
             return
-        if attempt.node is not None and acceptor.run.node != attempt.node:
+        if attempt.node not in (None, acceptor.run.node) or not self._admits(acceptor):
             self._fail(attempt, "failed", False)
             return
         attempt.is_over = True

@@ -15,7 +15,6 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import LogEntry
 from gpulayer.core.cluster.recovery import gone_on_from
 from gpulayer.core.consensus.core import Consensus
-from gpulayer.core.consensus.log import Log
 from gpulayer.core.consensus.messages import (
     Append,
     ConfigWanted,
@@ -36,6 +35,7 @@ from gpulayer.core.consensus.messages import (
 )
 from gpulayer.core.consensus.rollback_guard import DiskHeld, Marks
 from gpulayer.core.consensus.settings import Profile
+from gpulayer.core.consensus.startup import StoredLog, judge_log, resume
 from gpulayer.core.gossip.messages import MemberChanged, SetSelf
 from gpulayer.core.leader.voter_selection import (
     Candidate,
@@ -126,10 +126,8 @@ class LogOf:
         self._appended_at = self.process.local_now
         self._was_member = False
         self._wake_at = NEVER
-        if self.kept.is_lost:
-            self._lose()
-        elif self.kept.found is not None:
-            self.open()
+        if self.kept.is_lost or self.kept.found is not None:
+            self._start_up()
         self._greet()
         self._look()
 
@@ -145,26 +143,38 @@ class LogOf:
     def open(self, generation: int = 0) -> None:
         disk = self.kept.open(generation)
         state = decode(ClusterState, encode(disk.state)) if disk.state else ClusterState()
-        consensus = Consensus(
-            self.node,
-            Log(disk.base, disk.entries),
+        stored = StoredLog(
+            base=disk.base,
+            entries=disk.entries,
             term=disk.term,
             voted_for=disk.voted_for,
-            is_vouched=False,
+            generation=self.kept.generation,
+            snapshot_generation=state.generation,
+        )
+        resumed = resume(
+            self.node,
+            stored,
+            cluster_generation=generation,
             profile=self.together.consensus_profile,
             random=random.Random(self.together.chance.getrandbits(64)),
             now=self.process.local_now,
         )
-        generation = max(self.kept.generation, state.generation)
-        self.held = DiskHeld(epoch=self.held.epoch, generation=generation, term=disk.term, last_index=disk.last)
+        consensus = resumed.consensus
+        self.held = DiskHeld(
+            epoch=self.held.epoch, generation=resumed.generation, term=consensus.term, last_index=consensus.log.last
+        )
         self.machine = Agreement(consensus, state, write=encode, read=read_entry)
         self._sleep()
 
-    def _lose(self) -> None:
-        """A log that cannot be read is none, where others have it (node/startup.py)."""
-        assert self.kept.has_others, "nobody else has it: its daemon does not start"
-        self.together.say(f"{self.process}: has lost its log")
-        self._discard(is_lost=True, keeps_copy=True)
+    def _start_up(self) -> None:
+        found = "unreadable" if self.kept.is_damaged else "missing" if self.kept.found is None else "ours"
+        action = judge_log(found, has_other_copies=self.kept.has_others)
+        assert action != "refuse_to_start", "the only copy of the log is lost"
+        if action == "use":
+            self.open()
+        else:
+            self.together.say(f"{self.process}: has lost its log")
+            self._discard(is_lost=True, keeps_copy=action == "set_aside")
 
     def _discard(self, *, is_lost: bool = False, keeps_copy: bool = False) -> None:
         self.kept.discard(is_lost=is_lost, keeps_copy=keeps_copy)

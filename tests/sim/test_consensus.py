@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from gpulayer.core.cluster.commands import StopJob
+from gpulayer.core.consensus.startup import recovery_generation
 from gpulayer.core.replicated_state import Accepted, Decided
 from gpulayer.model.ids import JobId
 from tests.core.cluster.states import batch, submit
@@ -137,7 +138,7 @@ def test_of_two_nodes_that_are_recovered_at_a_time_one_gives_way_and_keeps_its_c
     chance = together.stream("generations")
     logs = [together.logs[process] for process in together.processes()]
     for number, log in enumerate(logs):
-        log.recover(log.held.generation + 1 + chance.randrange(1000))
+        log.recover(recovery_generation(log.held.generation, chance))
         together.run(3.0)
         commit(together, f"alone-{number}", log)
     winner = max(logs, key=lambda log: log.held.generation)

@@ -14,6 +14,7 @@ from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.merge import Words
 from gpulayer.core.gossip.suspicion import Suspicions
 from gpulayer.core.leader.node_loss import Losses
+from gpulayer.core.membership.admission import AccessControl
 from gpulayer.core.orders.subscriber import Follower
 from gpulayer.model.job import JobSpec
 from gpulayer.model.units import NEVER, Instant
@@ -52,6 +53,13 @@ def test_without_the_replay_window_a_capture_is_taken_again(monkeypatch: pytest.
     monkeypatch.setattr(ReplayWindow, "is_fresh", lambda *_: True)
     with pytest.raises(AssertionError, match="a replayed or damaged packet changes nothing"):
         stories.test_a_replayed_capture_changes_nothing()
+
+
+def test_a_node_that_admits_a_removed_node_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mutant takes every certificate that is not in the registry for a joining node's."""
+    monkeypatch.setattr(AccessControl, "_predates_registry", lambda *_: False)
+    with pytest.raises(AssertionError, match="a removed node"):
+        stories.test_a_removed_node_is_refused_even_by_nodes_that_never_saw_its_removal()
 
 
 def test_hosts_that_promise_before_their_disks_have_it_are_found_out(monkeypatch: pytest.MonkeyPatch) -> None:

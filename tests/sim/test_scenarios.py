@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from gpulayer.core.gossip.messages import Alive, Dead, Ping, Received, SetRegistry, SetSelf, Suspect
+from gpulayer.core.gossip.messages import Alive, Dead, Ping, Received, SetSelf, Suspect
 from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
 from gpulayer.model.member import DUPLICATE, RESTARTING
@@ -739,11 +739,8 @@ def test_a_node_that_was_let_go_and_starts_again_at_once_is_not_seen_for_a_momen
     """Its last words are heard for some seconds, and those are of the run that was known."""
     cluster = settled(59, 6)
     host = cluster.hosts[3]
-    assert cluster.registry is not None
-    rest = frozenset(cluster.registry - {host.disk.node})
     opinions = Opinions(cluster)
-    for process in cluster.processes():
-        process.tell(SetRegistry(nodes=rest, parting=frozenset({host.disk.node})))
+    cluster.expel(host.disk.node, may_rejoin=False)
     cluster.leave(host)
     cluster.run(4.0)
     assert cluster.everyone_holds(host, "left")
@@ -751,6 +748,23 @@ def test_a_node_that_was_let_go_and_starts_again_at_once_is_not_seen_for_a_momen
     cluster.start(host)
     cluster.run(10.0)
     assert {each.run.epoch for each in opinions.of(host.disk.node, "alive", "left")} == {former}
+
+
+def test_a_removed_node_is_refused_even_by_nodes_that_never_saw_its_removal() -> None:
+    """A restarted node and a new node have only the removed node's certificate to go by."""
+    cluster = settled(60, 4, checks=None)
+    removed, restarted = cluster.hosts[3], cluster.hosts[1]
+    cluster.expel(removed.disk.node, may_rejoin=False)
+    cluster.run(8.0)
+    assert cluster.everyone_holds(removed, None)
+    cluster.kill(restarted)
+    cluster.start(restarted)
+    cluster.start(cluster.add_host())
+    cluster.kill(removed)
+    cluster.start(removed, seeds=tuple(host.address for host in cluster.hosts))
+    cluster.run(10.0)
+    assert cluster.everyone_holds(removed, None)
+    assert not process_of(removed).links
 
 
 def test_an_expelled_node_is_unknown_until_it_is_admitted_again_and_only_its_own_epoch_counts() -> None:
