@@ -1,7 +1,7 @@
-"""What every machine of core has in common: one shape, and the promises that go with it.
+"""Define what all state machines in core share.
 
-`step(event, now)` gives effects in the order in which they are to be done, and `deadline` says when it wants a Tick
-(infinite when idle). The same events at the same instants give the same effects. A late or doubled Tick is harmless.
+`step(event, now)` returns effects in execution order, and `deadline` is when the machine needs a Tick (infinite when
+idle). The same events at the same instants give the same effects. A late or duplicate Tick is harmless.
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
-"""The log and what it means: consensus, and the state that its entries make, as one machine.
+"""Combine Raft (consensus/) and the cluster state machine (cluster/) into one replicated state machine.
 
-Stands on consensus and cluster. A leader judges a command before it has a place in the log, against the state that all
-before it will have made; what is refused, or was done before, costs no entry. Nobody is answered before everything
-that the answer stands on is committed, and no "no" is given by a leader that may have been replaced: it is a read.
+The leader validates a command before appending it, against the state that all earlier entries will produce. Rejected
+and replayed commands therefore need no log entry.
 
-Bytes are others' business: how an entry is written is handed in.
+Invariants:
+- No result is returned before every entry that it depends on is committed.
+- A rejection is a linearizable read, so a deposed leader never returns one.
+
+The caller provides the functions that encode and decode entries.
 """
 
 from __future__ import annotations
@@ -54,15 +57,15 @@ from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant
 
-# Decisions that wait for a majority. Consensus takes fewer commands than that.
+# The limit on results that are waiting for a quorum. Raft's own limit on commands is lower.
 PENDING_MAX = 20_000
-# States before the newest one, for plans that were made from them. Between a plan and its entry there are mostly two or
-# three others; of ten thousand jobs each state takes half a megabyte of its own.
+# How many past states are kept for checking plans. A plan usually commits two or three entries after its base. With
+# 10,000 jobs, each state costs half a megabyte.
 RECENT_MAX = 16
 
 
 class CommandWanted(Struct, frozen=True, kw_only=True):
-    """Commit this. `at_utc`: the clock of whoever proposes, for cluster time. Answered by Decided or NotDecided."""
+    """Propose a command. `at_utc` is the proposer's clock, for cluster time. Answered by Decided or NotDecided."""
 
     id: int
     command: Command
@@ -70,7 +73,7 @@ class CommandWanted(Struct, frozen=True, kw_only=True):
 
 
 class StateArrived(Struct, frozen=True, kw_only=True):
-    """A whole state that a leader has sent, and what the shell calls it."""
+    """A snapshot from the leader. `handle` identifies it to the shell."""
 
     source: NodeId
     term: int
@@ -80,7 +83,7 @@ class StateArrived(Struct, frozen=True, kw_only=True):
 
 
 class CommandsWanted(Struct, frozen=True, kw_only=True):
-    """Several that came together: they are written, and sent to the others, together."""
+    """A batch of commands, which are persisted and replicated together."""
 
     commands: tuple[CommandWanted, ...] = ()
 
@@ -104,15 +107,17 @@ AgreementEvent: TypeAlias = (
 
 
 class Decided(Struct, frozen=True, kw_only=True):
-    """A command is committed, or refused for good by what is committed. Of a read or a change of voters: `result` is an
-    empty Accepted, and the state here is at least as new as the asking, or has the change."""
+    """A command was committed, or definitively rejected by the committed state.
+
+    For a read or a configuration change, `result` is an empty Accepted, and the local state is now up to date.
+    """
 
     id: int
     result: Result
 
 
 class NotDecided(Struct, frozen=True, kw_only=True):
-    """`unknown`: it may be in the log, or not. Any other code: it is not, and never will be."""
+    """A request failed. With code `unknown` it may still commit; with any other code it never will."""
 
     id: int
     code: Literal["not_leader", "transferring", "too_much", "refused", "unknown"]
@@ -121,15 +126,17 @@ class NotDecided(Struct, frozen=True, kw_only=True):
 
 
 class PlanMade(Struct, frozen=True, kw_only=True):
-    """A plan of the log, with the state that it was made from."""
+    """A committed plan, with the state that it was made from."""
 
     before: ClusterState
     command: CommitPlan
 
 
 class Advanced(Struct, frozen=True, kw_only=True):
-    """What was agreed makes this of the state. `events`: of the entries, in their order. `plan`: the newest one of
-    another node, if what it was made from is still here."""
+    """The committed state has advanced. `events` are in log order.
+
+    `plan` is the latest plan made by another node, if its base state is still available.
+    """
 
     state: ClusterState
     events: tuple[Event, ...] = ()
@@ -140,7 +147,7 @@ AgreementEffect: TypeAlias = Persist | Install | Send | SendSnapshot | RoleChang
 
 
 class _Pending(Struct, frozen=True):
-    """An answer that stands on the entry at `index` being that of `term`."""
+    """A result that is valid if the entry at `index` commits with `term`."""
 
     index: int
     term: int
@@ -153,14 +160,14 @@ def config_of(state: ClusterState) -> Config:
 
 
 def base_of(state: ClusterState) -> Base:
-    """What a snapshot of this state stands for in the log."""
+    """Return the log position and configuration that a snapshot of this state replaces."""
     return Base(index=state.index, term=state.term, config=config_of(state))
 
 
 class Agreement:
-    """`state`: as of `consensus.log.base`; the entries behind it come to be applied as they are found committed.
+    """One node's replicated state machine.
 
-    `read`: the command of an entry's payload. It raises what it likes where it cannot: this node cannot go on then.
+    `state` is the state at `consensus.log.base`. `read` decodes an entry; any exception from it is fatal to this node.
     """
 
     def __init__(
@@ -171,26 +178,26 @@ class Agreement:
         write: Callable[[LogEntry], bytes],
         read: Callable[[bytes], LogEntry],
     ) -> None:
-        """`write` raises ValueError for a command that the log cannot hold."""
+        """`write` encodes an entry, and raises ValueError if it cannot."""
         self.consensus = consensus
         self.state = state
         self._write, self._read = write, read
         self._tip: ClusterState | None = None
-        """What the state will be when the log up to there is committed. One, and none for each entry before it: a state
-        of ten thousand jobs has tables of half a megabyte."""
+        """The state after applying uncommitted entries. Intermediate states are not kept, since each may cost 0.5
+        MB."""
         self._tip_events: list[Event] = []
-        """Of the entries between the state and the tip."""
+        """The events of the entries between `state` and the tip."""
         self._pending: deque[_Pending] = deque()
-        """In the order of their indexes."""
-        self._doubted: dict[int, _Pending] = {}
-        """What is refused, until it is sure that this node still led when it was asked."""
+        """Sorted by index."""
+        self._unconfirmed: dict[int, _Pending] = {}
+        """Results without a log entry, held until a read confirms that this node was still the leader."""
         self._reads: list[tuple[int, int]] = []
-        """(index to be read at, id) of reads that wait for entries."""
+        """The (read index, id) of reads that are waiting for entries to be applied."""
         self._effects: list[AgreementEffect] = []
         self._events: list[Event] = []
         self._plan: PlanMade | None = None
         self._recent: deque[ClusterState] = deque(maxlen=RECENT_MAX)
-        """The newest states of a node that follows, one for each entry."""
+        """A follower's most recent states, one per entry."""
 
     @property
     def deadline(self) -> Instant:
@@ -208,7 +215,7 @@ class Agreement:
             case _:
                 self._follow(event, now)
         if self.state is not before:
-            # At its place among the effects: behind what has to be on the disk, before whoever waited for it is told.
+            # Advanced must follow the disk writes and precede the results.
             place = next((at for at, each in enumerate(self._effects) if isinstance(each, Decided)), len(self._effects))
             self._effects.insert(place, Advanced(state=self.state, events=tuple(self._events), plan=self._plan))
             self._events, self._plan = [], None
@@ -220,34 +227,36 @@ class Agreement:
     def _want(self, commands: Sequence[CommandWanted], now: Instant) -> None:
         consensus = self.consensus
         if consensus.role != "leader":
-            text = "this node does not lead"
+            text = "this node is not the leader"
             self._effects += [
                 NotDecided(id=wanted.id, code="not_leader", text=text, leader=consensus.leader) for wanted in commands
             ]
             return
-        tip, proposed, doubted = self._look_ahead(), list[Proposed](), list[_Pending]()
+        tip, proposed, unconfirmed = self._look_ahead(), list[Proposed](), list[_Pending]()
         for wanted in commands:
-            if len(self._pending) + len(self._doubted) >= PENDING_MAX:
-                text = f"{PENDING_MAX} commands wait for a majority already"
+            if len(self._pending) + len(self._unconfirmed) >= PENDING_MAX:
+                text = f"{PENDING_MAX} commands are already waiting for a quorum"
                 self._effects.append(NotDecided(id=wanted.id, code="too_much", text=text))
                 continue
             stamp = max(tip.time_utc, wanted.at_utc)
             entry = LogEntry(index=tip.index + 1, term=consensus.term, at_utc=stamp, command=wanted.command)
             applied = apply(tip, entry)
             if isinstance(applied.result, Rejected) or applied.result.replayed:
-                doubted.append(_Pending(tip.index, tip.term, wanted.id, applied.result))
+                unconfirmed.append(_Pending(tip.index, tip.term, wanted.id, applied.result))
                 continue
             if (too_new := rejection(wanted.command, tip.feature_level)) is not None:
-                doubted.append(_Pending(tip.index, tip.term, wanted.id, too_new))
+                unconfirmed.append(_Pending(tip.index, tip.term, wanted.id, too_new))
                 continue
             try:
                 payload = self._write(entry)
             except ValueError as error:
-                # One command that is no good must not take the voter away from all others.
+                # One unencodable command must not crash the Raft server.
                 refused = Rejected(
-                    code="invalid_request", message=f"the log cannot hold it: {error}", hint="report it, please"
+                    code="invalid_request",
+                    message=f"cannot encode the command for the log: {error}",
+                    hint="report this as a bug",
                 )
-                doubted.append(_Pending(tip.index, tip.term, wanted.id, refused))
+                unconfirmed.append(_Pending(tip.index, tip.term, wanted.id, refused))
                 continue
             self._tip = tip = applied.state
             self._tip_events += applied.events
@@ -255,13 +264,13 @@ class Agreement:
             proposed.append(Proposed(id=wanted.id, term=entry.term, payload=payload))
         if proposed:
             self._follow(ProposedTogether(proposed=tuple(proposed)), now)
-        for pending in doubted:
-            # A "no" of a leader that was replaced may be of yesterday.
-            self._doubted[pending.id] = pending
+        for pending in unconfirmed:
+            # A deposed leader's rejection may be stale.
+            self._unconfirmed[pending.id] = pending
             self._follow(ReadWanted(id=pending.id), now)
 
     def look_ahead(self, entries_max: int) -> bool:
-        """Applies so many entries of the log in advance. Whether there are more: for a start, with its thousands."""
+        """Apply up to `entries_max` entries to the tip, and return whether more remain. For long logs at startup."""
         log, tip = self.consensus.log, self._valid_tip()
         upto = min(log.last, tip.index + entries_max)
         for entry in log.slice(tip.index + 1, upto):
@@ -272,18 +281,18 @@ class Agreement:
         return upto < log.last
 
     def _look_ahead(self) -> ClusterState:
-        """The state with all of the log applied, what others have left in it included."""
+        """Return the state after the entire log, including uncommitted entries from earlier leaders."""
         self.look_ahead(self.consensus.log.last)
         assert self._tip is not None
         return self._tip
 
     @property
     def tip(self) -> ClusterState:
-        """As look_ahead() has left it."""
+        """The state that look_ahead() has reached."""
         return self._valid_tip()
 
     def _valid_tip(self) -> ClusterState:
-        """Where the log is still the one that it was made of; else the state, which always is."""
+        """Return the tip if the log still contains its entries, otherwise the committed state."""
         tip = self._tip
         if tip is None or tip.index < self.state.index or self.consensus.log.term_at(tip.index) != tip.term:
             self._tip, self._tip_events = None, []
@@ -324,13 +333,13 @@ class Agreement:
                 self.state = applied.state
                 self._look_for_plan(entry)
                 self._events += applied.events
-                # The tip is made of the same entries, and tells their events no more.
+                # The tip produced the same events. Do not emit them twice.
                 del self._tip_events[: len(applied.events)]
             while self._pending and self._pending[0].index <= entry.index:
                 self._answer(self._pending.popleft(), entry.term)
 
     def _look_for_plan(self, entry: Entry) -> None:
-        """After it was applied."""
+        """Record the entry that was just applied if it is a plan whose base state is available."""
         planned_at = self.state.planned_at
         if planned_at == self._recent[-1].planned_at:
             return
@@ -340,11 +349,11 @@ class Agreement:
             self._plan = PlanMade(before=before, command=command)
 
     def _answer(self, pending: _Pending, term: int) -> None:
-        """The entry that it stands on is committed, or another in its place."""
+        """Return a pending result, now that an entry with `term` has committed at its index."""
         if pending.term == term:
             self._effects.append(Decided(id=pending.id, result=pending.result))
         else:
-            text = "another node leads since, and its log does not have it"
+            text = "the leader changed, and the request was not committed"
             self._effects.append(NotDecided(id=pending.id, code="not_leader", text=text, leader=self.consensus.leader))
 
     def _applied(self, state: ClusterState, entry: Entry) -> Applied:
@@ -357,15 +366,15 @@ class Agreement:
         return Applied(state=state, result=Accepted())
 
     def replay(self, state: ClusterState, entries: Sequence[Entry]) -> ClusterState:
-        """What they make of a state before them. Changes nothing here, and may take its time in a thread."""
+        """Return `state` after `entries`. This has no side effects, so it may run in a thread."""
         for entry in entries:
             state = self._applied(state, entry).state
         return state
 
     def _declined(self, declined: Declined) -> None:
-        self._doubted.pop(declined.id, None)
+        self._unconfirmed.pop(declined.id, None)
         if any(pending.id == declined.id for pending in self._pending):
-            # It was judged a moment ago and did not get its place; nor did those after it.
+            # The tip includes a command that was not appended, and so do the commands after it.
             self._pending = deque(pending for pending in self._pending if pending.id != declined.id)
             self._tip, self._tip_events = None, []
         self._effects.append(NotDecided(id=declined.id, code=declined.code, text=declined.text, leader=declined.leader))
@@ -373,15 +382,15 @@ class Agreement:
     # --- reads ----------------------------------------------------------------------------------------------------
 
     def _ready(self, id: int, index: int) -> None:
-        doubted = self._doubted.pop(id, None)
-        if doubted is None:
+        unconfirmed = self._unconfirmed.pop(id, None)
+        if unconfirmed is None:
             self._reads.append((index, id))
             self._read_on()
-        elif doubted.index <= self.state.index:
-            # Committed since, and nobody else has led: else the read would have been declined.
-            self._effects.append(Decided(id=id, result=doubted.result))
+        elif unconfirmed.index <= self.state.index:
+            # Its base has committed, and the read confirmed that there was no other leader.
+            self._effects.append(Decided(id=id, result=unconfirmed.result))
         else:
-            self._pending.append(doubted)
+            self._pending.append(unconfirmed)
             self._pending = deque(sorted(self._pending, key=lambda pending: pending.index))
 
     def _read_on(self) -> None:
@@ -403,13 +412,16 @@ class Agreement:
             self.state, self._tip, self._tip_events = arrived.state, None, []
             while self._pending and self._pending[0].index <= base.index:
                 pending = self._pending.popleft()
-                text = "another node leads since; whether its log has it cannot be told here any more"
+                text = "the leader changed, and this node cannot tell whether the request was committed"
                 self._effects.append(NotDecided(id=pending.id, code="unknown", text=text))
             self._read_on()
 
     def is_surplus(self, *, was_member: bool, is_unheard: bool) -> bool:
-        """Whether this log is one too many, and to be thrown away. `was_member`: the node was one by it. `is_unheard`:
-        somebody leads, and has long said nothing of the log to this node."""
+        """Return whether this node no longer needs its log and should delete it.
+
+        `was_member`: the log once listed this node. `is_unheard`: there is a leader, but it stopped replicating to this
+        node.
+        """
         consensus = self.consensus
         if consensus.role == "leader":
             return False
@@ -422,7 +434,7 @@ class Agreement:
         return is_unheard
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         self.consensus.check()
         assert self.state.index == self.consensus.commit, (self.state.index, self.consensus.commit)
         assert [each.index for each in self._pending] == sorted(each.index for each in self._pending)

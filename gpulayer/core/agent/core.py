@@ -1,16 +1,14 @@
-"""My assignments against my attempts: begins, adopts, stops and forgets them, reports each end until the log shows it.
+"""Reconcile this node's attempts with its assignments, and repeat each report until it is committed.
 
-Pure. Decides nothing about a single replica (core/replica/lifecycle.py does) and nothing about what should run (the log
-does). node/ feeds it: the orders for this node whenever the log changes them, once what the sandboxes hold, and what
-the supervisor reports.
+Pure. core/replica/lifecycle.py runs each attempt. The caller provides the assignments whenever they change, the
+sandboxes found at startup, and the supervisor's events.
 
-Nothing is started, stopped or discarded before both the first OrdersChanged and AttemptsFound were heard: with half of
-the picture a daemon starts a second copy of what runs already, or ends what is wanted.
-
-Nor is anything begun or stopped by orders that are not current (P4): a replica that waits may be placed elsewhere by
-now, and one that was taken back may be wanted. What runs is adopted from them and looked after by its policy, restarts
-of services included (P10). What else was found here is left alone until orders are current, and what happens to it
-meanwhile is kept, so that it is judged then as it is.
+Invariants:
+- Nothing is started, stopped or discarded before both the first OrdersChanged and AttemptsFound. With only one of them,
+  the agent could start a duplicate or stop a wanted replica.
+- Stale assignments start and stop nothing (P4): a replica may have been rescheduled or reinstated since. Running
+  replicas are still adopted, and services restart according to their policy (P10).
+- Other attempts found at startup are left alone, and their events tracked, until the assignments are current.
 """
 
 from __future__ import annotations
@@ -59,38 +57,37 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.replica import Exit, Reason, ReplicaStatus
 from gpulayer.model.units import NEVER, Instant
 
-# A commit takes milliseconds, an election one to two seconds: what the log does not show after five was not proposed,
-# or was lost with a leader. Saying it again is harmless.
+# A commit takes milliseconds and an election up to two seconds, so a report is lost by then. Repeating it is harmless.
 REPORT_AGAIN_AFTER = 5.0
 
-# What nobody ordered has no specification to say how it wants to be stopped; these are the defaults of `submit`.
+# An unassigned leftover has no spec, so it is stopped with the defaults of `submit`.
 LEFTOVER_SIGNAL = "TERM"
 LEFTOVER_GRACE_SECONDS = 10.0
 
-# Stories of attempts that are over, for `job explain`; about 5 KB each.
+# How many histories of finished attempts are kept for `job explain`. Each is about 5 KB.
 CLOSED_MAX = 200
 
-_NO_ORDER = Reason(code="cancelled", text="no order for it: it was ended, or moved, while this node was away")
-_END_KNOWN = Reason(code="replica_ended", text="its end is in the log already")
+_NO_ORDER = Reason(code="cancelled", text="no longer assigned: it was stopped or moved while this node was unreachable")
+_END_KNOWN = Reason(code="replica_ended", text="its outcome is already committed")
 _NOT_CURRENT = Reason(
     code="no_current_orders",
-    text="found when this daemon started; what becomes of it is known when the leader is heard",
+    text="found at daemon startup; waiting for assignments from the leader",
 )
 
 
 @dataclass(slots=True, kw_only=True)
 class _Attempt:
-    """One attempt of the table. `is_ordered`: the log still holds its assignment."""
+    """One tracked attempt. `is_ordered` means that it is still assigned to this node."""
 
     order: Order
     life: Lifecycle
     is_ordered: bool = True
     reported: Instant | None = None
-    """When what is owed was last said."""
+    """When its pending report was last sent."""
 
 
 class _Leftover(Struct, frozen=True, kw_only=True):
-    """Found at the start, alive, and in no order: stopped, never followed."""
+    """A live attempt found at startup without an assignment. It is stopped, and has no lifecycle."""
 
     run: int
     pid: int | None
@@ -98,7 +95,7 @@ class _Leftover(Struct, frozen=True, kw_only=True):
 
 
 class _Found(Struct, frozen=True, kw_only=True):
-    """Found at the start, and not yet judged: as it is by the events since then."""
+    """An attempt found at startup that has not been reconciled yet, updated with its events since then."""
 
     attempt: FoundAttempt
     at: Instant
@@ -113,7 +110,7 @@ class _Found(Struct, frozen=True, kw_only=True):
             case TreeGone(run=run) if run == last.run:
                 return self._with(replace(last, alive=False, gone=True))
             case ShimDied(run=run, at_utc=at_utc) if run == last.run:
-                # The shell is ending what it left; nobody sees how.
+                # The shell is killing the remaining processes, so the exit status is unknown.
                 uptime = max(0.0, at_utc - last.started_at_utc)
                 exit = Exit(run=run, ended_by="supervisor_killed", ended_at_utc=at_utc, uptime_seconds=uptime)
                 dead = replace(self, attempt=replace(self.attempt, shim_alive=False))
@@ -135,7 +132,7 @@ class _Found(Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class Agent:
-    """The table of this node. `advertise` is the address that endpoints carry."""
+    """The state machine for all attempts on this node. `advertise` is the address in their endpoints."""
 
     node: NodeId
     advertise: str
@@ -148,12 +145,12 @@ class Agent:
 
     @property
     def has_begun(self) -> bool:
-        """Whether it has heard enough to act."""
+        """Whether both the assignments and the existing sandboxes are known."""
         return self._orders is not None and self._found is not None
 
     @property
     def deadline(self) -> Instant:
-        """When a Tick is due."""
+        """When the next Tick is due."""
         return min((self._deadline_of(attempt) for attempt in self._attempts.values()), default=NEVER)
 
     def step(self, event: AgentEvent, now: Instant) -> list[AgentEffect]:
@@ -164,7 +161,7 @@ class Agent:
                 return self._follow_orders(now)
             case AttemptsFound(found=found):
                 if self._found is not None:
-                    return []  # once; what runs since then is in the table
+                    return []  # only the first one counts
                 self._found = {each.attempt: _Found(attempt=each, at=now) for each in found}
                 return self._follow_orders(now)
             case AttemptEvent(attempt=attempt_id, event=replica_event):
@@ -175,7 +172,7 @@ class Agent:
                 assert_never(event)
 
     def statuses(self) -> dict[AttemptId, ReplicaStatus]:
-        """What runs here, as the node's record says it."""
+        """Return the status of every attempt, for the node's record."""
         told = {attempt_id: lifecycle.status(attempt.life) for attempt_id, attempt in self._attempts.items()}
         for attempt_id, leftover in self._leftovers.items():
             stuck = unkillable(leftover.pids_unkillable) if leftover.pids_unkillable else None
@@ -194,8 +191,10 @@ class Agent:
         return dict(sorted(told.items()))
 
     def found_here(self) -> tuple[AttemptId, ...] | None:
-        """Attempts that run here, or have come to an end of their own, for a leader that had given this node up. None:
-        its sandboxes are not looked through yet."""
+        """Return the attempts that are running or ended by themselves, to reconcile a node that was declared lost.
+
+        Return None until the sandboxes have been scanned.
+        """
         if self._found is None:
             return None
         found = [id for id, here in self._found.items() if _is_worth_telling(here.attempt.last)]
@@ -203,29 +202,29 @@ class Agent:
         return tuple(sorted(found))
 
     def history(self, attempt: AttemptId) -> tuple[tuple[Instant, str], ...]:
-        """What happened to it, oldest first; empty for what is not known here (any more)."""
+        """Return an attempt's history, oldest first. It is empty for an unknown attempt."""
         entry = self._attempts.get(attempt)
         return entry.life.history if entry is not None else self._closed.get(attempt, ())
 
     def check(self) -> None:
-        """What must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         assert self.has_begun or not (self._attempts or self._leftovers)
         assert not self._attempts.keys() & self._leftovers.keys()
         assert self._found is None or not self._found.keys() & (self._attempts.keys() | self._leftovers.keys())
-        assert not (self.has_begun and self._is_current and self._found), "orders are current, and not all is judged"
+        assert not (self.has_begun and self._is_current and self._found), "found attempts remain despite current orders"
         assert len(self._closed) <= CLOSED_MAX
         for attempt_id, attempt in self._attempts.items():
             assert attempt.life.order.assignment.id == attempt.order.assignment.id == attempt_id
-            assert attempt.is_ordered or not lifecycle.is_over(attempt.life), "over, and in no order: dropped"
+            assert attempt.is_ordered or not lifecycle.is_over(attempt.life), "a finished, unassigned attempt remains"
             attempt.life.check()
 
     # --- orders -------------------------------------------------------------------------------------------------
 
     def _follow_orders(self, now: Instant) -> list[AgentEffect]:
         if self._orders is None or self._found is None:
-            return []  # both sides must be known: orders, and what is here
+            return []
         if not self._is_current:
-            return self._look_after(self._orders, self._found, now)
+            return self._adopt_running(self._orders, self._found, now)
         effects: list[AgentEffect] = []
         for attempt_id in sorted(self._attempts.keys() - self._orders.keys()):
             effects += self._unordered(attempt_id, now)
@@ -236,7 +235,7 @@ class Agent:
             if attempt is not None:
                 effects += self._ordered_again(attempt, order, now)
             elif attempt_id in self._leftovers:
-                pass  # refused when nothing is left of it
+                pass  # refused once its processes are gone
             elif attempt_id in self._found:
                 here = self._found.pop(attempt_id).at_now(now)
                 effects += self._enter(order, lifecycle.adopt(order, here, now, advertise=self.advertise), now)
@@ -246,62 +245,62 @@ class Agent:
                 effects += self._enter(order, lifecycle.begin(order, now, advertise=self.advertise), now)
         return effects
 
-    def _look_after(
+    def _adopt_running(
         self, orders: Mapping[AttemptId, Order], found: dict[AttemptId, _Found], now: Instant
     ) -> list[AgentEffect]:
-        """Orders that are not current: what they say of what runs here is enough to keep it running, and no more."""
+        """Adopt running attempts from stale assignments, without starting or stopping anything."""
         effects: list[AgentEffect] = []
         for attempt_id in sorted(found.keys() & orders.keys()):
             here, order = found[attempt_id].at_now(now), orders[attempt_id]
             is_wanted = order.assignment.withdrawn is None and not order.outcome_known
-            # What runs, and nothing else. What has ended may have been given back before this daemon started, and be
-            # placed anew; and to sweep what a dead shim left would be a stop.
+            # Adopt only live runs. An ended one may have been released and rescheduled before this daemon started, and
+            # cleaning up after a dead shim would be a stop.
             if here.last is None or not here.last.alive or not here.shim_alive or not is_wanted:
                 continue
             del found[attempt_id]
-            # A restart that is wanted waits: it stops what runs.
+            # Defer a requested restart, because it would stop the run.
             serial = min(order.assignment.restart_serial, here.last.restart_serial)
             order = replace(order, assignment=replace(order.assignment, restart_serial=serial))
             effects += self._enter(order, lifecycle.adopt(order, here, now, advertise=self.advertise), now)
         return effects
 
     def _refuse(self, order: Order, now: Instant) -> list[AgentEffect]:
-        """An attempt is not begun twice: a batch would be executed again (P4). What became of it here was not kept."""
-        reason = Reason(code="interrupted", text="it was ended here before, when no order for it was known")
+        """Fail an attempt that already ran here and whose outcome was not kept. A batch must not run twice (P4)."""
+        reason = Reason(code="interrupted", text="already stopped on this node while its assignment was unknown")
         self._closed.pop(order.assignment.id, None)
         return self._enter(order, lifecycle.refuse(order, reason, now, advertise=self.advertise), now)
 
     def _ordered_again(self, attempt: _Attempt, order: Order, now: Instant) -> list[AgentEffect]:
-        """The same assignment as before, maybe with a wish. The life cycle ignores what it has heard already."""
+        """Apply an update to an existing assignment. The lifecycle ignores repeated requests."""
         attempt.order, attempt.is_ordered = order, True
         effects: list[AgentEffect] = []
         assignment = order.assignment
         effects += self._accepted(attempt, now)
         if assignment.withdrawn is not None:
-            effects += self._hand_in(attempt, Withdrawn(reason=assignment.withdrawn), now)
+            effects += self._deliver(attempt, Withdrawn(reason=assignment.withdrawn), now)
         elif order.outcome_known:
-            # Mostly what was reported from here. If not, whatever still runs has lost its purpose.
-            effects += self._hand_in(attempt, Withdrawn(reason=_END_KNOWN), now)
+            # The outcome is usually this node's own report. If not, whatever is still running must stop.
+            effects += self._deliver(attempt, Withdrawn(reason=_END_KNOWN), now)
         else:
-            effects += self._hand_in(attempt, RestartRequested(serial=assignment.restart_serial), now)
+            effects += self._deliver(attempt, RestartRequested(serial=assignment.restart_serial), now)
             if order != attempt.life.order:
-                effects += self._hand_in(attempt, OrderAmended(order=order), now)
+                effects += self._deliver(attempt, OrderAmended(order=order), now)
         return effects
 
     def _accepted(self, attempt: _Attempt, now: Instant) -> list[AgentEffect]:
-        """Of an order that was recalled too late. Said at once, and again like everything that is owed."""
+        """Report that a recalled assignment has already started, if that report is due."""
         owed = self._owed(attempt)
         is_news = isinstance(owed, ReportAccepted) and self._report_due(attempt) <= now
-        return self._told(attempt, [owed], now) if owed is not None and is_news else []
+        return self._emit(attempt, [owed], now) if owed is not None and is_news else []
 
     def _unordered(self, attempt_id: AttemptId, now: Instant) -> list[AgentEffect]:
-        """Its assignment left the log: mostly because its release was committed, else it was given up for lost."""
+        """Handle a removed assignment: its release was committed, or the node was declared lost."""
         attempt = self._attempts[attempt_id]
         attempt.is_ordered = False
         if lifecycle.is_over(attempt.life):
             self._close(attempt_id, attempt.life.history)
             return []
-        return self._hand_in(attempt, Withdrawn(reason=_NO_ORDER), now)
+        return self._deliver(attempt, Withdrawn(reason=_NO_ORDER), now)
 
     # --- attempts -----------------------------------------------------------------------------------------------
 
@@ -309,12 +308,12 @@ class Agent:
         life, effects = stepped
         attempt = _Attempt(order=order, life=life)
         self._attempts[order.assignment.id] = attempt
-        return [*self._told(attempt, effects, now), *self._accepted(attempt, now)]
+        return [*self._emit(attempt, effects, now), *self._accepted(attempt, now)]
 
     def _attempt_event(self, attempt_id: AttemptId, event: ReplicaEvent, now: Instant) -> list[AgentEffect]:
         attempt = self._attempts.get(attempt_id)
         if attempt is not None:
-            return self._hand_in(attempt, event, now)
+            return self._deliver(attempt, event, now)
         leftover = self._leftovers.get(attempt_id)
         if leftover is not None:
             return self._leftover_event(attempt_id, leftover, event, now)
@@ -322,20 +321,20 @@ class Agent:
             self._found[attempt_id] = self._found[attempt_id].after(event)
         return []
 
-    def _hand_in(self, attempt: _Attempt, event: ReplicaEvent, now: Instant) -> list[AgentEffect]:
+    def _deliver(self, attempt: _Attempt, event: ReplicaEvent, now: Instant) -> list[AgentEffect]:
         attempt.life, effects = lifecycle.step(attempt.life, event, now)
-        told = self._told(attempt, effects, now)
+        told = self._emit(attempt, effects, now)
         if not attempt.is_ordered and lifecycle.is_over(attempt.life):
             self._close(attempt.life.order.assignment.id, attempt.life.history)
         return told
 
-    def _told(self, attempt: _Attempt, effects: Iterable[ReplicaEffect], now: Instant) -> list[AgentEffect]:
+    def _emit(self, attempt: _Attempt, effects: Iterable[ReplicaEffect], now: Instant) -> list[AgentEffect]:
         attempt_id = attempt.life.order.assignment.id
         told: list[AgentEffect] = []
         for effect in effects:
             if isinstance(effect, Report | ReportReleased | ReportRefused | ReportAccepted):
                 if not attempt.is_ordered:
-                    continue  # there is no assignment that it could be the end of
+                    continue  # no assignment is left to report on
                 attempt.reported = now
             told.append(
                 AttemptEffect(attempt=attempt_id, order=attempt.order if attempt.is_ordered else None, effect=effect)
@@ -346,10 +345,10 @@ class Agent:
         effects: list[AgentEffect] = []
         for _, attempt in sorted(self._attempts.items()):
             if lifecycle.deadline(attempt.life) <= now:
-                effects += self._hand_in(attempt, Tick(), now)
+                effects += self._deliver(attempt, Tick(), now)
             owed = self._owed(attempt)
             if owed is not None and self._report_due(attempt) <= now:
-                effects += self._told(attempt, [owed], now)
+                effects += self._emit(attempt, [owed], now)
         return effects
 
     def _deadline_of(self, attempt: _Attempt) -> Instant:
@@ -385,7 +384,7 @@ class Agent:
         self._leftovers[found.attempt] = _Leftover(run=last.run, pid=last.pid if last.alive else None)
         announce = Announce(
             kind="replica.stopping",
-            text=f"run {last.run} is ended: {_NO_ORDER.text}",
+            text=f"stopping run {last.run}: {_NO_ORDER.text}",
             data=(("run", str(last.run)), ("reason", _NO_ORDER.code)),
         )
         effects: list[ReplicaEffect] = [announce]
@@ -403,7 +402,7 @@ class Agent:
     ) -> list[AgentEffect]:
         match event:
             case TreeGone(run=run) if run == leftover.run:
-                ended = Announce(kind="replica.ended", text="a leftover is gone", data=(("run", str(run)),))
+                ended = Announce(kind="replica.ended", text="the unassigned run has stopped", data=(("run", str(run)),))
                 self._close(attempt_id, ())
                 effects: list[AgentEffect] = [_unordered_effect(attempt_id, effect) for effect in (ended, Discard())]
                 order = self._orders.get(attempt_id) if self._orders is not None else None

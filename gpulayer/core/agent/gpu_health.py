@@ -1,9 +1,9 @@
-"""The devices of this node, judged from what the driver says of them at one moment and the next. Pure.
+"""Maintain this node's device inventory and health from successive driver readings. Pure.
 
-A device that is not well is unhealthy at once, with its reason, and well again only after three good readings in a row;
-none of the others is touched by that. A device that the driver stops reporting stays in the list, unhealthy: a GPU is
-never silently gone. What somebody else holds of a device (`foreign`) is kept apart from its health, because
-it needs another remedy.
+- A faulty device becomes unhealthy at once, and recovers after three good readings in a row. Other devices are
+  unaffected.
+- A device that the driver stops reporting stays listed as unhealthy, so a GPU never disappears silently.
+- Use by others (`foreign`) is tracked separately from health, because it needs a different remedy.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ SOURCE = "nvml"
 GOOD_READINGS_NEEDED = 3
 PROCESSES_NAMED = 3
 NOT_CONFIRMED = "not confirmed free"
-# A foreign process that grows or shrinks by less than this part of the device is no news: each change is a log entry.
+# Ignore changes in a foreign process's memory below this share of the device, because each change is a log entry.
 NEWS_PART = 0.1
 
 
 class SeenProcess(Struct, frozen=True, kw_only=True):
-    """What /proc tells of a pid that the driver listed."""
+    """What /proc shows for a pid that the driver listed."""
 
     kind: Literal["managed", "foreign", "gone"]
-    """`managed`: below a shim, of this daemon or another. `gone`: there is no such process (any more)."""
+    """`managed`: a descendant of any daemon's shim. `gone`: the process does not exist."""
     name: str = ""
-    """For people: `python of user anna`."""
+    """For display: `python of user anna`."""
     shim_pid: int | None = None
     """The nearest shim above a managed process."""
 
@@ -48,37 +48,37 @@ class GpuProcess(Struct, frozen=True, kw_only=True):
 
 
 class Elsewhere(Struct, frozen=True, kw_only=True):
-    """What the host-wide lock says is held by none of ours: another daemon's, a local run's."""
+    """The share of a device that another daemon or a local run holds, according to the host-wide lock."""
 
     milli: int
-    text: str = "held by another gpulayer of this host"
+    text: str = "held by another gpulayer on this host"
 
 
 class DevicesRead(Struct, frozen=True, kw_only=True):
-    """The driver was asked. `evidence`: signs of hardware where there is no driver (`NVIDIA card 0000:3b:00.0`)."""
+    """The result of a driver query. `evidence` lists hardware found without a driver (`NVIDIA card 0000:3b:00.0`)."""
 
     result: Reading | ReadingFailed
     processes: Mapping[int, SeenProcess] = {}
     held: frozenset[str] = frozenset()
-    """UUIDs that orders of this node hold some of."""
+    """The UUIDs of the devices in this node's assignments."""
     evidence: tuple[str, ...] = ()
 
 
 class ElsewhereSeen(Struct, frozen=True, kw_only=True):
-    """The locks were looked at: of every device, or of those in `only`."""
+    """The result of checking the locks of all devices, or of those in `only`."""
 
     elsewhere: Mapping[str, Elsewhere]
     only: frozenset[str] | None = None
 
 
 class LockTrouble(Struct, frozen=True, kw_only=True):
-    """The locks of these devices cannot be taken, and why; those left out can."""
+    """Why the locks of these devices cannot be taken. All other locks work."""
 
     troubles: Mapping[str, str]
 
 
 class NotConfirmed(Struct, frozen=True, kw_only=True):
-    """The driver did not confirm in time that a replica, all of whose processes have ended, has left this device."""
+    """The driver did not confirm in time that an ended replica has released this device."""
 
     uuid: str
     why: str
@@ -89,23 +89,25 @@ InventoryEvent: TypeAlias = DevicesRead | ElsewhereSeen | LockTrouble | NotConfi
 
 @dataclass(slots=True, kw_only=True)
 class _Device:
-    """One device of the list. `facts` has neither health nor foreign holders: they are put in when asked for."""
+    """One device's state. `facts` excludes health and foreign use, which `accelerator` adds."""
 
     facts: Accelerator
     unhealthy: str = ""
     fault: Fault = ""
+    is_unconfirmed: bool = False
+    """It is unhealthy because the driver has not confirmed that it is free."""
     good_readings: int = GOOD_READINGS_NEEDED
     foreign: str = ""
-    """Who, as the driver lists processes."""
-    told_mib: dict[int, int | None] = field(default_factory=dict)
-    """Per foreign pid the amount in `foreign`."""
+    """A description of the foreign processes."""
+    reported_mib: dict[int, int | None] = field(default_factory=dict)
+    """The memory of each foreign pid, as stated in `foreign`."""
     gone_since: dict[int, Instant] = field(default_factory=dict)
-    """Per pid that is gone, since when the driver lists it all the same. Each counts for itself: where processes come
-    and go, one that has just ended is in nearly every reading."""
+    """Since when the driver has listed each dead pid. Tracked per pid, because under churn most readings include
+    one."""
     elsewhere: Elsewhere | None = None
     lock_trouble: str = ""
 
-    def judged(self) -> Accelerator:
+    def accelerator(self) -> Accelerator:
         if self.foreign:
             foreign, milli = self.foreign, MILLI
         elif self.elsewhere is not None and self.elsewhere.milli > 0:
@@ -117,9 +119,11 @@ class _Device:
 
 
 class Inventory:
-    """Declared devices, and those of the driver. `known`: what an earlier daemon of this node had (the log's record);
-    `is_excluded`: devices that the configuration keeps gpulayer from; `foreign_processes`: what to do about a device
-    on which somebody else's process is."""
+    """The declared and detected devices.
+
+    `known` is this node's devices according to the log, and `is_excluded` selects those that the configuration
+    disables. `foreign_processes` says whether a device with a foreign process may be used.
+    """
 
     def __init__(
         self,
@@ -136,16 +140,17 @@ class Inventory:
             device.uuid: _Device(
                 facts=_bare(device),
                 unhealthy=device.unhealthy or "the driver has not reported it yet",
+                # The log has no code for this cause, so assume it for any unhealthy device without a fault.
+                is_unconfirmed=bool(device.unhealthy) and not device.fault,
                 good_readings=0 if device.unhealthy else GOOD_READINGS_NEEDED - 1,
             )
             for device in known
             if device.source == SOURCE and not is_excluded(device)
         }
         self._overruled = set(self._declared.keys() & self._found.keys())
-        """Declared devices that the driver reports, or has reported: its word counts, also when it is that the device
-        was taken apart (MIG)."""
+        """Declared devices that the driver has also reported. The driver takes precedence, even after a MIG split."""
         self._seen: dict[str, DeviceReading] = {}
-        """The newest readings, by UUID; empty while the driver does not answer."""
+        """The latest readings by UUID; empty while the driver is unresponsive."""
         self._gpus: tuple[DeviceReading, ...] = ()
         """Every physical GPU in the latest reading, including excluded and unreadable ones."""
         self._processes: tuple[GpuProcess, ...] = ()
@@ -155,19 +160,19 @@ class Inventory:
         self._drivers: tuple[tuple[str, str], ...] = ()
         self._excluded: tuple[Accelerator, ...] = ()
 
-    # --- what is known ----------------------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------------------
 
     @property
     def accelerators(self) -> tuple[Accelerator, ...]:
-        """All that may be handed out, or could be if it were well; in the driver's order, then what is declared."""
-        found = [device.judged() for device in self._found.values()]
+        """All assignable devices, healthy or not: detected ones in the driver's order, then declared ones."""
+        found = [device.accelerator() for device in self._found.values()]
         found.sort(key=lambda device: (device.index is None, device.index or 0, device.uuid))
-        declared = [device.judged() for uuid, device in self._declared.items() if uuid not in self._overruled]
+        declared = [device.accelerator() for uuid, device in self._declared.items() if uuid not in self._overruled]
         return (*found, *declared)
 
     @property
     def excluded(self) -> tuple[Accelerator, ...]:
-        """Devices that are there and that the configuration takes out."""
+        """Detected devices that the configuration excludes."""
         return self._excluded
 
     @property
@@ -180,16 +185,16 @@ class Inventory:
 
     @property
     def undetected(self) -> tuple[str, ...]:
-        """What is not known of this node's devices, and why."""
+        """Notes on what could not be detected, and why."""
         doubled = [
-            f"{uuid} is declared in the configuration and found by the driver, whose word counts"
+            f"{uuid} is both declared in the configuration and detected; using the driver's data"
             for uuid in sorted(self._overruled)
         ]
         return (*self._notes, *doubled)
 
     @property
     def failure(self) -> ReadingFailed | None:
-        """Why the driver could not be read the last time."""
+        """Why the last driver query failed."""
         return self._failure
 
     @property
@@ -231,32 +236,32 @@ class Inventory:
         device = self._found.get(uuid)
         if device is None and uuid not in self._overruled:
             device = self._declared.get(uuid)
-        return device.judged() if device is not None else None
+        return device.accelerator() if device is not None else None
 
     def users_of(self, uuid: str) -> str:
-        """The foreign processes on it, in words; empty where there are none."""
+        """Describe the foreign processes on a device, or return an empty string."""
         device = self._found.get(uuid)
         return device.foreign if device is not None else ""
 
     def pids_on(self, uuid: str) -> frozenset[int]:
-        """Every process that the driver lists on it, whoever's."""
+        """Return every pid that the driver lists on a device."""
         seen = self._seen.get(uuid)
         return frozenset(process.pid for process in seen.processes or ()) if seen is not None else frozenset()
 
     def gone_on(self, uuid: str) -> frozenset[int] | None:
-        """The pids that are gone and that the driver lists on it all the same. None: it cannot tell now."""
+        """Return the dead pids that the driver still lists on a device, or None if it cannot tell now."""
         if self._failure is not None or uuid not in self._seen or self._seen[uuid].processes is None:
             return None
         return frozenset(self._found[uuid].gone_since) if uuid in self._found else None
 
     def can_tell(self, uuid: str) -> bool:
-        """Whether the driver is one that lists the processes of this device; false for one that is declared."""
+        """Return whether the driver can list a device's processes. It cannot for a declared device."""
         if uuid not in self._found:
             return False
         seen = self._seen.get(uuid)
         return seen is None or seen.processes is not None or bool(seen.problems)
 
-    # --- the machine ------------------------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------------------------
 
     def step(self, event: InventoryEvent, now: Instant) -> None:
         match event:
@@ -275,7 +280,7 @@ class Inventory:
             case NotConfirmed(uuid=uuid, why=why):
                 found = self._found.get(uuid)
                 if found is not None:
-                    _is_unwell(found, f"{NOT_CONFIRMED}: {why}")
+                    _mark_unhealthy(found, f"{NOT_CONFIRMED}: {why}", is_unconfirmed=True)
             case _:
                 assert_never(event)
 
@@ -287,11 +292,11 @@ class Inventory:
         self._gpus, self._processes = (), ()
         is_error = failure.code != "no_driver" or bool(evidence) or bool(self._found)
         self._detect = "error" if is_error else "none"
-        there = f" ({', '.join(evidence)} is there)" if evidence else ""
+        there = f" (found {', '.join(evidence)})" if evidence else ""
         hint = f": {failure.hint}" if failure.hint and is_error else ""
         self._notes = (f"NVIDIA GPUs: {failure.text}{there}{hint}",)
         for device in self._found.values():
-            _is_unwell(device, failure.text)
+            _mark_unhealthy(device, failure.text)
 
     def _read(self, reading: Reading, event: DevicesRead, now: Instant) -> None:
         self._failure, self._detect = None, "ok"
@@ -316,10 +321,10 @@ class Inventory:
             instead = _instead_of(self._found[uuid].facts, named, nameless)
             unexplained = [device for device in unexplained if device is not instead]
             self._not_reported(uuid, named, instead, is_held=uuid in event.held)
-        # What no known device has turned into is told by its number; there is nothing else to call it by.
+        # A device without a UUID that matches no known device can be named only by its index.
         numbered = [f"GPU {device.index}: {_without_a_name(device)}" for device in unexplained]
         useless = [
-            f"{uuid} is in MIG mode and has no instances, so nothing can run on it"
+            f"{uuid} is unusable: it is in MIG mode and has no instances"
             for uuid, device in named.items()
             if device.is_split and uuid not in excluded and not any(each.parent == uuid for each in devices)
         ]
@@ -332,24 +337,24 @@ class Inventory:
             device = self._found[seen.uuid] = _Device(facts=facts)
             if (declared := self._declared.get(seen.uuid)) is not None:
                 device.elsewhere, device.lock_trouble = declared.elsewhere, declared.lock_trouble
-        elif facts.memory_mib and facts.model:  # else what was read before says more
+        elif facts.memory_mib and facts.model:  # otherwise keep the earlier, more complete facts
             device.facts = facts
         self._look_at_processes(device, seen, event, now)
         problems = list(seen.problems)
         if seen.memory_mib < 0:
-            problems.append(f"the driver says that it has {seen.memory_mib} MiB of memory")
+            problems.append(f"the driver reports {seen.memory_mib} MiB of memory")
         stuck = [pid for pid, since in device.gone_since.items() if now - since >= CONFIRM_SECONDS]
         if stuck:
             listed = [process for process in _listed(seen) if process.pid in stuck]
-            told = ", ".join(_words(process, event.processes) for process in listed[:PROCESSES_NAMED])
-            problems.append(f"{NOT_CONFIRMED}: {told}, as the driver still says")
+            told = ", ".join(_describe(process, event.processes) for process in listed[:PROCESSES_NAMED])
+            problems.append(f"{NOT_CONFIRMED}: the driver still reports {told}")
         if problems:
             fault: Fault = "lost" if seen.is_lost else "errors" if seen.problems else ""
-            _is_unwell(device, "; ".join(problems), fault)
-        elif device.gone_since and NOT_CONFIRMED in device.unhealthy:
-            device.good_readings = 0  # not confirmed by this one either
+            _mark_unhealthy(device, "; ".join(problems), fault, is_unconfirmed=bool(stuck))
+        elif device.gone_since and device.is_unconfirmed:
+            device.good_readings = 0  # this reading does not confirm it either
         else:
-            _is_well(device)
+            _count_good_reading(device)
 
     def _look_at_processes(self, device: _Device, seen: DeviceReading, event: DevicesRead, now: Instant) -> None:
         processes, listed = event.processes, _listed(seen)
@@ -358,55 +363,56 @@ class Inventory:
         if self._foreign_processes == "allow":
             return
         if seen.processes is not None and seen.process_count > len(seen.processes):
-            # Not how many, which would be another text every second.
-            device.foreign, device.told_mib = f"more than {len(seen.processes)} processes are on it", {}
+            # Omit the exact count, which would change the text every second.
+            device.foreign, device.reported_mib = f"more than {len(seen.processes)} processes", {}
             return
         others = [process for process in listed if _kind_of(processes, process.pid) == "foreign"]
-        if seen.uuid not in event.held:  # else it is what a replica leaves that has just ended, and nobody else's
+        if seen.uuid not in event.held:  # otherwise dead pids belong to a replica that has just ended
             others += gone
         now_mib = {process.pid: process.memory_mib for process in others}
         if not now_mib:
-            device.foreign, device.told_mib = "", {}
-        elif _is_news(device.told_mib, now_mib, device.facts.memory_mib):
-            told = [_words(process, processes) for process in others[:PROCESSES_NAMED]]
+            device.foreign, device.reported_mib = "", {}
+        elif _has_changed(device.reported_mib, now_mib, device.facts.memory_mib):
+            told = [_describe(process, processes) for process in others[:PROCESSES_NAMED]]
             more = f" and {len(others) - PROCESSES_NAMED} more" if len(others) > PROCESSES_NAMED else ""
-            device.foreign, device.told_mib = ", ".join(told) + more, now_mib
+            device.foreign, device.reported_mib = ", ".join(told) + more, now_mib
 
     def _not_reported(
         self, uuid: str, named: Mapping[str, DeviceReading], instead: DeviceReading | None, *, is_held: bool
     ) -> None:
-        """It is not in the list, or is there as one that nothing can run on. `instead`: what answers in its place."""
+        """Handle a device that is missing from a reading or was split. `instead` is a nameless device at its index."""
         is_loss = False
         if uuid in named:
-            why = "MIG mode was switched on, which takes it apart"
+            why = "MIG mode was enabled, which splits this GPU"
         elif instead is not None:
             why, is_loss = _without_a_name(instead), True
         elif self._found[uuid].facts.parent in named:
-            why = "this MIG instance is not there any more"
+            why = "this MIG instance no longer exists"
         else:
-            why, is_loss = "the driver does not report it any more (it fell off the bus, or was taken out)", True
+            why, is_loss = "no longer reported by the driver (it fell off the bus or was removed)", True
         if is_loss or is_held:
-            _is_unwell(self._found[uuid], why, "lost")
+            _mark_unhealthy(self._found[uuid], why, "lost")
         else:
             del self._found[uuid]
 
 
-# --- parts --------------------------------------------------------------------------------------------------------
+# --- helpers ------------------------------------------------------------------------------------------------------
 
 
-def _is_unwell(device: _Device, why: str, fault: Fault = "") -> None:
+def _mark_unhealthy(device: _Device, why: str, fault: Fault = "", *, is_unconfirmed: bool = False) -> None:
+    device.is_unconfirmed = is_unconfirmed
     device.unhealthy, device.fault, device.good_readings = why, fault, 0
 
 
-def _is_well(device: _Device) -> None:
+def _count_good_reading(device: _Device) -> None:
     if device.unhealthy:
         device.good_readings += 1
         if device.good_readings >= GOOD_READINGS_NEEDED:
-            device.unhealthy, device.fault = "", ""
+            device.unhealthy, device.fault, device.is_unconfirmed = "", "", False
 
 
 def facts_of(device: DeviceReading) -> Accelerator:
-    """What it is, without how it is. It has a UUID."""
+    """Return the static properties of a device that has a UUID."""
     return Accelerator(
         uuid=device.uuid,
         kind="cuda",
@@ -440,8 +446,8 @@ def _processes_on(devices: Iterable[DeviceReading], seen: Mapping[int, SeenProce
 
 
 def _named_once(devices: Sequence[DeviceReading]) -> dict[str, DeviceReading]:
-    """By UUID, in their order. Of several with the same one only the first, as a device that is not well: a replica
-    could not be kept to it."""
+    """Index devices by UUID. For a duplicate UUID keep the first, as unhealthy: a replica could not be confined to
+    it."""
     times = Counter(device.uuid for device in devices)
     named: dict[str, DeviceReading] = {}
     for device in devices:
@@ -454,17 +460,17 @@ def _named_once(devices: Sequence[DeviceReading]) -> dict[str, DeviceReading]:
 def _instead_of(
     missing: Accelerator, named: Mapping[str, DeviceReading], nameless: Sequence[DeviceReading]
 ) -> DeviceReading | None:
-    """What has its number and does not tell its UUID: the device itself, or the GPU that it is an instance of."""
+    """Return the device without a UUID at the missing one's index: the device itself, or its parent GPU."""
     parents = {missing.parent} if missing.parent in named else {missing.parent, ""}
     return next((each for each in nameless if each.index == missing.index and each.parent in parents), None)
 
 
 def _without_a_name(device: DeviceReading) -> str:
-    return "; ".join(device.problems) or "the driver does not tell its UUID"
+    return "; ".join(device.problems) or "the driver does not report its UUID"
 
 
 def _listed(device: DeviceReading) -> list[DeviceProcess]:
-    """Each process once; one that computes and draws is in two lists of the driver."""
+    """Return a device's processes without duplicates. The driver lists compute and graphics processes separately."""
     return list({process.pid: process for process in device.processes or ()}.values())
 
 
@@ -473,19 +479,19 @@ def _bare(device: Accelerator) -> Accelerator:
 
 
 def _kind_of(processes: Mapping[int, SeenProcess], pid: int) -> str:
-    """A pid that nobody looked up is somebody else's until it is known whose it is."""
+    """Return a pid's kind. A pid that was not looked up counts as foreign."""
     return processes[pid].kind if pid in processes else "foreign"
 
 
-def _words(process: DeviceProcess, processes: Mapping[int, SeenProcess]) -> str:
-    """`pid 4711 (python of user anna) holds 20 GiB`."""
+def _describe(process: DeviceProcess, processes: Mapping[int, SeenProcess]) -> str:
+    """Describe a process: `pid 4711 (python of user anna) holds 20 GiB`."""
     seen = processes.get(process.pid)
     who = "gone" if seen is not None and seen.kind == "gone" else seen.name if seen is not None else ""
     named = f"pid {process.pid}" + (f" ({who})" if who else "")
     return named if process.memory_mib is None else f"{named} holds {format_size(process.memory_mib)}"
 
 
-def _is_news(told: Mapping[int, int | None], now: Mapping[int, int | None], memory_mib: int) -> bool:
+def _has_changed(told: Mapping[int, int | None], now: Mapping[int, int | None], memory_mib: int) -> bool:
     if told.keys() != now.keys():
         return True
     return any(abs((told[pid] or 0) - (mib or 0)) > memory_mib * NEWS_PART for pid, mib in now.items())

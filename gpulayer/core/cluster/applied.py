@@ -1,4 +1,4 @@
-"""What comes of a log entry: the state after it, its answer, its events; and the words that all commands share."""
+"""Define the result of applying a log entry, and the helpers that all commands share."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ NAME_LENGTH_MAX = 63
 
 
 class Accepted(Struct, frozen=True, kw_only=True):
-    """Done, or done before (`replayed`, and every command that says again what is so already)."""
+    """The command succeeded, or had no effect because it was applied before (`replayed`) or changes nothing."""
 
     job: JobId | None = None
     name: str = ""
     replayed: bool = False
     dropped: tuple[Placement, ...] = ()
-    """Of a plan: what no longer held, and is back in the queue."""
+    """For a plan: the placements that were no longer valid, and were requeued."""
     skipped: tuple[str, ...] = ()
-    """Of a restart: a sentence for each replica that could not be restarted, while others were."""
+    """For a partial restart: why each of the other replicas could not be restarted."""
     replicas: tuple[int, ...] = ()
-    """Of a scaling: which were added, or told to stop."""
+    """For scaling: the replicas that were added or stopped."""
 
 
 class Rejected(Struct, frozen=True, kw_only=True):
-    """Nothing was changed. The fields are those of the error that people see (model/errors.py)."""
+    """The command changed nothing. The fields are those of the user-facing error (model/errors.py)."""
 
     code: str
     message: str
@@ -41,6 +41,8 @@ Result: TypeAlias = Accepted | Rejected
 
 
 class Applied(Struct, frozen=True, kw_only=True):
+    """The state after an entry, with the entry's result and events."""
+
     state: ClusterState
     result: Result
     events: tuple[Event, ...] = ()
@@ -60,10 +62,10 @@ def event_of(
     node: str = "",
     data: tuple[tuple[str, str], ...] = (),
 ) -> Event:
-    """An event of the log at this moment; apply() gives it its number."""
+    """Return a log event at the current cluster time. apply() assigns its sequence number."""
     return Event(
         source="log",
-        # After a recovery the numbers begin again where the copy ended that it went on from.
+        # Recovery may reuse log indexes, so each generation has its own epoch.
         epoch=state.generation - 1,
         seq=0,
         at_utc=state.time_utc,
@@ -77,21 +79,21 @@ def event_of(
 
 
 def name_in_use(state: ClusterState, name: str) -> Rejected | None:
-    """Why no other job can have this name now."""
+    """Return a rejection if a live job has this name."""
     namesake = state.live_job_named(name)
     if namesake is None:
         return None
     return Rejected(
         code="refused",
-        message=f"name {namesake.name} is in use by job {namesake.id}",
-        hint=f"choose another --name, or end it first: gpulayer job cancel --wait 1m {namesake.id}"
+        message=f"name {namesake.name} is already used by job {namesake.id}",
+        hint=f"choose another --name, or cancel that job first: gpulayer job cancel --wait 1m {namesake.id}"
         if namesake.stopping is None
-        else f"it is stopping: submit again when gpulayer job wait {namesake.id} returns, or choose another --name",
+        else f"that job is stopping: run gpulayer job wait {namesake.id} and resubmit, or choose another --name",
     )
 
 
 def free_name(taken: Collection[str], wanted: str) -> str:
-    """`wanted`, or with the lowest suffix from -2 on that makes it free."""
+    """Return `wanted`, with the lowest suffix (-2, -3, ...) that makes it unique if it is taken."""
     name, number = wanted, 1
     while name in taken:
         number += 1

@@ -1,8 +1,10 @@
-"""What a log entry does to the cluster's state. Pure, and total: a command that no longer makes sense is Rejected.
+"""Apply a log entry to the cluster state. Pure and total: a command that is no longer valid is Rejected.
 
-Every voter runs this on the same entries and must end with the same state, so what a command does here is wire format:
-a new meaning is a new command. It decides nothing that could be decided before (placement, when to forget): it checks
-what was decided against the state as it is now, and keeps the promises that only the log can keep (P1, P3, P4).
+Every Raft server must reach the same state from the same entries, so a command's effect is part of the wire format: new
+behaviour needs a new command. Only message texts may differ between versions, so nothing may branch on them.
+
+Decisions such as placement and garbage collection are made before a command is proposed. This module validates them
+against the current state, and enforces the guarantees that only the log can (P1, P3, P4).
 """
 
 from __future__ import annotations
@@ -84,19 +86,19 @@ from gpulayer.core.cluster.commands import (
     WithdrawUnaccepted,
 )
 from gpulayer.core.cluster.termination import (
-    all_told_to_stop,
     begun_anew,
     by_policy,
+    describe_outcome,
     finish,
-    in_words,
-    led_by,
     node_name,
     released_event,
     stopped,
     with_copy,
     with_job,
     with_others_stopped,
+    with_primary,
     with_replica,
+    withdraw_all,
     without_copy,
 )
 from gpulayer.model.cluster import ClusterState, Job, KeyedAnswer, Replica
@@ -107,16 +109,16 @@ from gpulayer.model.node import Accelerator, Node, excluded_by
 from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.units import MILLI, format_duration, format_gpus
 
-# Event.seq is index * 1000 + k: the feed stays ordered by one number, and an entry has room for this many events.
+# Event.seq is index * 1000 + k, so one number orders the feed.
 EVENTS_PER_ENTRY_MAX = 1000
 
 __all__ = ["Accepted", "Applied", "Rejected", "apply", "check", "obstacle_to_restart"]
 
 
 def apply(state: ClusterState, entry: LogEntry) -> Applied:
-    """The state after `entry`. Never raises for a command that could be decoded; entries come in order, each once."""
+    """Return the result of `entry`. Never raises for a decodable command. Entries must arrive in order, once each."""
     assert entry.index == state.index + 1, f"entry {entry.index} applied to a state at {state.index}"
-    # Cluster time never goes back, whatever the clock of a new leader says.
+    # Cluster time is monotonic, even if a new leader's clock is behind.
     at_utc = max(state.time_utc, entry.at_utc) if math.isfinite(entry.at_utc) else state.time_utc
     stamped = replace(state, index=entry.index, term=entry.term, time_utc=at_utc)
     applied = _applied(stamped, entry.command)
@@ -220,9 +222,9 @@ def _submit_job(state: ClusterState, command: SubmitJob) -> Applied:
     if answer is not None:
         return _replayed(state, command, answer)
     if not NAME_PATTERN.fullmatch(command.job):
-        return rejected(state, "invalid_request", f"{command.job!r} is not a job id")
+        return rejected(state, "invalid_request", f"invalid job id {command.job!r}")
     if command.job in state.jobs:
-        return rejected(state, "refused", f"job id {command.job} is in use", "submit again")
+        return rejected(state, "refused", f"job id {command.job} is already in use", "submit the job again")
     in_use = name_in_use(state, command.spec.name)
     if in_use is not None and not command.name_is_derived:
         return Applied(state=state, result=in_use)
@@ -260,8 +262,9 @@ def _replayed(state: ClusterState, command: SubmitJob, answer: KeyedAnswer) -> A
         return rejected(
             state,
             "idempotency_conflict",
-            f"Idempotency-Key {command.idempotency_key} was used for another request, which made job {answer.job}",
-            "use a new key for a new request",
+            f"Idempotency-Key {command.idempotency_key} was already used for a different request, which created "
+            f"job {answer.job}",
+            "use a new key for each new request",
         )
     first = state.jobs.get(answer.job)
     name = first.name if first else command.spec.name
@@ -277,20 +280,20 @@ def _stop_job(state: ClusterState, command: StopJob) -> Applied:
         return rejected(
             state,
             "refused",
-            f"job {job.name} ended already ({job.outcome.result} {ago} ago: {in_words(job.outcome)})",
-            "nothing of it runs any more",
+            f"job {job.name} has already ended ({job.outcome.result} {ago} ago: {describe_outcome(job.outcome)})",
+            "no action needed: none of its replicas is running",
         )
     if job.stopping is not None and all(replica.outcome is not None for replica in job.replicas):
         return rejected(
             state,
             "refused",
-            f"job {job.name} ended already ({job.stopping.result}: {in_words(job.stopping)})",
-            "what it held is being released",
+            f"job {job.name} has already ended ({job.stopping.result}: {describe_outcome(job.stopping)})",
+            "no action needed: its resources are being released",
         )
     if job.stopping is not None:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name))
     outcome = Outcome(result="cancelled", reason=command.reason)
-    told, events = all_told_to_stop(state, job, outcome, command.reason)
+    told, events = withdraw_all(state, job, outcome, command.reason)
     return finish(state, told, events)
 
 
@@ -303,9 +306,9 @@ def _restart_replicas(state: ClusterState, command: RestartReplicas) -> Applied:
     skipped = tuple(words for words in obstacles.values() if words)
     chosen = [index for index, words in obstacles.items() if not words]
     if not chosen:
-        # All are named, up to a bound: the message travels to a terminal.
+        # Limit the message to what is readable in a terminal.
         return rejected(
-            state, "refused", "; ".join(skipped[:5]), "what runs can be restarted, and what has ended for good"
+            state, "refused", "; ".join(skipped[:5]), "restart a running replica, or an ended replica of a live service"
         )
     replicas = list(job.replicas)
     for index in chosen:
@@ -316,7 +319,7 @@ def _restart_replicas(state: ClusterState, command: RestartReplicas) -> Applied:
         event_of(
             state,
             "replica.restart_requested",
-            f"a new run of replica {index} of {job.name} was asked for",
+            f"{job.name}.{index}: restart requested",
             job=job.id,
             replica=index,
             data=(("restart_serial", str(replicas[index].restart_serial)),),
@@ -337,7 +340,7 @@ def _with_new_serial(replica: Replica) -> Replica:
 
 
 def obstacle_to_restart(job: Job, index: int) -> str:
-    """Why this replica cannot be given a new run; empty when it can."""
+    """Return why a replica cannot be restarted, or an empty string."""
     if job.outcome is not None:
         return f"job {job.name} has ended ({job.outcome.result})"
     if job.stopping is not None:
@@ -346,11 +349,11 @@ def obstacle_to_restart(job: Job, index: int) -> str:
         return f"job {job.name} has no replica {index}"
     replica = job.replicas[index]
     if replica.outcome is not None:
-        # Those that start together are placed together, and a batch runs once.
+        # Replicas that start together must be placed together, and a batch runs only once.
         is_one = job.spec.kind == "service" and not replica.retired and not job.starts_together
-        return "" if is_one else f"replica {index} of {job.name} has ended ({in_words(replica.outcome)})"
+        return "" if is_one else f"{job.name}.{index} has ended ({describe_outcome(replica.outcome)})"
     if replica.assignment is None:
-        return f"replica {index} of {job.name} waits for a place and has nothing to restart"
+        return f"{job.name}.{index} is waiting for placement, so there is nothing to restart"
     return ""
 
 
@@ -359,7 +362,7 @@ def obstacle_to_restart(job: Job, index: int) -> str:
 
 @dataclass(slots=True)
 class _Held:
-    """What assignments hold, per node; kept up to date while the placements of one plan are gone through."""
+    """The resources assigned on each node, updated while a plan's placements are validated."""
 
     gpu_milli: Counter[tuple[NodeId, str]] = field(default_factory=Counter)
     cpus_milli: Counter[NodeId] = field(default_factory=Counter)
@@ -373,14 +376,14 @@ class _Held:
         self.cpus_milli[assignment.node] += assignment.cpus_milli
         self.memory_mib[assignment.node] += assignment.memory_mib
         self.disk_mib[assignment.node] += assignment.disk_mib
-        # Another copy of what is to leave may come to its node: on another GPU.
+        # A leaving instance does not count, so that its replacement may use another GPU on the same node.
         self.replicas[assignment.node, assignment.replica.job] += not assignment.leaving
 
 
 def _held(state: ClusterState) -> _Held:
     held = _Held()
     for job in state.jobs.values():
-        if job.is_live:  # an ended job holds nothing: check() says so
+        if job.is_live:  # check() asserts that an ended job holds nothing
             for replica in job.replicas:
                 for copy in replica.copies:
                     held.add(copy)
@@ -389,7 +392,9 @@ def _held(state: ClusterState) -> _Held:
 
 def _commit_plan(state: ClusterState, command: CommitPlan) -> Applied:
     if not 0 <= command.based_on < state.index:
-        return rejected(state, "invalid_request", f"a plan based on index {command.based_on} at {state.index}")
+        return rejected(
+            state, "invalid_request", f"the plan is based on index {command.based_on}, but the log is at {state.index}"
+        )
     held = _held(state)
     changed: dict[JobId, list[Replica]] = {}
     waiting: dict[JobId, frozenset[int]] = {}
@@ -409,8 +414,8 @@ def _commit_plan(state: ClusterState, command: CommitPlan) -> Applied:
         held.add(assignment)
         replica = replace(replica, attempts=placement.attempt, weighed=placement.weighed, carried_restarts=0)
         if replica.assignment is None:
-            replica = led_by(replica, assignment)
-        else:  # it moves, and goes on where it is until the new copy is ready
+            replica = with_primary(replica, assignment)
+        else:  # a move: the old instance keeps running until the new one is ready
             replica = replace(replica, others=(*replica.others, assignment))
         replicas[placement.replica] = replica
         changed[job.id] = replicas
@@ -433,8 +438,10 @@ def _commit_plan(state: ClusterState, command: CommitPlan) -> Applied:
 def _still_holds(
     placement: Placement, job: Job, replicas: list[Replica], node: Node, held: _Held, waiting: frozenset[int]
 ) -> bool:
-    """What keeps the promises (P3, P4) and what may have moved since the plan was made. Models, labels and the like are
-    the planner's business: a placement that ignores them wastes a device, but shares it with nobody."""
+    """Return whether a placement is still safe (P3, P4) in the current state.
+
+    Models and labels are left to the planner: ignoring them would waste a device, but never double-book it.
+    """
     if job.outcome is not None or job.stopping is not None or job.revision != placement.revision:
         return False
     if node.closed or node.lost_at_utc is not None:
@@ -492,7 +499,7 @@ def _assigned_event(state: ClusterState, job: Job, assignment: Assignment, node:
     return event_of(
         state,
         "replica.assigned",
-        f"replica {assignment.replica.index} of {job.name} placed on {node.name}{with_gpus}",
+        f"{job.name}.{assignment.replica.index} placed on {node.name}{with_gpus}",
         job=job.id,
         replica=assignment.replica.index,
         node=node.name,
@@ -503,7 +510,7 @@ def _assigned_event(state: ClusterState, job: Job, assignment: Assignment, node:
     )
 
 
-# --- ends ---------------------------------------------------------------------------------------------------------
+# --- replica reports ----------------------------------------------------------------------------------------------
 
 
 def _replica_ended(state: ClusterState, command: ReplicaEnded) -> Applied:
@@ -519,7 +526,7 @@ def _replica_ended(state: ClusterState, command: ReplicaEnded) -> Applied:
     if other is not None:
         if not _is_outcome_of_the_replica(job, replica, command.outcome):
             return _other_copy_ended(state, job, replica, other, command)
-        replica = led_by(replica, other)
+        replica = with_primary(replica, other)
     if replica.outcome is not None:
         return _ended_again(state, job, replica, command)
     assignment = replica.assignment
@@ -537,8 +544,8 @@ def _replica_ended(state: ClusterState, command: ReplicaEnded) -> Applied:
         event_of(
             state,
             "replica.ended",
-            f"replica {replica.index} of {job.name} ended on {node_name(state, assignment.node)}: "
-            + in_words(command.outcome),
+            f"{job.name}.{replica.index} ended on {node_name(state, assignment.node)}: "
+            + describe_outcome(command.outcome),
             job=job.id,
             replica=replica.index,
             node=node_name(state, assignment.node),
@@ -563,8 +570,8 @@ def _counted_against_node(applied: Applied, job: Job, assignment: Assignment, co
 
 
 def _is_outcome_of_the_replica(job: Job, replica: Replica, outcome: Outcome) -> bool:
-    """Of a copy beside the replica's own assignment: a batch that has come to its end is done, unless a newer attempt
-    of it has been placed."""
+    """Return whether a secondary instance's outcome ends the replica: a finished batch, with no newer attempt
+    placed."""
     is_its_end = job.spec.kind == "batch" and outcome.result in ("succeeded", "failed")
     return is_its_end and replica.assignment is None and replica.outcome is None
 
@@ -572,11 +579,14 @@ def _is_outcome_of_the_replica(job: Job, replica: Replica, outcome: Outcome) -> 
 def _other_copy_ended(
     state: ClusterState, job: Job, replica: Replica, copy: Assignment, command: ReplicaEnded
 ) -> Applied:
-    """What holds a place beside the replica's own assignment gives it back; the replica goes on."""
+    """Release a secondary instance. The replica continues."""
     if copy.withdrawn is None and job.spec.kind == "batch":
-        newer = f"attempt {replica.attempts} of replica {replica.index} of {job.name}"
+        newer = f"attempt {replica.attempts} of {job.name}.{replica.index}"
         return rejected(
-            state, "refused", f"whether {newer} has begun is not known yet", "it is reported again by itself"
+            state,
+            "refused",
+            f"it is not known yet whether {newer} has started",
+            "no action needed: the node repeats its report",
         )
     if command.released:
         return _release(state, job, replica, copy)
@@ -584,8 +594,7 @@ def _other_copy_ended(
 
 
 def _ended_again(state: ClusterState, job: Job, replica: Replica, command: ReplicaEnded) -> Applied:
-    """A report that was repeated. The first outcome stays, but that nothing is left is news, and
-    losing it would hold the devices for ever."""
+    """Handle a repeated report. The first outcome stands, but a release must be applied, or the devices would leak."""
     accepted = Applied(state=state, result=Accepted(job=job.id, name=job.name))
     if command.attempt != replica.current_attempt:
         return _not_that_attempt(state, job, replica, command.attempt)
@@ -595,7 +604,7 @@ def _ended_again(state: ClusterState, job: Job, replica: Replica, command: Repli
         return accepted
     assert replica.outcome is not None
     return rejected(
-        state, "refused", f"replica {replica.index} of {job.name} ended already ({in_words(replica.outcome)})"
+        state, "refused", f"{job.name}.{replica.index} has already ended ({describe_outcome(replica.outcome)})"
     )
 
 
@@ -610,35 +619,32 @@ def _replica_released(state: ClusterState, command: ReplicaReleased) -> Applied:
     if command.attempt != replica.current_attempt or command.attempt == 0:
         return _not_that_attempt(state, job, replica, command.attempt)
     if replica.outcome is None:
-        return rejected(
-            state, "refused", f"replica {replica.index} of {job.name} has not ended", "report its end first"
-        )
+        return rejected(state, "refused", f"{job.name}.{replica.index} has not ended", "report its outcome first")
     if replica.assignment is None:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name))
     return _release(state, job, replica, replica.assignment)
 
 
 def _replica_refused(state: ClusterState, command: ReplicaRefused) -> Applied:
-    """The replica is back in the queue, and what its node saw of the devices is what the next plan is made from."""
+    """Requeue the replica, and store the node's view of its devices for the next plan."""
     found = _find(state, command.job, command.replica)
     if isinstance(found, Rejected):
         return Applied(state=state, result=found)
     job, replica = found
     assignment = replica.copy(command.attempt)
-    if replica.assignment is None and command.attempt == replica.attempts > 0 and assignment is None:  # said before
+    if replica.assignment is None and command.attempt == replica.attempts > 0 and assignment is None:  # duplicate
         return Applied(state=state, result=Accepted(job=job.id, name=job.name))
     if assignment is None:
         return _not_that_attempt(state, job, replica, command.attempt)
     state, observed_events = _with_observed(state, assignment.node, command.observed)
-    if replica.outcome is not None or assignment is not replica.assignment:  # what was asked for was only the release
+    if replica.outcome is not None or assignment is not replica.assignment:  # only the release matters
         released = _release(state, job, replica, assignment)
         return replace(released, events=released.events + observed_events)
     name = node_name(state, assignment.node)
     event = event_of(
         state,
         "replica.refused",
-        f"{name} cannot run replica {replica.index} of {job.name}, which waits again: "
-        f"{command.reason.text or command.reason.code}",
+        f"{job.name}.{replica.index} requeued: {name} cannot run it: {command.reason.text or command.reason.code}",
         job=job.id,
         replica=replica.index,
         node=name,
@@ -653,7 +659,7 @@ def _replica_refused(state: ClusterState, command: ReplicaRefused) -> Applied:
 
 
 def _withdraw_unaccepted(state: ClusterState, command: WithdrawUnaccepted) -> Applied:
-    """The assignment stays, and holds its capacity, until its node has said whether it had begun with it."""
+    """Recall an assignment. It holds its capacity until the node reports whether it had started."""
     found = _unfinished(state, command.job, command.replica, command.attempt)
     if isinstance(found, Applied):
         return found
@@ -664,7 +670,7 @@ def _withdraw_unaccepted(state: ClusterState, command: WithdrawUnaccepted) -> Ap
     event = event_of(
         state,
         "replica.recalled",
-        f"replica {replica.index} of {job.name} is placed anew unless {name} has begun with it: "
+        f"{job.name}.{replica.index}: rescheduling unless {name} has started it: "
         f"{command.reason.text or command.reason.code}",
         job=job.id,
         replica=replica.index,
@@ -686,7 +692,7 @@ def _replica_accepted(state: ClusterState, command: ReplicaAccepted) -> Applied:
     event = event_of(
         state,
         "replica.accepted",
-        f"{name} had begun with replica {replica.index} of {job.name}, which stays there",
+        f"{job.name}.{replica.index} stays on {name}, which had already started it",
         job=job.id,
         replica=replica.index,
         node=name,
@@ -694,14 +700,14 @@ def _replica_accepted(state: ClusterState, command: ReplicaAccepted) -> Applied:
     )
     kept = with_copy(replica, replace(assignment, recalled=None))
     if job.spec.kind == "batch":
-        kept = with_others_stopped(kept, Reason(code="moved", text=f"attempt {command.attempt} of it runs on {name}"))
+        kept = with_others_stopped(kept, Reason(code="moved", text=f"attempt {command.attempt} is running on {name}"))
     return finish(state, with_replica(job, kept), (event,))
 
 
 def _unfinished(
     state: ClusterState, job_id: JobId, index: int, attempt: int
 ) -> tuple[Job, Replica, Assignment] | Applied:
-    """The replica with its assignment, if that is of this attempt and its end is not known; else the answer."""
+    """Return the job, replica and assignment of an attempt that has not ended, or else a rejection."""
     found = _find(state, job_id, index)
     if isinstance(found, Rejected):
         return Applied(state=state, result=found)
@@ -710,14 +716,14 @@ def _unfinished(
     if copy is None:
         return _not_that_attempt(state, job, replica, attempt)
     if replica.outcome is not None:
-        return rejected(state, "refused", f"replica {index} of {job.name} ended already ({in_words(replica.outcome)})")
+        return rejected(state, "refused", f"{job.name}.{index} has already ended ({describe_outcome(replica.outcome)})")
     return job, replica, copy
 
 
 def _with_observed(
     state: ClusterState, node_id: NodeId, observed: tuple[Accelerator, ...]
 ) -> tuple[ClusterState, tuple[Event, ...]]:
-    """The node with these of its devices as it sees them now."""
+    """Update a node's devices with what the node observed."""
     node = state.nodes.get(node_id)
     if node is None:
         return state, ()
@@ -738,7 +744,7 @@ def _release(state: ClusterState, job: Job, replica: Replica, assignment: Assign
 
 
 def _forget_jobs(state: ClusterState, command: ForgetJobs) -> Applied:
-    """Those of the named that are there, and have ended or expired; a live job is never forgotten (P1)."""
+    """Garbage-collect the named items that have ended or expired. A live job is never removed (P1)."""
     gone = {id for id in command.jobs if id in state.jobs and not state.jobs[id].is_live}
     answers = {key for key in command.answers if key in state.answers}
     tokens = {
@@ -750,7 +756,7 @@ def _forget_jobs(state: ClusterState, command: ForgetJobs) -> Applied:
     state, removed = registry.forget_nodes(state, command.nodes)
     if not gone and not answers and not tokens and state is before:
         return rejected(
-            state, "refused", "none of these is an ended job, a kept answer, an expired join token or a lost node"
+            state, "refused", "nothing to remove: no ended job, idempotency key, expired join token or lost node"
         )
     kept = replace(
         state,
@@ -759,12 +765,12 @@ def _forget_jobs(state: ClusterState, command: ForgetJobs) -> Applied:
         join_tokens={id: token for id, token in state.join_tokens.items() if id not in tokens},
     )
     if gone:
-        text = f"{counted(len(gone), 'ended job')} past the keeping time forgotten"
+        text = f"removed {counted(len(gone), 'ended job')} after the retention period"
         removed = (event_of(kept, "jobs.forgotten", text), *removed)
     return Applied(state=kept, result=Accepted(), events=removed)
 
 
-# --- parts --------------------------------------------------------------------------------------------------------
+# --- helpers ------------------------------------------------------------------------------------------------------
 
 
 def _no_such_job(state: ClusterState, job: JobId) -> Applied:
@@ -772,17 +778,17 @@ def _no_such_job(state: ClusterState, job: JobId) -> Applied:
 
 
 def _unknown_job(job: JobId) -> Rejected:
-    return Rejected(code="not_found", message=f"there is no job {job}", hint="see gpulayer job list")
+    return Rejected(code="not_found", message=f"job {job} not found", hint="see gpulayer job list")
 
 
 def _not_that_attempt(state: ClusterState, job: Job, replica: Replica, attempt: int) -> Applied:
     if replica.attempts == attempt > 0:
-        now = f"waits again after attempt {attempt}"
+        now = f"was requeued after attempt {attempt}"
     elif replica.attempts:
-        now = f"is at attempt {replica.attempts}, not at attempt {attempt}"
+        now = f"is at attempt {replica.attempts}, not {attempt}"
     else:
-        now = f"is not placed yet, so not at attempt {attempt}"
-    return rejected(state, "refused", f"replica {replica.index} of {job.name} {now}")
+        now = f"is not placed yet, and has no attempt {attempt}"
+    return rejected(state, "refused", f"{job.name}.{replica.index} {now}")
 
 
 def _find(state: ClusterState, job_id: JobId, index: int) -> tuple[Job, Replica] | Rejected:
@@ -795,27 +801,27 @@ def _find(state: ClusterState, job_id: JobId, index: int) -> tuple[Job, Replica]
 
 
 def _numbered(events: tuple[Event, ...], index: int) -> tuple[Event, ...]:
-    """Events with their place in the feed; more than there is room for become one that says how many."""
+    """Assign sequence numbers to events. Events beyond the limit are folded into one summary."""
     if len(events) > EVENTS_PER_ENTRY_MAX:
         kept = events[: EVENTS_PER_ENTRY_MAX - 1]
         left = len(events) - len(kept)
-        rest = replace(events[-1], kind="events.folded", text=f"and {left} more of the same", replica=None, data=())
+        rest = replace(events[-1], kind="events.folded", text=f"{left} more events omitted", replica=None, data=())
         events = (*kept, rest)
     return tuple(replace(event, seq=index * EVENTS_PER_ENTRY_MAX + k) for k, event in enumerate(events))
 
 
-# --- what must hold -----------------------------------------------------------------------------------------------
+# --- invariants ---------------------------------------------------------------------------------------------------
 
 
 def check(state: ClusterState) -> None:
-    """Asserts what every state must hold. Not that capacities are kept: a node may have shrunk under its work."""
+    """Assert the state's invariants. Capacity is not among them, because a node may shrink below its assignments."""
     for node_id, node in state.nodes.items():
-        assert node.id == node_id, f"node {node.id} is kept under {node_id}"
+        assert node.id == node_id, f"node {node.id} is stored under {node_id}"
     assert len({node.name for node in state.nodes.values()}) == len(state.nodes), "two nodes share a name"
     live_names = Counter(job.name for job in state.jobs.values() if job.is_live)
     assert all(count == 1 for count in live_names.values()), f"live jobs share a name: {live_names}"
     for job_id, job in state.jobs.items():
-        assert job.id == job_id, f"job {job.id} is kept under {job_id}"
+        assert job.id == job_id, f"job {job.id} is stored under {job_id}"
         _check_job(job)
     held_by = {
         copy.node
@@ -823,7 +829,7 @@ def check(state: ClusterState) -> None:
         for replica in job.replicas
         for copy in (*replica.copies, *replica.lost)
     }
-    assert held_by <= state.nodes.keys(), f"assigned to nodes that are not there: {held_by - state.nodes.keys()}"
+    assert held_by <= state.nodes.keys(), f"assigned to unknown nodes: {held_by - state.nodes.keys()}"
     _check_devices(state.jobs)
     credentials.check_trust(state)
 
@@ -832,34 +838,38 @@ def _check_job(job: Job) -> None:
     wanted = job.wanted
     assert len(wanted) == job.spec.replicas, f"{job.id}: {len(wanted)} of {job.spec.replicas} replicas"
     assert job.name == job.spec.name, f"{job.id}: named {job.name} and {job.spec.name}"
-    assert (job.outcome is None) == (job.ended_at_utc is None), f"{job.id}: outcome without an end, or the reverse"
+    assert (job.outcome is None) == (job.ended_at_utc is None), f"{job.id}: outcome and end time must be set together"
     holds = any(replica.copies for replica in job.replicas)
     ended = all(replica.outcome is not None for replica in wanted)
     if job.outcome is not None:
         assert not holds, f"{job.id} has ended and holds an assignment"
-        assert ended, f"{job.id} has ended and a replica of it has not"
+        assert ended, f"{job.id} has ended before one of its replicas"
         assert job.stopping is not None, f"{job.id} ended without stopping"
     elif job.stopping is not None:
         assert holds, f"{job.id} is stopping, holds nothing and has not ended"
     else:
-        assert not ended, f"all replicas of {job.id} have ended and it goes on"
+        assert not ended, f"{job.id} is live, but all its replicas have ended"
     for index, replica in enumerate(job.replicas):
         where = f"{job.id}.{index}"
-        assert replica.index == index, f"{where} says it is {replica.index}"
+        assert replica.index == index, f"{where} has index {replica.index}"
         attempts = [copy.attempt for copy in (*replica.copies, *replica.lost)]
-        assert len(set(attempts)) == len(attempts), f"{where} has two copies of one attempt: {attempts}"
+        assert len(set(attempts)) == len(attempts), f"{where} has two instances of one attempt: {attempts}"
         if replica.retired:
-            assert replica.outcome is not None, f"{where} is scaled away, and has not ended"
-            assert replica.assignment is None, f"{where} is scaled away, and goes on"
+            assert replica.outcome is not None, f"{where} is retired, but has no outcome"
+            assert replica.assignment is None, f"{where} is retired, but still assigned"
         if replica.outcome is not None or job.stopping is not None:
-            assert all(other.withdrawn is not None for other in replica.others), f"{where}: another copy goes on"
+            assert all(other.withdrawn is not None for other in replica.others), (
+                f"{where}: another instance is not withdrawn"
+            )
         if job.spec.kind == "batch":
             going_on = sum(other.withdrawn is None for other in replica.others)
-            assert going_on <= 1, f"{where} runs {going_on} times beside its newest attempt, and nobody stops any"
+            assert going_on <= 1, f"{where} has {going_on} extra instances that are not withdrawn"
         assignment = replica.assignment
         if assignment is None:
             assert replica.outcome is not None or job.stopping is None, f"{where} waits while its job is stopping"
-            assert all(other.withdrawn is not None for other in replica.others), f"{where} waits, and has a copy"
+            assert all(other.withdrawn is not None for other in replica.others), (
+                f"{where} waits, but has a live instance"
+            )
             continue
         assert assignment.replica == ReplicaId(job.id, index), f"{where} has the assignment of {assignment.replica}"
         assert 1 <= assignment.attempt <= replica.attempts, f"{where}: attempt {assignment.attempt}"
@@ -869,13 +879,15 @@ def _check_job(job: Job) -> None:
         assert replica.outcome is None or assignment.recalled is None, f"{where} has ended and is recalled"
         if assignment.leaving and replica.outcome is None and job.stopping is None:
             is_moving = any(not other.leaving and other.withdrawn is None for other in replica.others)
-            assert is_moving or index in job.waiting_replicas(), f"{where} is to leave, and nobody looks for a place"
+            assert is_moving or index in job.waiting_replicas(), (
+                f"{where} is leaving, but has no replacement and is not queued"
+            )
         if job.stopping is not None and replica.outcome is None:
-            assert assignment.withdrawn is not None, f"{where} was not told to stop"
+            assert assignment.withdrawn is not None, f"{where} is not withdrawn"
 
 
 def _check_devices(jobs: Mapping[JobId, Job]) -> None:
-    """P3: shares of a device add up to one at most; so a whole one has one holder."""
+    """Assert P3: the shares of a device add up to at most one."""
     held: Counter[tuple[NodeId, str]] = Counter()
     for job in jobs.values():
         for replica in job.replicas:
@@ -884,4 +896,4 @@ def _check_devices(jobs: Mapping[JobId, Job]) -> None:
                     assert 0 < share.milli <= MILLI, f"{job.id}.{replica.index} holds {share.milli} of {share.uuid}"
                     held[copy.node, share.uuid] += share.milli
     for (node, uuid), milli in held.items():
-        assert milli <= MILLI, f"device {uuid} of {node} is held {milli} times a thousandth"
+        assert milli <= MILLI, f"device {uuid} of {node} is overcommitted: {milli} milli"

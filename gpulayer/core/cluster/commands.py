@@ -1,6 +1,7 @@
-"""The log's vocabulary: what can be agreed. Each is wire format: a new meaning is a new command, never a changed one.
+"""Define the commands of the replicated log.
 
-Whoever proposes a command has looked at the state first; apply looks again, because the state may have moved on since.
+Commands are a wire format: new behaviour needs a new command, never a changed one. The proposer validates a command,
+and apply() validates it again, because the state may have changed in between.
 """
 
 from __future__ import annotations
@@ -32,9 +33,10 @@ class RaiseFeatureLevel(Struct, frozen=True, kw_only=True):
 
 
 class AdmitNode(Struct, frozen=True, kw_only=True):
-    """A node is known from here on; again for a node that is known: its name, address or capabilities changed.
+    """Register a node, or update its name, address or capabilities.
 
-    `only_if_known`: it is such a change, and refused where the node was removed meanwhile."""
+    With `only_if_known`, the command is an update, and is rejected if the node has been removed.
+    """
 
     node: NodeId
     name: str
@@ -44,21 +46,23 @@ class AdmitNode(Struct, frozen=True, kw_only=True):
 
 
 class FoundTrust(Struct, frozen=True, kw_only=True):
-    """Once, by the first voter: the cluster's CA and its first gossip key."""
+    """Store the cluster's CA and first gossip key. Proposed once, by the first voter."""
 
     authority: Authority
     key: GossipKey
 
 
 class JoinNode(Struct, frozen=True, kw_only=True):
-    """A host shows a join token and becomes a node; one use of the token is spent in the same entry.
+    """Admit a host that presents a join token, and spend one use of the token. Answered with the node's name.
 
-    Again for a node that is known: it is the same node (its certificate was lost, or has expired).
-    `keeps_known_ids`: a node that is known comes in with a token that was made for it alone, or by a use that it has
-    spent. Always said; in older logs, which do not say it, any token with uses left did.
-    `name_is_derived`: a name in use gets a suffix instead of a refusal. Answered by the name it has.
-    `key_digest`: of the public key that it wants certified. The same node with the same key may ask again with a token
-    that it has spent, and no further use is spent: an answer that was lost on its way costs nobody a new token."""
+    A known node joins again if its certificate was lost or has expired.
+
+    - `keeps_known_ids`: a known node needs a token created for it, or a use that it has already spent. Always set,
+      except in old logs, where any token with uses left was accepted.
+    - `name_is_derived`: add a suffix to a name that is in use, instead of rejecting it.
+    - `key_digest`: the digest of the public key to certify. A retry with the same node and key spends no further use,
+      so a lost response does not cost a token.
+    """
 
     node: NodeId
     name: str
@@ -72,14 +76,13 @@ class JoinNode(Struct, frozen=True, kw_only=True):
 
 
 class RemoveNode(Struct, frozen=True, kw_only=True):
-    """It left, or a person removed it: nothing of it is in the registry any more, and tokens made for it are void.
-    Refused while it has assignments."""
+    """Remove a node from the registry and revoke the tokens created for it. Rejected while it has assignments."""
 
     node: NodeId
 
 
 class CreateJoinToken(Struct, frozen=True, kw_only=True):
-    """`node`: a member that it lets in again, once, and nobody else; None: it is for new hosts."""
+    """Create a join token: for new hosts, or, if `node` is set, for a single rejoin of that member."""
 
     token: TokenId
     digest: str
@@ -89,25 +92,25 @@ class CreateJoinToken(Struct, frozen=True, kw_only=True):
 
 
 class InstallKey(Struct, frozen=True, kw_only=True):
-    """First step of a rotation: every node shall be able to open what this key seals; nobody seals with it yet."""
+    """Key rotation, step 1: distribute the new key. Nodes accept it, but do not encrypt with it yet."""
 
     key: GossipKey
 
 
 class UseKey(Struct, frozen=True, kw_only=True):
-    """Second step, once every live member has it: seal with it."""
+    """Key rotation, step 2: encrypt with the new key, once every live member has it."""
 
     key_id: int
 
 
 class RetireKey(Struct, frozen=True, kw_only=True):
-    """Last step: an old key opens nothing any more."""
+    """Key rotation, step 3: stop accepting the old key."""
 
     key_id: int
 
 
 class SubmitJob(Struct, frozen=True, kw_only=True):
-    """`name_is_derived`: a name in use gets a suffix instead of a refusal."""
+    """Create a job. With `name_is_derived`, a name that is in use gets a suffix instead of being rejected."""
 
     job: JobId
     spec: JobSpec
@@ -117,32 +120,35 @@ class SubmitJob(Struct, frozen=True, kw_only=True):
 
 
 class StopJob(Struct, frozen=True, kw_only=True):
-    """Cancel: every replica is stopped, the job ends `cancelled`."""
+    """Cancel a job: stop every replica, and end it as `cancelled`."""
 
     job: JobId
     reason: Reason
 
 
 class RestartReplicas(Struct, frozen=True, kw_only=True):
-    """New runs for these replicas, where they are. Does not count as a restart of the policy."""
+    """Restart these replicas in place. This does not count towards the restart limit."""
 
     job: JobId
     replicas: tuple[int, ...]
 
 
 class ScaleJob(Struct, frozen=True, kw_only=True):
-    """A service has so many replicas from here on. Of those that are too many what serves nobody goes first, then the
-    highest index. `not_ready`: which of those that are placed serve nobody, as whoever proposes it sees them."""
+    """Set a service's replica count. A scale-down removes replicas that are not serving first, then the highest
+    indexes.
+
+    `not_ready` lists the placed replicas that the proposer saw as not serving.
+    """
 
     job: JobId
     replicas: int
     not_ready: tuple[int, ...] = ()
     keeps_ranks: bool = False
-    """The highest index goes first, whatever it does: replicas that are one take their index for their rank."""
+    """Always remove the highest indexes, for replicas that use their index as their rank."""
 
 
 class StopReplica(Struct, frozen=True, kw_only=True):
-    """This one is stopped. `shrinks`: the service has one less from here on; else another one takes its place."""
+    """Stop one replica. It is replaced, unless `shrinks` reduces the replica count."""
 
     job: JobId
     replica: int
@@ -150,8 +156,10 @@ class StopReplica(Struct, frozen=True, kw_only=True):
 
 
 class UpdateJob(Struct, frozen=True, kw_only=True):
-    """A service has this specification from here on, as a new revision: what runs of an older one is replaced step by
-    step (ReplaceReplicas). `revision`: the one that whoever asks has seen; refused where there is a newer one."""
+    """Give a service a new revision, which ReplaceReplicas then rolls out.
+
+    `revision` is the one that the requester saw. The command is rejected if there is a newer one.
+    """
 
     job: JobId
     spec: JobSpec
@@ -159,16 +167,18 @@ class UpdateJob(Struct, frozen=True, kw_only=True):
     max_unavailable: int = 1
     min_healthy_seconds: float = 5.0
     back_to: int = 0
-    """The earlier revision that this one is again; 0: it is none of them."""
+    """The earlier revision that this one restores, or 0."""
     renews: bool = False
-    """Also what would run the same as before is replaced: a file that it reads has changed."""
+    """Also replace instances whose spec is unchanged, for example because a file that they read has changed."""
     scales: bool = False
-    """The number of replicas is changed, too; else it stays, whatever the specification says."""
+    """Also apply the spec's replica count, which is otherwise ignored."""
 
 
 class ReplaceReplicas(Struct, frozen=True, kw_only=True):
-    """It is the turn of these replicas of a service that is updated: another copy of each is placed, of the newest
-    revision, and takes over when it is ready. `stops_first`: there is no room for two, so the old ones end before."""
+    """Place instances of the latest revision for these replicas. Each takes over once it is ready.
+
+    With `stops_first`, there is no room for both, so the old instances stop first.
+    """
 
     job: JobId
     revision: int
@@ -177,7 +187,7 @@ class ReplaceReplicas(Struct, frozen=True, kw_only=True):
 
 
 class EndRollout(Struct, frozen=True, kw_only=True):
-    """Every replica is of this revision. Or it has `failed`, and the service goes back to the revision before it."""
+    """Complete the rollout of a revision, or roll it back if `failed` is set."""
 
     job: JobId
     revision: int
@@ -185,7 +195,7 @@ class EndRollout(Struct, frozen=True, kw_only=True):
 
 
 class Placement(Struct, frozen=True, kw_only=True):
-    """One choice of a plan."""
+    """One placement in a plan."""
 
     job: JobId
     revision: int
@@ -194,34 +204,35 @@ class Placement(Struct, frozen=True, kw_only=True):
     node: NodeId
     devices: tuple[DeviceShare, ...] = ()
     weighed: str = ""
-    """The score, and the next best nodes; as placement/score.py writes it."""
+    """The score and runner-up nodes, encoded by placement/score.py."""
 
 
 class Closed(Struct, frozen=True, kw_only=True):
-    """Nodes on which nothing could be placed for the same reason, as the leader saw them."""
+    """Nodes that the leader considered unschedulable for the same reason."""
 
     why: str
     nodes: tuple[NodeId, ...]
 
 
 class CommitPlan(Struct, frozen=True, kw_only=True):
-    """A plan made from the state at `based_on`; apply checks each placement again and drops what no longer holds.
-    `together`: of these jobs all of them are dropped if one is.
+    """Commit a plan made from the state at `based_on`. apply() drops the placements that are no longer valid.
 
-    The rest is for whoever makes the plan again from the log (core/leader/plan_check.py)."""
+    A job in `together` loses all its placements if it loses one. The remaining fields let other nodes reproduce the
+    plan (core/leader/plan_check.py).
+    """
 
     based_on: int
     placements: tuple[Placement, ...]
     together: tuple[JobId, ...] = ()
     closed: tuple[Closed, ...] = ()
     inputs: str = ""
-    """Digest of what was free and what waited; empty: nobody shall compare."""
+    """A digest of the free capacity and the queue. If empty, the plan is not checked."""
     rules: int = 0
-    """Which planner it was: another one may plan otherwise."""
+    """The planner version. Plans of other versions may differ."""
 
 
 class ReplicaEnded(Struct, frozen=True, kw_only=True):
-    """A node reports that an attempt ended for good. `released`: no process is left and its devices are clear."""
+    """Report an attempt's final outcome. `released` means that no process is left and its devices are clear."""
 
     job: JobId
     replica: int
@@ -229,11 +240,11 @@ class ReplicaEnded(Struct, frozen=True, kw_only=True):
     outcome: Outcome
     released: bool
     start_failed: bool = False
-    """Nothing of it was executed, by the fault of the host: that counts against the node."""
+    """A host fault prevented the start, which counts against the node."""
 
 
 class ReplicaReleased(Struct, frozen=True, kw_only=True):
-    """The rest of a ReplicaEnded that was not released yet."""
+    """Report the release of an attempt whose ReplicaEnded had `released` false."""
 
     job: JobId
     replica: int
@@ -241,10 +252,11 @@ class ReplicaReleased(Struct, frozen=True, kw_only=True):
 
 
 class ReplicaRefused(Struct, frozen=True, kw_only=True):
-    """A node cannot carry out an order, and has executed nothing of the attempt's newest run: the replica waits again.
+    """Report that a node cannot run an assignment and has not executed its latest run. The replica is requeued.
 
-    `observed`: the devices that were in the way, as the node sees them now. They are part of the same entry, so that
-    no plan between the two can choose them again."""
+    `observed` is the node's view of the unusable devices. It is in the same entry, so that no plan can choose them
+    again.
+    """
 
     job: JobId
     replica: int
@@ -254,8 +266,10 @@ class ReplicaRefused(Struct, frozen=True, kw_only=True):
 
 
 class WithdrawUnaccepted(Struct, frozen=True, kw_only=True):
-    """A node has said nothing of an order for too long. It shall not begin with it any more: if it has not, it refuses
-    it (ReplicaRefused) and the replica waits again; if it has, it says so (ReplicaAccepted) and goes on."""
+    """Recall an assignment that its node has not acknowledged in time.
+
+    The node answers with ReplicaRefused if it has not started the attempt, and with ReplicaAccepted if it has.
+    """
 
     job: JobId
     replica: int
@@ -264,7 +278,7 @@ class WithdrawUnaccepted(Struct, frozen=True, kw_only=True):
 
 
 class ReplicaAccepted(Struct, frozen=True, kw_only=True):
-    """The node has begun with the attempt: a WithdrawUnaccepted of it is void."""
+    """Report that the node had started the attempt, which cancels a WithdrawUnaccepted."""
 
     job: JobId
     replica: int
@@ -272,10 +286,11 @@ class ReplicaAccepted(Struct, frozen=True, kw_only=True):
 
 
 class MarkLost(Struct, frozen=True, kw_only=True):
-    """These attempts are given up with their node, and what they were is placed again as far as its job allows.
+    """Declare these attempts lost with their node, and reschedule the replicas that have retries left.
 
-    `generation`: the node's after this entry. The first loss since the node last said what it has raises it, further
-    ones are of the same: so what was decided before the node came back changes nothing after it."""
+    `generation` is the node's generation after this entry. Only the first loss since the last Reconcile increases it.
+    It fences decisions that were made before the node returned.
+    """
 
     node: NodeId
     generation: int
@@ -284,8 +299,8 @@ class MarkLost(Struct, frozen=True, kw_only=True):
 
 
 class Reconcile(Struct, frozen=True, kw_only=True):
-    """A node that was given up is back, and has said which attempts run there or have an end to tell. From here on it
-    has orders again, and something may be placed on it."""
+    """Readmit a lost node, which reported the attempts that are running or have an outcome. It gets assignments
+    again."""
 
     node: NodeId
     generation: int
@@ -293,7 +308,7 @@ class Reconcile(Struct, frozen=True, kw_only=True):
 
 
 class KeepCopy(Struct, frozen=True, kw_only=True):
-    """Of several copies of a replica this one is ready: it is the replica from here on, and the others are stopped."""
+    """Make this ready instance the replica's primary one, and stop the others."""
 
     job: JobId
     replica: int
@@ -301,36 +316,39 @@ class KeepCopy(Struct, frozen=True, kw_only=True):
 
 
 class CordonNode(Struct, frozen=True, kw_only=True):
-    """Nothing new is placed on it; what is there stays."""
+    """Stop placing replicas on a node. Running replicas stay."""
 
     node: NodeId
 
 
 class DrainNode(Struct, frozen=True, kw_only=True):
-    """Nothing new is placed on it, and its services are started elsewhere before they are stopped here. `by_utc`: what
-    is still there then is stopped (StopDrained); None: never, or when an earlier drain has said."""
+    """Cordon a node, and start its services elsewhere before stopping them there.
+
+    Whatever remains at `by_utc` is stopped (StopDrained). None keeps an earlier drain's deadline, if there is one.
+    """
 
     node: NodeId
     by_utc: float | None = None
 
 
 class StopDrained(Struct, frozen=True, kw_only=True):
-    """The time that a drain had is over: what is there is stopped, and waits for another place. `by_utc`: that
-    time; refused where the drain has another one by now. Older logs do not say it."""
+    """Stop and requeue the replicas that remain at a drain's deadline.
+
+    Rejected if the deadline is no longer `by_utc`. Old logs do not have that field.
+    """
 
     node: NodeId
     by_utc: float | None = None
 
 
 class UncordonNode(Struct, frozen=True, kw_only=True):
-    """It is a node like any other again; what had not moved yet stays."""
+    """End a cordon or drain. Replicas that have not moved yet stay."""
 
     node: NodeId
 
 
 class BlockNode(Struct, frozen=True, kw_only=True):
-    """Nothing new is placed on it, or on one GPU of it, before that time; what is there stays. Again: the newer one
-    holds."""
+    """Block a node or one GPU from new placements until `until_utc`. Replaces an earlier block of the same target."""
 
     node: NodeId
     gpu: str = ""
@@ -339,15 +357,17 @@ class BlockNode(Struct, frozen=True, kw_only=True):
 
 
 class UnblockNode(Struct, frozen=True, kw_only=True):
-    """Of the whole node, and of all GPUs of it; or of one GPU."""
+    """Lift the block of one GPU or, without `gpu`, of the node and all its GPUs."""
 
     node: NodeId
     gpu: str = ""
 
 
 class DeviceFailed(Struct, frozen=True, kw_only=True):
-    """A GPU that this attempt holds has failed: a service is started elsewhere, a batch is lost as with its node.
-    `reason` None: it is well again, and what has not moved stays."""
+    """Report that one of an attempt's GPUs has failed: a service moves, and a batch is lost.
+
+    If `reason` is None, the GPU has recovered, and an instance that has not moved yet stays.
+    """
 
     job: JobId
     replica: int
@@ -356,18 +376,20 @@ class DeviceFailed(Struct, frozen=True, kw_only=True):
 
 
 class EndBlocks(Struct, frozen=True, kw_only=True):
-    """Those whose time is over when this is agreed."""
+    """End the blocks that have expired when this entry commits."""
 
 
 class CountFailedStart(Struct, frozen=True, kw_only=True):
-    """An attempt of a service is not ready, and that is not the job's fault: its host says so (CAUSES_OF_THE_HOST), or
-    the same revision is ready on another node (`ready_on`). Counts once against its node."""
+    """Count a service's failed start against its node, once per attempt.
+
+    Either the host was at fault (CAUSES_OF_THE_HOST), or the same revision is ready on the node `ready_on`.
+    """
 
     job: JobId
     replica: int
     attempt: int
     reason: str
-    """The code."""
+    """The reason code."""
     ready_on: NodeId | None = None
 
 
@@ -388,7 +410,8 @@ class MoveReplica(Struct, frozen=True, kw_only=True):
 
 
 class ForgetJobs(Struct, frozen=True, kw_only=True):
-    """Ended jobs, old idempotency answers, expired join tokens and lost nodes that are past their keeping time."""
+    """Garbage-collect ended jobs, idempotency results, expired join tokens and lost nodes after their retention
+    period."""
 
     jobs: tuple[JobId, ...] = ()
     answers: tuple[str, ...] = ()
@@ -397,6 +420,8 @@ class ForgetJobs(Struct, frozen=True, kw_only=True):
 
 
 class CreateToken(Struct, frozen=True, kw_only=True):
+    """Create an API token. Only its digest is stored."""
+
     token: TokenId
     role: Role
     digest: str
@@ -404,6 +429,8 @@ class CreateToken(Struct, frozen=True, kw_only=True):
 
 
 class RevokeToken(Struct, frozen=True, kw_only=True):
+    """Revoke an API token or a join token."""
+
     token: TokenId
 
 
@@ -453,7 +480,7 @@ Command: TypeAlias = (
 
 
 class LogEntry(Struct, frozen=True, kw_only=True):
-    """What is stored per index. `at_utc` is cluster time, stamped by the leader."""
+    """A command at its log position. `at_utc` is cluster time, stamped by the leader."""
 
     index: int
     term: int

@@ -1,6 +1,6 @@
-"""Who is let in, and what keeps others out: the cluster's authority, its gossip keys and their rotation, its tokens.
+"""Apply commands for the cluster's CA, gossip key rotation, API tokens and join tokens.
 
-A secret never stands in an event or in a refusal: ids, roles and numbers do.
+Events and rejections never contain a secret, only ids, roles and counts.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def key_id(secret: bytes) -> int:
 
 
 def shown_key(id: int) -> str:
-    """As people are told of a key: `1a2b3c4d`."""
+    """Format a key id for display: `1a2b3c4d`."""
     return f"{id:08x}"
 
 
@@ -43,16 +43,16 @@ def shown_key(id: int) -> str:
 
 def found_trust(state: ClusterState, command: FoundTrust) -> Applied:
     if state.authority is not None:
-        return rejected(state, "refused", "this cluster has its certificate authority already")
+        return rejected(state, "refused", "the cluster already has a certificate authority")
     if not command.authority.certificate_pem or not command.authority.private_key_pem:
         return rejected(state, "invalid_request", "a certificate authority needs a certificate and its key")
-    wrong = _wrong_with(command.key)
+    wrong = _key_problem(command.key)
     if wrong:
         return rejected(state, "invalid_request", wrong)
     key = replace(command.key, installed_at_utc=state.time_utc)
     ring = KeyRing(version=1, keys=(key,), changed_at_utc=state.time_utc)
     founded = replace(state, authority=command.authority, key_ring=ring)
-    text = f"the cluster has a certificate authority; gossip is sealed with key {shown_key(key.id)}"
+    text = f"certificate authority created; gossip is encrypted with key {shown_key(key.id)}"
     event = event_of(founded, "trust.founded", text, data=(("key", shown_key(key.id)),))
     return Applied(state=founded, result=Accepted(), events=(event,))
 
@@ -60,25 +60,30 @@ def found_trust(state: ClusterState, command: FoundTrust) -> Applied:
 def install_key(state: ClusterState, command: InstallKey) -> Applied:
     ring = state.key_ring
     if state.authority is None:
-        return rejected(state, "refused", "this cluster has no gossip key to be replaced", "start its daemon again")
+        return rejected(state, "refused", "the cluster has no gossip key to rotate", "restart the daemon")
     if ring.rotation:
-        step = "is being given to every node" if ring.rotation == "installing" else "is in use, the old one opens still"
+        step = (
+            "is being distributed" if ring.rotation == "installing" else "is active, and the old key is still accepted"
+        )
         newest = ring.keys[-1 if ring.rotation == "installing" else 0]
         return rejected(
             state,
             "refused",
-            f"a rotation goes on since {format_duration(max(0.0, state.time_utc - ring.changed_at_utc))}: "
-            f"key {shown_key(newest.id)} {step}",
-            "gpulayer cluster status tells how far it is",
+            "a key rotation has been in progress for "
+            f"{format_duration(max(0.0, state.time_utc - ring.changed_at_utc))}: key {shown_key(newest.id)} "
+            f"{step}",
+            "check its progress with gpulayer cluster status",
         )
-    wrong = _wrong_with(command.key)
+    wrong = _key_problem(command.key)
     if wrong:
         return rejected(state, "invalid_request", wrong)
     if any(key.id == command.key.id for key in ring.keys):
-        return rejected(state, "refused", f"key {shown_key(command.key.id)} is in the ring already", "make another one")
+        return rejected(
+            state, "refused", f"key {shown_key(command.key.id)} is already in the key ring", "generate another key"
+        )
     key = replace(command.key, installed_at_utc=state.time_utc)
-    text = f"gossip key {shown_key(key.id)} is given to every node; it is used once all that are alive have it"
-    return _turned(state, (*ring.keys, key), "installing", "key.installed", text, key.id)
+    text = f"distributing gossip key {shown_key(key.id)}; it becomes active once every live node has it"
+    return _rotated(state, (*ring.keys, key), "installing", "key.installed", text, key.id)
 
 
 def use_key(state: ClusterState, command: UseKey) -> Applied:
@@ -86,9 +91,9 @@ def use_key(state: ClusterState, command: UseKey) -> Applied:
     if ring.keys and ring.keys[0].id == command.key_id:
         return Applied(state=state, result=Accepted())
     if ring.rotation != "installing" or ring.keys[-1].id != command.key_id:
-        return rejected(state, "refused", f"key {shown_key(command.key_id)} was not installed", "install it first")
-    text = f"gossip is sealed with key {shown_key(command.key_id)}; the old one opens still"
-    return _turned(state, (ring.keys[-1], *ring.keys[:-1]), "using", "key.used", text, command.key_id)
+        return rejected(state, "refused", f"key {shown_key(command.key_id)} is not installed", "install it first")
+    text = f"gossip key {shown_key(command.key_id)} is active; the old key is still accepted"
+    return _rotated(state, (ring.keys[-1], *ring.keys[:-1]), "using", "key.used", text, command.key_id)
 
 
 def retire_key(state: ClusterState, command: RetireKey) -> Applied:
@@ -100,15 +105,15 @@ def retire_key(state: ClusterState, command: RetireKey) -> Applied:
             state,
             "refused",
             f"key {shown_key(command.key_id)} cannot be retired: "
-            + ("it is the one in use" if ring.keys[0].id == command.key_id else "it is not in use yet"),
-            "use another key first",
+            + ("it is the active key" if ring.keys[0].id == command.key_id else "it is still being distributed"),
+            "activate another key first",
         )
     left = tuple(key for key in ring.keys if key.id != command.key_id)
-    text = f"gossip key {shown_key(command.key_id)} opens nothing any more"
-    return _turned(state, left, "using" if len(left) > 1 else "", "key.retired", text, command.key_id)
+    text = f"gossip key {shown_key(command.key_id)} retired"
+    return _rotated(state, left, "using" if len(left) > 1 else "", "key.retired", text, command.key_id)
 
 
-def _turned(
+def _rotated(
     state: ClusterState, keys: tuple[GossipKey, ...], rotation: Rotation, kind: str, text: str, key: int
 ) -> Applied:
     ring = replace(
@@ -123,11 +128,11 @@ def _turned(
     return Applied(state=turned, result=Accepted(), events=(event,))
 
 
-def _wrong_with(key: GossipKey) -> str:
+def _key_problem(key: GossipKey) -> str:
     if len(key.secret) != KEY_BYTES:
-        return f"a gossip key has {KEY_BYTES} bytes, not {len(key.secret)}"
+        return f"a gossip key must have {KEY_BYTES} bytes, not {len(key.secret)}"
     if key.id != key_id(key.secret):
-        return f"key {shown_key(key.id)} is not the id that its secret gives"
+        return f"key id {shown_key(key.id)} does not match its secret"
     return ""
 
 
@@ -136,8 +141,8 @@ def _wrong_with(key: GossipKey) -> str:
 
 def create_token(state: ClusterState, command: CreateToken) -> Applied:
     if command.role not in ROLES:
-        return rejected(state, "invalid_request", f"role {command.role!r} is unknown", "use " + ", ".join(ROLES))
-    wrong = _wrong_with_token(state, command.token, command.digest)
+        return rejected(state, "invalid_request", f"unknown role {command.role!r}", "use " + ", ".join(ROLES))
+    wrong = _reject_invalid_token(state, command.token, command.digest)
     if wrong is not None:
         return wrong
     token = Token(
@@ -156,34 +161,34 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
 def create_join_token(state: ClusterState, command: CreateJoinToken) -> Applied:
     if state.authority is None:
         return rejected(
-            state, "refused", "this cluster has no certificate authority, so nobody can join", "start its daemon again"
+            state, "refused", "the cluster has no certificate authority, so no node can join", "restart the daemon"
         )
     if not 1 <= command.uses <= JOIN_USES_MAX:
         return rejected(
             state,
             "invalid_request",
-            f"{command.uses} uses are not between 1 and {JOIN_USES_MAX}",
-            "--uses says how many",
+            f"a join token must have 1 to {JOIN_USES_MAX} uses, not {command.uses}",
+            "set --uses within that range",
         )
     node = state.nodes.get(command.node) if command.node is not None else None
     if command.node is not None and node is None:
-        return rejected(state, "not_found", f"there is no node {command.node}", "see gpulayer node list")
+        return rejected(state, "not_found", f"node {command.node} not found", "see gpulayer node list")
     if node is not None and command.uses != 1:
         return rejected(
             state,
             "invalid_request",
-            f"a join token for one node has one use, not {command.uses}",
-            "leave out --uses; without --node it is for new hosts, as many as it has uses",
+            f"a join token for one node must have one use, not {command.uses}",
+            "omit --uses, or omit --node to create a token for several new hosts",
         )
     lasts = command.expires_at_utc - state.time_utc
     if not (math.isfinite(lasts) and 0 < lasts <= JOIN_SECONDS_MAX):
         return rejected(
             state,
             "invalid_request",
-            "a join token is good for some time, and for 30 days at most",
-            "say for how long, as in --for 1h",
+            "a join token's lifetime must be positive and at most 30 days",
+            "set a lifetime such as --for 1h",
         )
-    wrong = _wrong_with_token(state, command.token, command.digest)
+    wrong = _reject_invalid_token(state, command.token, command.digest)
     if wrong is not None:
         return wrong
     token = JoinToken(
@@ -195,8 +200,8 @@ def create_join_token(state: ClusterState, command: CreateJoinToken) -> Applied:
         node=command.node,
     )
     created = replace(state, join_tokens={**state.join_tokens, token.id: token})
-    whom = counted(token.uses_left, "host") + " in" if node is None else f"node {node.name} in again"
-    text = f"join token {token.id} created: lets {whom} within {format_duration(lasts)}"
+    whom = counted(token.uses_left, "host") if node is None else f"node {node.name} to rejoin"
+    text = f"join token {token.id} created for {whom}, valid for {format_duration(lasts)}"
     event = event_of(created, "join_token.created", text, node=node.name if node is not None else "")
     return Applied(state=created, result=Accepted(), events=(event,))
 
@@ -210,24 +215,24 @@ def revoke_token(state: ClusterState, command: RevokeToken) -> Applied:
     if command.token in state.join_tokens:
         join_tokens = {id: token for id, token in state.join_tokens.items() if id != command.token}
         revoked = replace(state, join_tokens=join_tokens)
-        event = event_of(revoked, "join_token.revoked", f"join token {command.token} revoked: it lets nobody in")
+        event = event_of(revoked, "join_token.revoked", f"join token {command.token} revoked")
         return Applied(state=revoked, result=Accepted(), events=(event,))
-    return rejected(state, "not_found", f"there is no token {command.token}", "see gpulayer token list")
+    return rejected(state, "not_found", f"token {command.token} not found", "see gpulayer token list")
 
 
-def _wrong_with_token(state: ClusterState, id: TokenId, digest: str) -> Applied | None:
+def _reject_invalid_token(state: ClusterState, id: TokenId, digest: str) -> Applied | None:
     if not id or not digest:
         return rejected(state, "invalid_request", "a token needs an id and a digest")
     if id in state.tokens or id in state.join_tokens:
-        return rejected(state, "refused", f"token id {id} is in use", "create it again")
+        return rejected(state, "refused", f"token id {id} is already in use", "create the token again")
     return None
 
 
-# --- what must hold -------------------------------------------------------------------------------------------------
+# --- invariants -----------------------------------------------------------------------------------------------------
 
 
 def check_trust(state: ClusterState) -> None:
-    """Asserts what every state must hold of keys and tokens."""
+    """Assert the invariants of keys and tokens."""
     ring = state.key_ring
     assert (state.authority is None) == (not ring.keys), "an authority without a gossip key, or the reverse"
     assert (ring.version > 0) == bool(ring.keys), f"key ring version {ring.version} with {len(ring.keys)} keys"
@@ -237,9 +242,9 @@ def check_trust(state: ClusterState) -> None:
     assert len(ids) <= 2, f"{len(ids)} keys in the ring"
     assert not state.tokens.keys() & state.join_tokens.keys(), "a token id is used for both kinds"
     for id, token in state.join_tokens.items():
-        assert token.id == id, f"join token {token.id} is kept under {id}"
+        assert token.id == id, f"join token {token.id} is stored under {id}"
         assert token.uses_left >= 0, f"join token {id} has {token.uses_left} uses left"
-        assert token.node is None or token.node in state.nodes, f"join token {id} is for {token.node}, which is no node"
-        assert token.node is None or token.uses_left <= 1, f"join token {id} lets a node in {token.uses_left} times"
+        assert token.node is None or token.node in state.nodes, f"join token {id} is for unknown node {token.node}"
+        assert token.node is None or token.uses_left <= 1, f"join token {id} for one node has {token.uses_left} uses"
         named = [use for use in token.spent if use[1]]
         assert len(set(named)) == len(named), f"join token {id} was spent twice by one node for one key"

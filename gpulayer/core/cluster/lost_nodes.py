@@ -1,8 +1,7 @@
-"""Nodes that are given up with their work, and that come back with it: what becomes of each replica, and of its copies.
+"""Apply the loss of a node, and reconcile its replicas when it returns.
 
-Decides neither when a node is lost (core/leader/node_loss.py) nor where what was lost runs next (placement). A copy
-that was lost is remembered, for it may run on where nobody sees it; when its node is back it is one of several, and the
-first of them that is ready stays.
+core/leader/node_loss.py decides when a node is lost. A lost instance is remembered, because it may still be running
+behind a partition. When its node returns, it competes with its replacement, and the first one that is ready stays.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ from gpulayer.core.cluster.eviction import is_leaving
 from gpulayer.core.cluster.termination import (
     by_policy,
     finish,
-    led_by,
     stopped,
     with_job,
     with_others_stopped,
+    with_primary,
     with_replica,
     without_copy,
 )
@@ -30,25 +29,25 @@ from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, Outcome, Reason
 
-# A replica that was lost more often than this is not looked for on all the nodes that it was on.
+# Only a replica's most recent lost instances are remembered.
 LOST_COPIES_MAX = 10
 
 
-# --- lost -----------------------------------------------------------------------------------------------------------
+# --- loss -----------------------------------------------------------------------------------------------------------
 
 
 def mark_lost(state: ClusterState, command: MarkLost) -> Applied:
     node = state.nodes.get(command.node)
     if node is None:
-        return rejected(state, "not_found", f"there is no node {command.node}")
+        return rejected(state, "not_found", f"node {command.node} not found")
     is_first = node.lost_at_utc is None
     if command.generation != node.generation + is_first:
-        return rejected(state, "refused", f"node {node.name} has said since then what it has")
+        return rejected(state, "refused", f"node {node.name} has been reconciled in the meantime")
     events: tuple[Event, ...] = ()
     if is_first:
         gone = replace(node, generation=command.generation, lost_at_utc=state.time_utc)
         state = replace(state, nodes={**state.nodes, node.id: gone})
-        text = f"node {node.name} is given up: {command.reason.text}"
+        text = f"node {node.name} declared lost: {command.reason.text}"
         events = (event_of(state, "node.lost", text, node=node.name, data=(("id", node.id),)),)
     for job_id, attempts in _by_job(command.attempts).items():
         job = state.jobs.get(job_id)
@@ -67,8 +66,10 @@ def _by_job(attempts: Collection[AttemptId]) -> dict[JobId, set[AttemptId]]:
 
 
 def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], reason: Reason) -> Applied:
-    """One job without what it had there. What waits again is as many as its retries allow; a service that is placed
-    again as one has them as one."""
+    """Remove a job's lost instances, and requeue the replicas that have retries left.
+
+    Replicas that start together share one retry count.
+    """
     now_utc, is_service = state.time_utc, job.spec.kind == "service"
     job = replace(job, replicas=tuple(replace(replica, losses=replica.losses_at(now_utc)) for replica in job.replicas))
     most_losses = max(replica.losses for replica in job.replicas)
@@ -82,17 +83,17 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
             was_own = copy is replica.assignment
             replica = without_copy(replica, copy.attempt)
             replica = replace(replica, losses=most_losses) if job.starts_together else _remembered(replica, copy)
-            told = f"{node.name} is lost with replica {replica.index} of {job.name}"
+            told = f"{job.name}.{replica.index} lost with node {node.name}"
             if was_own and replica.assignment is None and replica.outcome is None:
                 outcome = _outcome_of_loss(job, replica, copy, reason)
                 if outcome is None:
                     replica = replace(replica, losses=replica.losses + 1, lost_at_utc=now_utc if is_service else 0.0)
                     is_moved = True
-                    told += ", which is placed again"
+                    told += "; rescheduling"
                 else:
                     replica = replace(replica, outcome=outcome)
                     ended.append((replica.index, outcome))
-                    told += f", which ends: {outcome.result}"
+                    told += f"; ended ({outcome.result})"
             events += (
                 event_of(
                     state,
@@ -106,7 +107,9 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
             )
         job = with_replica(job, replica)
     if is_moved and job.starts_together and job.stopping is None:
-        job = _placed_again_as_one(job, Reason(code="moved", text=f"all of {job.name} is placed again: {reason.text}"))
+        job = _placed_again_as_one(
+            job, Reason(code="moved", text=f"rescheduling all replicas of {job.name}: {reason.text}")
+        )
     for index, outcome in ended:
         job, more = by_policy(state, job, index, outcome)
         events += more
@@ -114,26 +117,28 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
 
 
 def _remembered(replica: Replica, copy: Assignment) -> Replica:
-    """What was told to stop is wanted by nobody, wherever it is."""
+    """Record a lost instance, unless it was being stopped anyway."""
     if copy.withdrawn is not None or replica.outcome is not None:
         return replica
     return replace(replica, lost=(*replica.lost, copy)[-LOST_COPIES_MAX:])
 
 
 def _outcome_of_loss(job: Job, replica: Replica, copy: Assignment, reason: Reason) -> Outcome | None:
-    """None: it is placed again."""
+    """Return the outcome of a lost replica, or None if it is rescheduled."""
     if copy.withdrawn is not None:
         return Outcome(result="cancelled", reason=copy.withdrawn)
     most = job.spec.retry_max_attempts
     if replica.losses < most:
         return None
-    text = f"{reason.text}; it is placed again {counted(most, 'time')} at most" if most else reason.text
+    text = f"{reason.text}; no retries left (--retry-max-attempts {most})" if most else reason.text
     return Outcome(result="lost", reason=replace(reason, text=text))
 
 
 def _placed_again_as_one(job: Job, why: Reason) -> Job:
-    """Its other replicas are stopped where they are, and wait as well; so is what comes back with the node, for its
-    others are gone. The loss counts once for each."""
+    """Stop and requeue all replicas of a job that starts together, counting one loss for each.
+
+    An instance that returns with its node is stopped too, because its peers are gone.
+    """
     losses = max(replica.losses for replica in job.replicas)
     lost_at_utc = max(replica.lost_at_utc for replica in job.replicas)
     replicas = []
@@ -145,15 +150,15 @@ def _placed_again_as_one(job: Job, why: Reason) -> Job:
     return replace(job, replicas=tuple(replicas))
 
 
-# --- back -----------------------------------------------------------------------------------------------------------
+# --- return ---------------------------------------------------------------------------------------------------------
 
 
 def reconcile(state: ClusterState, command: Reconcile) -> Applied:
     node = state.nodes.get(command.node)
     if node is None:
-        return rejected(state, "not_found", f"there is no node {command.node}")
+        return rejected(state, "not_found", f"node {command.node} not found")
     if node.lost_at_utc is None or command.generation != node.generation:
-        return rejected(state, "refused", f"node {node.name} is not asked what it has")
+        return rejected(state, "refused", f"node {node.name} is not awaiting reconciliation")
     state = replace(state, nodes={**state.nodes, node.id: replace(node, lost_at_utc=None)})
     found = frozenset(command.found)
     events: tuple[Event, ...] = ()
@@ -170,7 +175,7 @@ def reconcile(state: ClusterState, command: Reconcile) -> Applied:
                     back += 1
                     kept = _with_returned(job, kept, copy)
                     if kept.assignment is copy:
-                        text = f"replica {replica.index} of {job.name} runs on {node.name} still, and stays there"
+                        text = f"{job.name}.{replica.index} is still running on {node.name}, and stays there"
                         events += (
                             event_of(
                                 state, "replica.returned", text, job=job.id, replica=replica.index, node=node.name
@@ -185,24 +190,31 @@ def reconcile(state: ClusterState, command: Reconcile) -> Applied:
 
 
 def _with_returned(job: Job, replica: Replica, copy: Assignment) -> Replica:
-    """A service has two copies until one of them is ready (KeepCopy); one that may not run twice keeps the newer. Of a
-    batch the newer attempt is asked back: what has begun there goes on, for else its work would be done twice. One that
-    was lost more than once has one older attempt for the case that it has not."""
+    """Merge a returned instance into its replica.
+
+    A service keeps both instances until one is ready (KeepCopy), or only the newer one if it must not run twice. For a
+    batch, the newer attempt is recalled and continues only if it has started, so that no work is done twice. At most
+    one older attempt is kept as the fallback.
+    """
     if replica.outcome is not None or job.stopping is not None:
-        why = job.stopping.reason if job.stopping is not None else Reason(code="replica_ended", text="it has ended")
+        why = (
+            job.stopping.reason
+            if job.stopping is not None
+            else Reason(code="replica_ended", text="the replica has ended")
+        )
         return replace(replica, others=(*replica.others, stopped(copy, why)))
     own = replica.assignment
     if job.spec.kind == "service" and job.spec.runs_alone and (replica.copies or copy.leaving):
-        why = Reason(code="moved", text="it runs elsewhere from here on, and may not run twice at a time")
+        why = Reason(code="moved", text="rescheduled elsewhere, and only one instance may run at a time")
         return replace(replica, others=(*replica.others, stopped(replace(copy, leaving=False), why)))
     if own is None:
-        return led_by(replica, copy)
+        return with_primary(replica, copy)
     back = next((other for other in replica.others if other.withdrawn is None), None)
     if job.spec.kind == "batch" and back is not None:
-        why = Reason(code="moved", text=f"attempt {back.attempt} of it runs still as well, and was back before")
+        why = Reason(code="moved", text=f"attempt {back.attempt} is also still running, and returned first")
         return replace(replica, others=(*replica.others, stopped(copy, why)))
     if job.spec.kind == "batch" and own.recalled is None:
-        asked = Reason(code="moved", text=f"attempt {copy.attempt} of it runs still, on a node that is back")
+        asked = Reason(code="moved", text=f"attempt {copy.attempt} is still running on a node that has returned")
         replica = replace(replica, assignment=replace(own, recalled=asked))
     return replace(replica, others=(*replica.others, copy))
 
@@ -210,21 +222,21 @@ def _with_returned(job: Job, replica: Replica, copy: Assignment) -> Replica:
 def keep_copy(state: ClusterState, command: KeepCopy) -> Applied:
     job = state.jobs.get(command.job)
     if job is None or not job.is_live or not 0 <= command.replica < len(job.replicas):
-        return rejected(state, "not_found", f"there is no replica {command.replica} of {command.job}")
+        return rejected(state, "not_found", f"replica {command.job}.{command.replica} not found")
     replica = job.replicas[command.replica]
     copy = replica.copy(command.attempt)
     if copy is None or copy.withdrawn is not None or replica.outcome is not None or job.stopping is not None:
-        return rejected(state, "refused", f"attempt {command.attempt} of {job.name}.{command.replica} is to stop")
+        return rejected(state, "refused", f"attempt {command.attempt} of {job.name}.{command.replica} is being stopped")
     node = state.nodes[copy.node].name
-    why = Reason(code="replaced", text=f"replica {replica.index} of {job.name} is ready on {node}")
+    why = Reason(code="replaced", text=f"{job.name}.{replica.index} is ready on {node}")
     own = replica.assignment
     if own is not None and own is not copy:
         replica = replace(replica, others=(*replica.others, own))
-    replica = with_others_stopped(led_by(replica, copy), why)
+    replica = with_others_stopped(with_primary(replica, copy), why)
     event = event_of(
         state,
         "replica.kept",
-        f"replica {replica.index} of {job.name} is the one on {node} from here on; what else runs of it ends",
+        f"{job.name}.{replica.index}: switched to the instance on {node}; stopping the others",
         job=job.id,
         replica=replica.index,
         node=node,

@@ -1,8 +1,8 @@
-"""What people do with a node: nothing new on it (cordon), nothing at all (drain), and back (uncordon).
+"""Apply cordon, drain and uncordon.
 
-A drained service has a copy elsewhere before it is stopped: its assignment is `leaving`, plans find a place for it, and
-when the new copy is ready it is the one (KeepCopy). One that may not run twice at a time is stopped first. A batch runs
-to its end, or to the deadline. None of it counts as a loss.
+A drain marks service instances as `leaving`, so each keeps running until its replacement is ready (KeepCopy). One that
+must not run twice is stopped first. A batch runs to completion or to the drain's deadline. None of this counts as a
+loss.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ def cordon(state: ClusterState, command: CordonNode) -> Applied:
     if CORDONED in node.marks:
         return Applied(state=state, result=Accepted(name=node.name))
     marked = replace(node, marks=tuple(sorted({*node.marks, CORDONED})))
-    return _marked(state, marked, "node.cordoned", f"nothing new is placed on node {node.name}")
+    return _marked(state, marked, "node.cordoned", f"node {node.name} cordoned: no new replicas are placed on it")
 
 
 def drain(state: ClusterState, command: DrainNode) -> Applied:
     node = state.nodes.get(command.node)
     if node is None:
         return _no_such_node(state, command.node)
-    # Whoever asks again, to see how far it is, takes no deadline away.
+    # Repeating a drain without a deadline, to check its progress, keeps the existing deadline.
     by_utc = command.by_utc if command.by_utc is not None else node.drained_by_utc
     marked = replace(node, marks=tuple(sorted({*node.marks, DRAINING})), drained_by_utc=by_utc)
     if marked == node:
         return Applied(state=state, result=Accepted(name=node.name))
     until = ""
     if command.by_utc is not None:
-        until = f"; what is still there in {format_duration(max(0.0, command.by_utc - state.time_utc))} is stopped"
+        until = f"; remaining replicas are stopped in {format_duration(max(0.0, command.by_utc - state.time_utc))}"
     return _marked(state, marked, "node.draining", f"node {node.name} is draining{until}")
 
 
@@ -55,22 +55,22 @@ def stop_drained(state: ClusterState, command: StopDrained) -> Applied:
     if node is None:
         return _no_such_node(state, command.node)
     if DRAINING not in node.marks:
-        return rejected(state, "refused", f"node {node.name} is not drained")
+        return rejected(state, "refused", f"node {node.name} is not draining")
     if command.by_utc not in (None, node.drained_by_utc):
-        return rejected(state, "refused", f"the drain of node {node.name} has another deadline now")
-    going_on = _going_on(state, (node.id,))
-    why = Reason(code="node_drained", text=f"node {node.name} is drained, and the time for it is over")
+        return rejected(state, "refused", f"the drain deadline of node {node.name} has changed")
+    going_on = _live_instances(state, (node.id,))
+    why = Reason(code="node_drained", text=f"the drain deadline of node {node.name} has passed")
     anew = tuple(
-        _begins_anew(state, copy, node) for copy in going_on if state.jobs[copy.replica.job].spec.kind == "batch"
+        _drained_event(state, copy, node) for copy in going_on if state.jobs[copy.replica.job].spec.kind == "batch"
     )
     state = with_copies_on(state, (node.id,), lambda _, replica, copy: stopped_there(replica, copy, why))
-    text = f"the time to drain node {node.name} is over: {counted(len(going_on), 'replica')} of it are stopped"
+    text = f"the drain deadline of node {node.name} has passed: stopping {counted(len(going_on), 'replica')}"
     done = _marked(state, node, "node.drain_ended", text)
     return replace(done, events=(*done.events, *anew))
 
 
-def _going_on(state: ClusterState, nodes: Collection[NodeId]) -> list[Assignment]:
-    """What nobody has told to stop there."""
+def _live_instances(state: ClusterState, nodes: Collection[NodeId]) -> list[Assignment]:
+    """Return the instances on these nodes that are neither withdrawn nor ended."""
     return [
         copy
         for job in state.jobs.values()
@@ -80,12 +80,12 @@ def _going_on(state: ClusterState, nodes: Collection[NodeId]) -> list[Assignment
     ]
 
 
-def _begins_anew(state: ClusterState, copy: Assignment, node: Node) -> Event:
+def _drained_event(state: ClusterState, copy: Assignment, node: Node) -> Event:
     job, index = state.jobs[copy.replica.job], copy.replica.index
     return event_of(
         state,
         "replica.drained",
-        f"replica {index} of {job.name} is stopped by a drain of {node.name}, and begins anew, elsewhere or later",
+        f"{job.name}.{index} stopped by the drain of {node.name}; it starts over when rescheduled",
         job=job.id,
         replica=index,
         node=node.name,
@@ -99,17 +99,17 @@ def uncordon(state: ClusterState, command: UncordonNode) -> Applied:
         return _no_such_node(state, command.node)
     if not node.marks:
         return Applied(state=state, result=Accepted(name=node.name))
-    text = f"node {node.name} is placed on again: it was {' and '.join(node.marks)}"
+    text = f"node {node.name} uncordoned (was {' and '.join(node.marks)})"
     return _marked(state, replace(node, marks=(), drained_by_utc=None), "node.uncordoned", text)
 
 
 def overdue_drains(state: ClusterState, now_utc: float) -> list[StopDrained]:
-    """What is to be committed now. Again where something goes on there later: a node that was away when its time was
-    over may come back with what it had."""
+    """Return the StopDrained commands that are due. One can recur if a node returns with replicas after its
+    deadline."""
     due = {
         node.id for node in state.nodes.values() if node.drained_by_utc is not None and node.drained_by_utc <= now_utc
     }
-    left = {copy.node for copy in _going_on(state, due)} if due else set()
+    left = {copy.node for copy in _live_instances(state, due)} if due else set()
     return [StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc) for node in sorted(left)]
 
 
@@ -120,4 +120,4 @@ def _marked(state: ClusterState, node: Node, kind: str, text: str) -> Applied:
 
 
 def _no_such_node(state: ClusterState, node: NodeId) -> Applied:
-    return rejected(state, "not_found", f"there is no node {node}", "see gpulayer node list")
+    return rejected(state, "not_found", f"node {node} not found", "see gpulayer node list")

@@ -1,10 +1,9 @@
-"""Nodes, and single GPUs, on which nothing new is placed for a time. What runs there stays.
+"""Block nodes and single GPUs from new placements for a limited time. Running replicas stay.
 
-A block ends by an entry of the log (EndBlocks), when cluster time has passed its end: never by a reader's clock, so
-that all nodes plan alike.
+A block expires through a log entry (EndBlocks), never by a reader's clock, so that all nodes plan identically.
 
-People block, and a node, or a GPU, on which starts of several jobs fail is blocked by itself: else it would always be
-the emptiest, and swallow whatever comes. It is not where nothing else is left.
+Operators can set blocks. A node or GPU on which several jobs fail to start is also blocked automatically, unless it is
+the last one available. Otherwise it would always be the emptiest, and would attract and fail every new job.
 """
 
 from __future__ import annotations
@@ -22,13 +21,13 @@ from gpulayer.model.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS_MAX, Block
 from gpulayer.model.replica import CAUSES_OF_THE_HOST, Assignment
 from gpulayer.model.units import format_duration
 
-# All of them are in one record, which every node has; so many take half of the room that it has.
+# All blocks are gossiped in one record, and this many fill half of it.
 BLOCKS_MAX = 500
-# So many jobs that could not be started in so many seconds are no accident.
+# This many different jobs failing to start within the window trigger a block.
 FAILED_STARTS = 3
 FAILED_STARTS_SECONDS = 300.0
 FAILED_STARTS_MAX = 32
-# The first time, the second, and from then on. Who was well for a day begins anew.
+# The duration of the first, second and later automatic blocks. A day without one resets the count.
 SECONDS_BY_TIMES = (600.0, 3600.0, 86400.0)
 REMEMBERED_SECONDS = 86400.0
 
@@ -36,18 +35,18 @@ REMEMBERED_SECONDS = 86400.0
 def block(state: ClusterState, command: BlockNode) -> Applied:
     node = state.nodes.get(command.node)
     if node is None:
-        return rejected(state, "not_found", f"there is no node {command.node}", "see gpulayer node list")
+        return rejected(state, "not_found", f"node {command.node} not found", "see gpulayer node list")
     if command.gpu and command.gpu not in {device.uuid for device in node.capabilities.accelerators}:
-        hint = f"gpulayer node status {node.name} lists them"
+        hint = f"list its GPUs with gpulayer node status {node.name}"
         return rejected(state, "not_found", f"node {node.name} has no GPU {command.gpu}", hint)
-    # A moment more: the time was counted from when it was asked for.
+    # Allow some slack, because the end was computed when the request was made.
     if not state.time_utc < command.until_utc <= state.time_utc + BLOCK_SECONDS_MAX + 60.0:
         most = format_duration(BLOCK_SECONDS_MAX)
-        hint = f"--for takes a time up to {most}; gpulayer node cordon has no end"
-        return rejected(state, "invalid_request", f"a block of node {node.name} lasts {most} at most", hint)
+        hint = f"use --for with up to {most}, or gpulayer node cordon for no time limit"
+        return rejected(state, "invalid_request", f"node {node.name} can be blocked for at most {most}", hint)
     if _is_full(state):
-        hint = "end some with gpulayer node unblock, or use gpulayer node cordon"
-        return rejected(state, "refused", f"{BLOCKS_MAX} nodes and GPUs are blocked, and no more can be", hint)
+        hint = "lift some with gpulayer node unblock, or use gpulayer node cordon"
+        return rejected(state, "refused", f"the limit of {BLOCKS_MAX} blocked nodes and GPUs is reached", hint)
     made = Block(
         gpu=command.gpu,
         since_utc=state.time_utc,
@@ -61,13 +60,13 @@ def block(state: ClusterState, command: BlockNode) -> Applied:
 def unblock(state: ClusterState, command: UnblockNode) -> Applied:
     node = state.nodes.get(command.node)
     if node is None:
-        return rejected(state, "not_found", f"there is no node {command.node}", "see gpulayer node list")
+        return rejected(state, "not_found", f"node {command.node} not found", "see gpulayer node list")
     events: tuple[Event, ...] = ()
     for each in node.blocks:
         if command.gpu in ("", each.gpu):
-            state, event = _without_block(state, node.id, each, "it was unblocked")
+            state, event = _without_block(state, node.id, each, "requested by an operator")
             events += (event,)
-    # Whoever says so has looked at it: what failed before counts no more.
+    # An operator has checked the node, so earlier failures no longer count.
     trusted = replace(
         state.nodes[node.id],
         failed_starts=tuple(each for each in node.failed_starts if command.gpu and command.gpu not in each.gpus),
@@ -88,23 +87,23 @@ def end_blocks(state: ClusterState) -> Applied:
                 events += (event,)
                 open_again.add(node_id)
     if not events:
-        return rejected(state, "refused", "the time of no block is over")
+        return rejected(state, "refused", "no block has expired")
     return Applied(state=with_leaving(state, open_again), result=Accepted(), events=events)
 
 
 def overdue_blocks(state: ClusterState, now_utc: float) -> list[EndBlocks]:
-    """What is to be committed now."""
+    """Return the command to propose if any block should end."""
     is_due = any(_why_over(state, node, each, now_utc) for node in state.nodes.values() for each in node.blocks)
     return [EndBlocks()] if is_due else []
 
 
 def _why_over(state: ClusterState, node: Node, block: Block, now_utc: float) -> str:
     if block.until_utc <= now_utc:
-        return "its time is over"
-    return "nothing else is left to place on" if block.times and _is_last(state, node, block.gpu) else ""
+        return "the block expired"
+    return "no other place is available" if block.times and _is_last(state, node, block.gpu) else ""
 
 
-# --- by itself ------------------------------------------------------------------------------------------------------
+# --- automatic blocks -----------------------------------------------------------------------------------------------
 
 
 def count_failed_start(state: ClusterState, command: CountFailedStart) -> Applied:
@@ -112,7 +111,7 @@ def count_failed_start(state: ClusterState, command: CountFailedStart) -> Applie
     replica = job.replicas[command.replica] if job is not None and 0 <= command.replica < len(job.replicas) else None
     copy = replica.copy(command.attempt) if replica is not None else None
     if job is None or replica is None or copy is None or copy.withdrawn is not None or replica.outcome is not None:
-        return rejected(state, "refused", f"attempt {command.attempt} of {command.job}.{command.replica} is over")
+        return rejected(state, "refused", f"attempt {command.attempt} of {command.job}.{command.replica} has ended")
     if copy.start_failed:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name))
     counted = replace(copy, start_failed=True)
@@ -125,7 +124,7 @@ def count_failed_start(state: ClusterState, command: CountFailedStart) -> Applie
 def counted_against(
     state: ClusterState, job: Job, copy: Assignment, reason: str
 ) -> tuple[ClusterState, tuple[Event, ...]]:
-    """The node on which it could not be started may be blocked now, or one GPU of it."""
+    """Count a failed start against its node, which may block the node or one of its GPUs."""
     node = state.nodes[copy.node]
     events: tuple[Event, ...] = ()
     if block_over(node, copy) is None:
@@ -136,13 +135,13 @@ def counted_against(
             if each.job != job.id and each.at_utc + FAILED_STARTS_SECONDS > state.time_utc
         ]
         failed = FailedStart(job=job.id, at_utc=state.time_utc, reason=reason, gpus=gpus)
-        # More than enough for each GPU to be judged by its own.
-        state, events = _judged(state, replace(node, failed_starts=(*recent, failed)[-FAILED_STARTS_MAX:]))
+        # The limit leaves enough entries to evaluate each GPU separately.
+        state, events = _block_if_failing(state, replace(node, failed_starts=(*recent, failed)[-FAILED_STARTS_MAX:]))
     return with_leaving(state, (node.id,)), events
 
 
-def _judged(state: ClusterState, node: Node) -> tuple[ClusterState, tuple[Event, ...]]:
-    """Blocks a GPU on which enough starts have failed, else the node if that is so of it."""
+def _block_if_failing(state: ClusterState, node: Node) -> tuple[ClusterState, tuple[Event, ...]]:
+    """Block a GPU that has too many failed starts, or else the node if it has."""
     newest = node.failed_starts[-1]
     for gpu in (*newest.gpus, ""):
         against = [each for each in node.failed_starts if not gpu or gpu in each.gpus]
@@ -150,7 +149,7 @@ def _judged(state: ClusterState, node: Node) -> tuple[ClusterState, tuple[Event,
             before = [each for each in node.blocks_ended if each.until_utc + REMEMBERED_SECONDS > state.time_utc]
             times = 1 + max((each.times for each in before if each.gpu == gpu), default=0)
             names = ", ".join(state.jobs[each.job].name for each in against[-FAILED_STARTS:] if each.job in state.jobs)
-            reason = f"{len(against)} jobs could not be started there ({names}: {newest.reason})"
+            reason = f"{len(against)} jobs failed to start ({names}: {newest.reason})"
             made = Block(
                 gpu=gpu,
                 since_utc=state.time_utc,
@@ -166,7 +165,7 @@ def _judged(state: ClusterState, node: Node) -> tuple[ClusterState, tuple[Event,
 
 
 def _is_last(state: ClusterState, node: Node, gpu: str) -> bool:
-    """Whether nothing like it is left to place on: another node; where it has GPUs, another GPU."""
+    """Return whether a block would leave no other node or, for a node with GPUs, no other GPU."""
     others = [
         each
         for each in state.nodes.values()
@@ -186,7 +185,7 @@ def _has_gpus(node: Node) -> bool:
     return any(device.kind != "cpu" for device in node.capabilities.accelerators)
 
 
-# --- parts ----------------------------------------------------------------------------------------------------------
+# --- helpers --------------------------------------------------------------------------------------------------------
 
 
 def _is_full(state: ClusterState) -> bool:
@@ -207,12 +206,12 @@ def _without_block(state: ClusterState, node_id: NodeId, block: Block, why: str)
     ended = (*node.blocks_ended, block) if block.times else node.blocks_ended
     node = replace(node, blocks=tuple(each for each in node.blocks if each != block), blocks_ended=ended)
     state = replace(state, nodes={**state.nodes, node.id: node})
-    text = f"{_named(node, block)} is not blocked any more: {why}"
+    text = f"{_named(node, block)} unblocked: {why}"
     return state, event_of(state, "node.unblocked", text, node=node.name, data=_data(node, block))
 
 
 def _named(node: Node, made: Block) -> str:
-    """`node n1`, `GPU 0 (GPU-ecdd1234) of node n1`."""
+    """Return `node n1`, or `GPU 0 (GPU-ecdd1234) of node n1`."""
     label = next((each.label for each in node.capabilities.accelerators if each.uuid == made.gpu), made.gpu)
     return f"{label} of node {node.name}" if made.gpu else f"node {node.name}"
 

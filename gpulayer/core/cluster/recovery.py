@@ -1,4 +1,4 @@
-"""A cluster goes on from one copy of its log, when most of those who agreed are gone for good."""
+"""Recover a cluster from one copy of its log after quorum is permanently lost."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from gpulayer.model.ids import NodeId
 
 
 def gone_on_from(state: ClusterState, own: NodeId, generation: int) -> ClusterState:
-    """`state` with `own` as its only voter, in a `generation` that nobody has been in: what is said of an earlier one
-    is not heard any more, so that those who are missed now cannot come back as the majority that they were."""
+    """Return `state` with `own` as the only voter, in a new generation.
+
+    Messages from earlier generations are ignored, so the missing voters cannot return and form a quorum.
+    """
     assert generation > state.generation, (generation, state.generation)
     return replace(state, generation=generation, voters=frozenset({own}), outgoing=frozenset(), standbys=frozenset())

@@ -1,4 +1,4 @@
-"""The registry: which nodes the cluster has, what they have, and what is said when that changes."""
+"""Apply commands that add, update and remove nodes, and describe the changes in events."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.trust import JoinToken
 from gpulayer.model.units import format_duration, format_gpus, format_size
 
-_NEW_TOKEN = "gpulayer token create --join makes a new one (with --node NAME for a host that is a node already)"
-# One event has a sentence for each of so many devices.
-DEVICES_TOLD_MAX = 8
+_NEW_TOKEN = "create a new token with gpulayer token create --join (add --node NAME for an existing node)"
+# The most device changes listed in one event.
+DEVICES_LISTED_MAX = 8
 NODES_MAX = 4096
 
 
 def create_cluster(state: ClusterState, command: CreateCluster) -> Applied:
     if state.cluster_id:
-        return rejected(state, "refused", f"this log belongs to cluster {state.cluster_id} already")
+        return rejected(state, "refused", f"this log already belongs to cluster {state.cluster_id}")
     if not command.cluster_id:
         return rejected(state, "invalid_request", "a cluster needs an id")
     created = replace(state, cluster_id=command.cluster_id, feature_level=command.feature_level)
@@ -35,22 +35,22 @@ def create_cluster(state: ClusterState, command: CreateCluster) -> Applied:
 
 def admit_node(state: ClusterState, command: AdmitNode) -> Applied:
     if command.only_if_known and command.node not in state.nodes:
-        return rejected(state, "not_found", f"there is no node {command.node}", "see gpulayer node list")
-    wrong = _wrong_with(state, command)
+        return rejected(state, "not_found", f"node {command.node} not found", "see gpulayer node list")
+    wrong = _reject_invalid(state, command)
     if wrong is not None:
         return Applied(state=state, result=wrong)
     namesake = _namesake(state, command.node, command.name)
     if namesake is not None:
         return rejected(state, "refused", *_name_in_use(namesake))
     if not state.voters:
-        # The founder: nobody else can have written what is before this.
+        # The first node bootstrapped the cluster, so it is the only voter.
         state = replace(state, voters=frozenset({command.node}))
-    return _entered(state, command, command.name)
+    return _registered(state, command, command.name)
 
 
 def join_node(state: ClusterState, command: JoinNode) -> Applied:
     token = _token_with(state, command.token_digest)
-    refusal = _refusal_of_token(state, token, command) or _wrong_with(state, command)
+    refusal = _refusal_of_token(state, token, command) or _reject_invalid(state, command)
     if refusal is not None:
         return Applied(state=state, result=refusal)
     if command.supported_level < state.feature_level:
@@ -75,32 +75,31 @@ def join_node(state: ClusterState, command: JoinNode) -> Applied:
     if not _is_repeated(token, command):
         token = replace(token, uses_left=token.uses_left - 1, spent=(*token.spent, use))
         state = replace(state, join_tokens={**state.join_tokens, token.id: token})
-    return _entered(state, command, name, token)
+    return _registered(state, command, name, token)
 
 
 def remove_node(state: ClusterState, command: RemoveNode) -> Applied:
     node = state.nodes.get(command.node)
     if node is None:
-        return rejected(state, "not_found", f"there is no node {command.node}", "see gpulayer node list")
+        return rejected(state, "not_found", f"node {command.node} not found", "see gpulayer node list")
     held = state.assignments(node.id)
     if held:
-        # Voters agree in the words too, whatever the order of their mappings.
+        # Sort, so that every Raft server produces the same message.
         held.sort(key=lambda each: (each.replica.job, each.replica.index))
         shown = ", ".join(_shown(state, each.replica.job, each.replica.index) for each in held[:5])
         more = f" and {len(held) - 5} more" if len(held) > 5 else ""
         return rejected(
             state,
             "refused",
-            f"{counted(len(held), 'replica')} of node {node.name} {'is' if len(held) == 1 else 'are'} not released "
-            f"({shown}{more})",
-            "gpulayer node drain moves them elsewhere; what a lost node had is placed again within a minute",
+            f"node {node.name} still has {counted(len(held), 'replica')} ({shown}{more})",
+            "move them with gpulayer node drain; a lost node's replicas are rescheduled within a minute",
         )
-    removed, events = _without(state, [(node, f"node {node.name} is no longer of this cluster")])
+    removed, events = _without(state, [(node, f"node {node.name} removed from the cluster")])
     return Applied(state=removed, result=Accepted(name=node.name), events=events)
 
 
 def forget_nodes(state: ClusterState, ids: Iterable[NodeId]) -> tuple[ClusterState, tuple[Event, ...]]:
-    """Those that were given up long ago, unless one is back, or has anything that others wait for."""
+    """Remove these lost nodes, except any that has returned, is a voter or still has assignments."""
     needed = state.voters | state.outgoing | state.holding_nodes()
     gone = []
     for id in dict.fromkeys(ids):
@@ -108,16 +107,13 @@ def forget_nodes(state: ClusterState, ids: Iterable[NodeId]) -> tuple[ClusterSta
         if node is None or node.lost_at_utc is None or id in needed:
             continue
         ago = format_duration(max(0.0, state.time_utc - node.lost_at_utc))
-        text = (
-            f"node {node.name} is forgotten: it was given up {ago} ago. Its name is free; it comes back as a new node"
-        )
+        text = f"node {node.name} removed: declared lost {ago} ago. Its name is free, and it must join as a new node"
         gone.append((node, text))
     return _without(state, gone) if gone else (state, ())
 
 
 def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[ClusterState, tuple[Event, ...]]:
-    """Each with what is said of it. All at once: a rack that was lost is forgotten in one entry, and every job is
-    looked at."""
+    """Remove nodes, each with its event text. Batched, because it scans every job and a whole rack may go at once."""
     ids = {node.id for node, _ in gone}
     void: dict[NodeId, list[TokenId]] = {}
     for token in sorted(state.join_tokens.values(), key=lambda token: token.id):
@@ -132,7 +128,7 @@ def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[Clu
     events: list[Event] = []
     for node, text in gone:
         events.append(event_of(removed, "node.removed", text, node=node.name, data=(("id", node.id),)))
-        why = f"revoked: it was made for node {node.name}, which is removed"
+        why = f"revoked: its node {node.name} was removed"
         events += [
             event_of(removed, "join_token.revoked", f"join token {id} {why}", node=node.name)
             for id in void.get(node.id, ())
@@ -141,12 +137,12 @@ def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[Clu
 
 
 def _without_keys(token: JoinToken, nodes: Collection[NodeId]) -> JoinToken:
-    """Their uses stay spent, and cannot be repeated any more."""
+    """Keep these nodes' uses of the token spent, but prevent them from being repeated."""
     return replace(token, spent=tuple((node, "" if node in nodes else key) for node, key in token.spent))
 
 
 def _without_lost(job: Job, nodes: Collection[NodeId]) -> Job:
-    """What was lost with nodes that never come back is looked for no more."""
+    """Forget the instances that were lost with these nodes."""
     if not any(copy.node in nodes for replica in job.replicas for copy in replica.lost):
         return job
     replicas = [
@@ -163,7 +159,7 @@ def _without_lost(job: Job, nodes: Collection[NodeId]) -> Job:
 
 def _token_with(state: ClusterState, digest: str) -> JoinToken | None:
     found = None
-    for token in state.join_tokens.values():  # all of them, so that the time tells nothing about which one it was
+    for token in state.join_tokens.values():  # no early exit, so that timing does not reveal the match
         if hmac.compare_digest(token.digest.encode(), digest.encode()):
             found = token
     return found
@@ -173,44 +169,47 @@ def _refusal_of_token(state: ClusterState, token: JoinToken | None, command: Joi
     if token is None:
         return Rejected(
             code="bad_token",
-            message="this join token is not known to the cluster",
-            hint=f"it was mistyped, revoked, or expired long ago; {_NEW_TOKEN}",
+            message="unknown join token",
+            hint=f"check for a typo; if it was revoked or has expired, {_NEW_TOKEN}",
         )
     if token.node not in (None, command.node):
-        # Not of which: whoever has found a token learns nothing about the members.
+        # Do not name the node: a leaked token must not reveal members.
         return Rejected(
             code="bad_token",
-            message=f"join token {token.id} was made for one node alone, and this is another",
-            hint="gpulayer token list shows for which; gpulayer token create --join makes one for new hosts",
+            message=f"join token {token.id} was created for a different node",
+            hint="see gpulayer token list, or create a token for new hosts with gpulayer token create --join",
         )
     if state.time_utc >= token.expires_at_utc:
         ago = format_duration(state.time_utc - token.expires_at_utc)
         return Rejected(
             code="token_expired",
             message=f"join token {token.id} expired {ago} ago",
-            hint=f"{_NEW_TOKEN}; --for says how long it is good",
+            hint=f"{_NEW_TOKEN}; --for sets its lifetime",
         )
     if token.uses_left == 0 and not _is_repeated(token, command):
         return Rejected(
             code="token_used_up",
-            message=f"join token {token.id} has no uses left; it has let {counted(len(token.spent), 'host')} in",
-            hint=f"{_NEW_TOKEN}; --uses N lets N hosts in",
+            message=f"join token {token.id} has no uses left (used by {counted(len(token.spent), 'host')})",
+            hint=f"{_NEW_TOKEN}; --uses N admits N hosts",
         )
     known = state.nodes.get(command.node)
     is_its_own = token.node == command.node or _is_repeated(token, command)
     if known is not None and command.keeps_known_ids and not is_its_own:
         return Rejected(
             code="duplicate_id",
-            message=f"node {known.id} is a member already, under the name {known.name}; a token for new hosts does not "
-            "bring it back",
-            hint=f"gpulayer token create --join --node {known.name} makes a token that does; or start here with "
-            "--abandon-state as a new node",
+            message=(
+                f"node {known.id} is already a member, named {known.name}, and cannot rejoin with a token for new hosts"
+            ),
+            hint=(
+                f"create a token with gpulayer token create --join --node {known.name}, or start with "
+                "--abandon-state to join as a new node"
+            ),
         )
     return None
 
 
 def _is_repeated(token: JoinToken, command: JoinNode) -> bool:
-    """Whether this node has spent a use already, and asks again for the same key."""
+    """Return whether this is a retry: the node has already spent a use for the same key."""
     return bool(command.key_digest) and (command.node, command.key_digest) in token.spent
 
 
@@ -219,12 +218,12 @@ def _namesake(state: ClusterState, node: NodeId, name: str) -> Node | None:
 
 
 def _name_in_use(namesake: Node) -> tuple[str, str]:
-    """Message and hint."""
+    """Return the message and hint for a duplicate node name."""
     hint = (
-        "start this node with another --name; or, if that was this host before it was set up anew, take it out first: "
-        f"gpulayer node remove {namesake.name}, on another node"
+        "start this node with another --name; if this host was reinstalled, first run gpulayer node remove "
+        f"{namesake.name} on another node"
     )
-    return f"node name {namesake.name} is in use by {namesake.id}", hint
+    return f"node name {namesake.name} is already used by {namesake.id}", hint
 
 
 def _shown(state: ClusterState, job: JobId, index: int) -> str:
@@ -234,23 +233,25 @@ def _shown(state: ClusterState, job: JobId, index: int) -> str:
 # --- entries ---------------------------------------------------------------------------------------------------------
 
 
-def _wrong_with(state: ClusterState, command: AdmitNode | JoinNode) -> Rejected | None:
+def _reject_invalid(state: ClusterState, command: AdmitNode | JoinNode) -> Rejected | None:
     if not NAME_PATTERN.fullmatch(command.name) or not command.node:
-        message, hint = f"node name {command.name!r} is not a name", "use 1 to 63 of a-z, 0-9 and -"
-    elif wrong := _nonsense_in(command.capabilities):
-        message, hint = f"node {command.name}: {wrong}", "check its configuration"
+        message, hint = f"invalid node name {command.name!r}", "use 1 to 63 characters from a-z, 0-9 and -"
+    elif wrong := _capabilities_problem(command.capabilities):
+        message, hint = f"node {command.name}: {wrong}", "check the node's configuration"
     elif command.node not in state.nodes and len(state.nodes) >= NODES_MAX:
         message, hint = (
-            f"the cluster has {NODES_MAX} nodes, and can have no more",
-            "remove nodes that are gone for good",
+            f"the cluster has reached its limit of {NODES_MAX} nodes",
+            "remove nodes that are permanently gone",
         )
     else:
         return None
     return Rejected(code="invalid_request", message=message, hint=hint)
 
 
-def _entered(state: ClusterState, command: AdmitNode | JoinNode, name: str, token: JoinToken | None = None) -> Applied:
-    """The node as it says it is, under `name`; it keeps the time of its first admission, and its marks."""
+def _registered(
+    state: ClusterState, command: AdmitNode | JoinNode, name: str, token: JoinToken | None = None
+) -> Applied:
+    """Store a node under `name`. A known node keeps its admission time and restrictions."""
     known = state.nodes.get(command.node)
     known_or_new = known or Node(
         id=command.node,
@@ -266,32 +267,32 @@ def _entered(state: ClusterState, command: AdmitNode | JoinNode, name: str, toke
     data = (("id", node.id), *((("join_token", token.id),) if token is not None else ()))
     events: tuple[Event, ...] = ()
     if known is None:
-        events = (event_of(entered, "node.admitted", _what_it_has(node), node=node.name, data=data),)
+        events = (event_of(entered, "node.admitted", _describe_join(node), node=node.name, data=data),)
     elif node != _with_room_of(known, node):
         events = (event_of(entered, "node.changed", what_changed(known, node), node=node.name, data=data),)
     if known is not None and token is not None:
-        text = f"node {node.name} joined again, and has a new certificate"
+        text = f"node {node.name} rejoined with a new certificate"
         events += (event_of(entered, "node.rejoined", text, node=node.name, data=data),)
     return Applied(state=entered, result=Accepted(name=node.name), events=events)
 
 
 def _with_room_of(known: Node, node: Node) -> Node:
-    """What is free on a disk comes and goes with what is written there: that is for plans, and no news for people."""
+    """Return `known` with the new usable disk space, which changes too often to deserve an event."""
     room = node.capabilities.disk_usable_mib
     return replace(known, capabilities=replace(known.capabilities, disk_usable_mib=room))
 
 
-def _nonsense_in(capabilities: Capabilities) -> str:
+def _capabilities_problem(capabilities: Capabilities) -> str:
     uuids = Counter(device.uuid for device in capabilities.accelerators)
     twice = sorted(uuid for uuid, count in uuids.items() if count > 1)
     if twice:
-        return f"accelerator {twice[0]} is there twice"
+        return f"accelerator {twice[0]} is listed twice"
     if capabilities.cpus_milli < 0 or capabilities.memory_mib < 0:
-        return f"{capabilities.cpus_milli} milli-CPUs and {capabilities.memory_mib} MiB of memory are no amounts"
+        return f"negative capacity: {capabilities.cpus_milli} milli-CPUs, {capabilities.memory_mib} MiB of memory"
     return ""
 
 
-def _what_it_has(node: Node) -> str:
+def _describe_join(node: Node) -> str:
     gpus = len([device for device in node.capabilities.accelerators if device.kind != "cpu"])
     text = f"node {node.name} joined at {node.advertise} with {counted(gpus, 'GPU')}"
     has = node.capabilities
@@ -303,18 +304,18 @@ def _what_it_has(node: Node) -> str:
 def what_changed(old: Node, new: Node) -> str:
     changes = []
     if old.name != new.name:
-        changes.append(f"it was called {old.name}")
+        changes.append(f"renamed from {old.name}")
     if old.advertise != new.advertise:
-        changes.append(f"it is reached at {new.advertise}, was {old.advertise}")
+        changes.append(f"address {new.advertise}, was {old.advertise}")
     changes += _what_changed_in_devices(old.capabilities, new.capabilities)
     changes += _what_changed_beside_devices(old.capabilities, new.capabilities)
     if not changes:
-        changes.append("facts of its hardware are others")
+        changes.append("other hardware details")
     return f"node {new.name} changed: " + "; ".join(changes)
 
 
 def _what_changed_beside_devices(was: Capabilities, now: Capabilities) -> list[str]:
-    """`memory 40GiB, was 80GiB`."""
+    """Describe changes other than to devices, such as `memory 40GiB, was 80GiB`."""
 
     def words(pairs: tuple[tuple[str, str], ...]) -> str:
         return " ".join(f"{key}={value}" for key, value in pairs)
@@ -326,47 +327,49 @@ def _what_changed_beside_devices(was: Capabilities, now: Capabilities) -> list[s
         ("labels", words(was.labels), words(now.labels)),
         ("volumes", words(was.volumes), words(now.volumes)),
         ("drivers", words(was.drivers), words(now.drivers)),
-        ("GPUs that its configuration takes out", str(was.gpus_excluded), str(now.gpus_excluded)),
+        ("excluded GPUs", str(was.gpus_excluded), str(now.gpus_excluded)),
     ]
     return [f"{what} {after or 'none'}, was {before or 'none'}" for what, before, after in found if before != after]
 
 
 def _what_changed_in_devices(old: Capabilities, new: Capabilities) -> list[str]:
-    """What people want to hear of devices: which one, and why. The rest is counted."""
+    """Describe which devices changed and why, up to DEVICES_LISTED_MAX."""
     before = {device.uuid: device for device in old.accelerators}
     after = {device.uuid: device for device in new.accelerators}
     told = []
     if _detection(old) != _detection(new):
         told.append(_detection(new))
     if before.keys() != after.keys():
-        told.append(f"it has {counted(len(after), 'accelerator')}, had {len(before)}")
+        told.append(f"{counted(len(after), 'accelerator')}, was {len(before)}")
     for uuid, device in sorted(after.items()):
         was = before.get(uuid)
-        name = _called(device)
+        name = _device_name(device)
         if device.unhealthy != (was.unhealthy if was is not None else ""):
-            told.append(f"{name} is unhealthy: {device.unhealthy}" if device.unhealthy else f"{name} is well again")
+            told.append(f"{name} is unhealthy: {device.unhealthy}" if device.unhealthy else f"{name} is healthy again")
         if device.foreign != (was.foreign if was is not None else ""):
             told.append(
-                f"{name} is used by others: {device.foreign}" if device.foreign else f"{name} is free of others"
+                f"{name} is in use externally: {device.foreign}"
+                if device.foreign
+                else f"{name} is no longer in use externally"
             )
     if not told and old.accelerators != new.accelerators:
         facts = {uuid: _what_changed_in_facts(before[uuid], device) for uuid, device in sorted(after.items())}
-        told = [f"{_called(after[uuid])} has {text}" for uuid, text in facts.items() if text]
-        told = told or ["facts of its accelerators are others"]
-    if len(told) > DEVICES_TOLD_MAX:
-        told = [*told[:DEVICES_TOLD_MAX], f"and {len(told) - DEVICES_TOLD_MAX} more"]
+        told = [f"{_device_name(after[uuid])} has {text}" for uuid, text in facts.items() if text]
+        told = told or ["other accelerator details"]
+    if len(told) > DEVICES_LISTED_MAX:
+        told = [*told[:DEVICES_LISTED_MAX], f"and {len(told) - DEVICES_LISTED_MAX} more"]
     return told
 
 
-def _called(device: Accelerator) -> str:
-    """`GPU-ecdd… (GPU 0, A100)`: the whole UUID, as a log is searched for it."""
+def _device_name(device: Accelerator) -> str:
+    """Return `GPU-ecdd… (GPU 0, A100)`, with the full UUID so that logs can be searched for it."""
     number = f"{'part of ' if device.is_instance else ''}GPU {device.index}" if device.index is not None else ""
     known_as = ", ".join(word for word in (number, device.model) if word)
     return f"{device.uuid} ({known_as})" if known_as else device.uuid
 
 
 def _what_changed_in_facts(was: Accelerator, now: Accelerator) -> str:
-    """`memory 40GiB, was 80GiB`. Health and who uses it are told otherwise."""
+    """Describe changed device properties other than health and external users."""
     pairs = [
         ("kind", was.kind, now.kind),
         ("vendor", was.vendor, now.vendor),
@@ -379,7 +382,7 @@ def _what_changed_in_facts(was: Accelerator, now: Accelerator) -> str:
         ("NUMA node", was.numa_node, now.numa_node),
         ("NVLink to", ", ".join(was.nvlink_peers), ", ".join(now.nvlink_peers)),
         ("parent", was.parent, now.parent),
-        ("used by others", format_gpus(was.foreign_milli), format_gpus(now.foreign_milli)),
+        ("external use", format_gpus(was.foreign_milli), format_gpus(now.foreign_milli)),
     ]
     none = (None, "")
     return ", ".join(

@@ -1,7 +1,7 @@
-"""How many replicas a service has: more, fewer, or one less in particular. What stays is not touched.
+"""Scale a service, or stop one of its replicas, without disturbing the others.
 
-A replica that is scaled away keeps its index and the count of its attempts (`retired`); what runs of it holds its place
-until its node has released it, like all that is told to stop. The next one that is added takes the lowest free index.
+A replica removed by a scale-down is `retired`: it keeps its index and attempt count, and its instances hold their
+resources until released. A scale-up reuses the lowest free index.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, counted, event_of, rejected
 from gpulayer.core.cluster.commands import ScaleJob, StopReplica
 from gpulayer.core.cluster.termination import (
+    describe_outcome,
     finish,
-    in_words,
     node_name,
     overall,
     stopped,
@@ -36,14 +36,14 @@ def scale_job(state: ClusterState, command: ScaleJob) -> Applied:
         return rejected(
             state,
             "refused",
-            f"{job.name} cannot go on with {command.replicas} replicas: a service has one at least",
-            f"gpulayer job cancel {job.name} ends it",
+            f"cannot scale {job.name} to {command.replicas} replicas: a service needs at least one",
+            f"stop the service with gpulayer job cancel {job.name}",
         )
     most = TOGETHER_MAX if job.starts_together else REPLICAS_MAX
     if command.replicas > most:
         together = " that start together (on-worker-loss service)" if job.starts_together else ""
         return rejected(
-            state, "refused", f"{command.replicas} replicas{together} are too many: {job.name} can have {most}"
+            state, "refused", f"cannot scale {job.name} to {command.replicas} replicas{together}: the limit is {most}"
         )
     surplus = job.spec.replicas - command.replicas
     if surplus > 0:
@@ -66,18 +66,22 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
         return rejected(
             state,
             "refused",
-            f"replica {replica.index} is the only one of {job.name}, and a service has one at least",
-            f"gpulayer job cancel {job.name} ends it",
+            f"cannot remove {job.name}.{replica.index}: a service needs at least one replica",
+            f"stop the service with gpulayer job cancel {job.name}",
         )
     if command.shrinks:
         return _without(state, job, [replica.index])
     if replica.outcome is not None or replica.assignment is None:
-        is_how = f"has ended ({in_words(replica.outcome)})" if replica.outcome is not None else "waits for a place"
+        is_how = (
+            f"has ended ({describe_outcome(replica.outcome)})"
+            if replica.outcome is not None
+            else "is waiting for placement"
+        )
         return rejected(
             state,
             "refused",
-            f"replica {replica.index} of {job.name} {is_how}: there is nothing to stop",
-            f"gpulayer job stop --shrink {job.name}.{replica.index} makes it one less",
+            f"{job.name}.{replica.index} {is_how}, so there is nothing to stop",
+            f"remove it with gpulayer job stop --shrink {job.name}.{replica.index}",
         )
     return _placed_anew(state, job, replica)
 
@@ -85,27 +89,29 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
 def changeable(state: ClusterState, id: JobId) -> Job | Rejected:
     job = state.jobs.get(id)
     if job is None:
-        return Rejected(code="not_found", message=f"there is no job {id}", hint="see gpulayer job list")
+        return Rejected(code="not_found", message=f"job {id} not found", hint="see gpulayer job list")
     if job.outcome is not None or job.stopping is not None:
         how = f"has ended ({job.outcome.result})" if job.outcome is not None else "is stopping"
         return Rejected(
-            code="refused", message=f"job {job.name} {how}", hint="submit it again, with as many --replicas as you want"
+            code="refused",
+            message=f"job {job.name} {how}",
+            hint="submit the job again, with the --replicas that you need",
         )
     if job.spec.kind == "batch":
         return Rejected(
             code="refused",
-            message=f"{job.name} is a batch, and each of its replicas runs once",
-            hint="submit another one for more; gpulayer job cancel ends all of it",
+            message=f"{job.name} is a batch, whose replicas run only once",
+            hint="submit another batch, or stop this one with gpulayer job cancel",
         )
     return job
 
 
-# --- fewer ----------------------------------------------------------------------------------------------------------
+# --- scale down -----------------------------------------------------------------------------------------------------
 
 
 def _first_to_go(job: Job, not_ready: Collection[int]) -> list[int]:
-    """Who would be missed least first: what has ended, what waits, what is not ready, what has to leave its node; then
-    the highest index."""
+    """Return the indexes in removal order: ended, waiting, not ready, leaving, the rest; highest index first in
+    each."""
 
     def merit(replica: Replica) -> tuple[int, int]:
         if replica.outcome is not None:
@@ -125,7 +131,7 @@ def _without(state: ClusterState, job: Job, indexes: Collection[int]) -> Applied
     replicas = [_retired(each, why) if each.index in indexes else each for each in job.replicas]
     scaled = replace(job, spec=replace(job.spec, replicas=most), replicas=tuple(replicas))
     if all(replica.outcome is not None for replica in scaled.wanted):
-        scaled = replace(scaled, stopping=overall(scaled))  # those that ended before were kept for the sake of this one
+        scaled = replace(scaled, stopping=overall(scaled))  # only ended replicas remain
     return _scaled(state, job, scaled, indexes)
 
 
@@ -138,7 +144,7 @@ def _retired(replica: Replica, why: Reason) -> Replica:
     return with_others_stopped(retired, why)
 
 
-# --- more -----------------------------------------------------------------------------------------------------------
+# --- scale up -------------------------------------------------------------------------------------------------------
 
 
 def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
@@ -162,8 +168,7 @@ def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]
     event = event_of(
         state,
         "job.scaled",
-        f"{job.name} has {counted(job.spec.replicas, 'replica')} from here on, had {before.spec.replicas}; "
-        f"{what}: {listed}",
+        f"{job.name} scaled from {before.spec.replicas} to {counted(job.spec.replicas, 'replica')}; {what}: {listed}",
         job=job.id,
         data=(("replicas", str(job.spec.replicas)), ("was", str(before.spec.replicas))),
     )
@@ -171,23 +176,23 @@ def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]
     return replace(finished, result=Accepted(job=job.id, name=job.name, replicas=indexes))
 
 
-# --- another one in its place ---------------------------------------------------------------------------------------
+# --- replace one replica --------------------------------------------------------------------------------------------
 
 
 def _placed_anew(state: ClusterState, job: Job, replica: Replica) -> Applied:
     assert replica.assignment is not None
     node = node_name(state, replica.assignment.node)
-    why = Reason(code="moved", text=f"replica {replica.index} of {job.name} was stopped by a user, and starts anew")
+    why = Reason(code="moved", text=f"{job.name}.{replica.index} was stopped by a user, and is being replaced")
     outdated = replica.assignment.revision != job.revision
     if outdated and any(other.revision == job.revision and other.withdrawn is None for other in replica.others):
-        anew = stopped_there(replica, replica.assignment, why)  # the one that is to take over loads already
+        anew = stopped_there(replica, replica.assignment, why)  # its replacement is already starting
     else:
         others = (*replica.others, stopped(replica.assignment, why))
         anew = with_others_stopped(replace(replica, assignment=None, others=others), why)
     event = event_of(
         state,
         "replica.stop_requested",
-        f"replica {replica.index} of {job.name} is stopped on {node}, and another one takes its place",
+        f"{job.name}.{replica.index}: stopping on {node}; a new instance replaces it",
         job=job.id,
         replica=replica.index,
         node=node,

@@ -1,5 +1,7 @@
-"""What the end of a replica, or of one of its copies, means: for its job, and for what it held. Shared by the commands
-that end something."""
+"""Helpers for commands that stop or end instances, and the effect of a replica's end on its job.
+
+A replica has a primary instance (`assignment`) and may have secondary ones (`others`).
+"""
 
 from __future__ import annotations
 
@@ -13,17 +15,17 @@ from gpulayer.model.event import Event
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import Assignment, Outcome, Reason
 
-# --- copies of one replica ------------------------------------------------------------------------------------------
+# --- instances of one replica ---------------------------------------------------------------------------------------
 
 
-def led_by(replica: Replica, copy: Assignment) -> Replica:
-    """The replica with this copy as its own assignment; another one that it had is no copy of it any more."""
+def with_primary(replica: Replica, copy: Assignment) -> Replica:
+    """Make `copy` the replica's primary instance. The previous primary is dropped."""
     others = tuple(other for other in replica.others if other.attempt != copy.attempt)
     return replace(replica, assignment=copy, others=others, restart_serial=copy.restart_serial, last_node=copy.node)
 
 
 def with_copy(replica: Replica, changed: Assignment) -> Replica:
-    """One copy is as `changed` now."""
+    """Replace the instance that has the same attempt number as `changed`."""
     if replica.assignment is not None and replica.assignment.attempt == changed.attempt:
         return replace(replica, assignment=changed)
     return replace(
@@ -34,8 +36,7 @@ def with_copy(replica: Replica, changed: Assignment) -> Replica:
 def with_copies_on(
     state: ClusterState, nodes: Collection[NodeId], change: Callable[[Job, Replica, Assignment], Replica]
 ) -> ClusterState:
-    """Each copy that holds a place on one of these nodes, of live jobs, changed. One look at all jobs: with thousands
-    of them it takes milliseconds."""
+    """Apply `change` to every instance of a live job on these nodes. Scans all jobs: milliseconds for thousands."""
     jobs: dict[JobId, Job] = {}
     for id, job in state.jobs.items():
         if not job.is_live or not any(copy.node in nodes for replica in job.replicas for copy in replica.copies):
@@ -52,11 +53,11 @@ def with_copies_on(
 
 
 def without_copy(replica: Replica, attempt: int) -> Replica:
-    """It holds nothing any more. Was it the replica's own, a copy that may run on takes its place."""
+    """Remove an instance. If it was the primary, a secondary that is not withdrawn takes over."""
     if replica.assignment is None or replica.assignment.attempt != attempt:
         return replace(replica, others=tuple(other for other in replica.others if other.attempt != attempt))
     heir = next((other for other in replica.others if other.withdrawn is None), None)
-    return led_by(replica, heir) if heir is not None else replace(replica, assignment=None)
+    return with_primary(replica, heir) if heir is not None else replace(replica, assignment=None)
 
 
 def with_others_stopped(replica: Replica, why: Reason) -> Replica:
@@ -68,7 +69,7 @@ def stopped(copy: Assignment, why: Reason) -> Assignment:
 
 
 def stopped_there(replica: Replica, copy: Assignment, why: Reason) -> Replica:
-    """It holds its place until nothing of it is left; the replica waits for another one, or has it already."""
+    """Withdraw an instance, which holds its resources until released. The replica is requeued unless it has another."""
     if replica.outcome is not None or copy.withdrawn is not None:
         return replica
     freed = without_copy(replica, copy.attempt)
@@ -76,7 +77,7 @@ def stopped_there(replica: Replica, copy: Assignment, why: Reason) -> Replica:
 
 
 def begun_anew(replica: Replica) -> Replica:
-    """One that had ended for good waits for a place again. What is left of it holds its own until it is released."""
+    """Requeue an ended replica. Its old instance holds its resources until released."""
     assert replica.outcome is not None
     own = replica.assignment
     left = () if own is None else (stopped(own, replica.outcome.reason),)
@@ -86,8 +87,8 @@ def begun_anew(replica: Replica) -> Replica:
 # --- the job --------------------------------------------------------------------------------------------------------
 
 
-def all_told_to_stop(state: ClusterState, job: Job, outcome: Outcome, why: Reason) -> tuple[Job, tuple[Event, ...]]:
-    """The job with everything of it told to stop; what was never placed has nothing to wait for and ends at once."""
+def withdraw_all(state: ClusterState, job: Job, outcome: Outcome, why: Reason) -> tuple[Job, tuple[Event, ...]]:
+    """Withdraw all of a job's instances. Replicas that are not placed end immediately."""
     told = replace(job, stopping=outcome, replicas=tuple(_told_to_stop(replica, why) for replica in job.replicas))
     event = event_of(
         state,
@@ -109,42 +110,41 @@ def _told_to_stop(replica: Replica, why: Reason) -> Replica:
 
 
 def by_policy(state: ClusterState, job: Job, index: int, outcome: Outcome) -> tuple[Job, tuple[Event, ...]]:
-    """What the end of one replica means for its job. A stopping job keeps the outcome it stops for."""
+    """Apply the on_replica_end policy to the job. A job that is already stopping keeps its outcome."""
     if job.stopping is not None:
         return job, ()
-    if _takes_the_job_along(job, outcome):
-        told = _told_of_replica(index, outcome)
+    if _ends_the_job(job, outcome):
+        told = _describe_end(index, outcome)
         whole = replace(outcome, reason=replace(outcome.reason, text=told))
         if all(replica.outcome is not None for replica in job.replicas):
-            return replace(job, stopping=whole), ()  # nobody is left who would have to be stopped
-        return all_told_to_stop(state, job, whole, Reason(code="replica_ended", text=told))
+            return replace(job, stopping=whole), ()  # nothing is left to stop
+        return withdraw_all(state, job, whole, Reason(code="replica_ended", text=told))
     if all(replica.outcome is not None for replica in job.replicas):
         return replace(job, stopping=overall(job)), ()
     return job, ()
 
 
-def _takes_the_job_along(job: Job, outcome: Outcome) -> bool:
+def _ends_the_job(job: Job, outcome: Outcome) -> bool:
     if job.spec.on_replica_end == "keep":
         return False
     return job.spec.kind == "service" or outcome.result != "succeeded"
 
 
 def overall(job: Job) -> Outcome:
-    """The outcome of a job whose replicas have all ended: succeeded if all of them did, else the first failure by index
-    (a cancelled replica is one only where nothing failed)."""
+    """Return the outcome of a job whose replicas have all ended: the first failure, else cancellation, else success."""
     outcomes = [(replica.index, replica.outcome) for replica in job.wanted if replica.outcome is not None]
     for results in (("failed", "lost"), ("cancelled",)):
         for index, outcome in outcomes:
             if outcome.result in results:
-                return replace(outcome, reason=replace(outcome.reason, text=_told_of_replica(index, outcome)))
+                return replace(outcome, reason=replace(outcome.reason, text=_describe_end(index, outcome)))
     if len(outcomes) == 1:
         return outcomes[0][1]
-    reason = Reason(code="exit_zero", text=f"all {len(outcomes)} replicas ended with exit code 0")
+    reason = Reason(code="exit_zero", text=f"all {len(outcomes)} replicas exited with code 0")
     return Outcome(result="succeeded", reason=reason)
 
 
 def finish(state: ClusterState, job: Job, events: tuple[Event, ...]) -> Applied:
-    """The changed job put back, and ended if it shall end and holds nothing any more."""
+    """Store the changed job, and end it if it is stopping and holds no resources."""
     if job.stopping is not None and not any(replica.copies for replica in job.replicas):
         restarts = sum(replica.outcome.restarts for replica in job.replicas if replica.outcome is not None)
         job = replace(job, outcome=replace(job.stopping, restarts=restarts), ended_at_utc=state.time_utc)
@@ -153,7 +153,7 @@ def finish(state: ClusterState, job: Job, events: tuple[Event, ...]) -> Applied:
             event_of(
                 state,
                 "job.ended",
-                f"{job.name} {job.outcome.result}: {in_words(job.stopping or job.outcome)}",
+                f"{job.name} {job.outcome.result}: {describe_outcome(job.stopping or job.outcome)}",
                 job=job.id,
                 data=(("result", job.outcome.result), ("reason", job.outcome.reason.code)),
             ),
@@ -166,8 +166,7 @@ def released_event(state: ClusterState, job: Job, assignment: Assignment) -> Eve
     return event_of(
         state,
         "replica.released",
-        f"nothing of replica {index} of {job.name} is left on {node_name(state, assignment.node)}; "
-        "what it held is free",
+        f"{job.name}.{index}: resources released on {node_name(state, assignment.node)}",
         job=job.id,
         replica=index,
         node=node_name(state, assignment.node),
@@ -188,19 +187,18 @@ def node_name(state: ClusterState, node: NodeId) -> str:
     return known.name if known else node
 
 
-def _told_of_replica(index: int, outcome: Outcome) -> str:
-    return f"replica {index} ended: {in_words(outcome)}"
+def _describe_end(index: int, outcome: Outcome) -> str:
+    return f"replica {index} ended: {describe_outcome(outcome)}"
 
 
-def in_words(outcome: Outcome) -> str:
-    """An outcome in words: `exit code 3 after 3 restarts`."""
+def describe_outcome(outcome: Outcome) -> str:
+    """Describe an outcome. A node's own text already counts the restarts."""
     text = outcome.reason.text or outcome.reason.code
     if not outcome.reason.text and outcome.exit is not None:
         if outcome.exit.code is not None:
             text = f"exit code {outcome.exit.code}"
         elif outcome.exit.signal is not None:
             text = f"signal {outcome.exit.signal}"
-    # Whoever wrote the reason may have counted already.
-    if outcome.restarts and "restart" not in text:
+    if outcome.restarts and not outcome.reason.text:
         text += f" after {counted(outcome.restarts, 'restart')}"
     return text

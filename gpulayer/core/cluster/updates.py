@@ -1,9 +1,9 @@
-"""A service that is changed while it runs: its revisions, whose turn it is, and back to what was there before.
+"""Apply rolling updates and rollbacks of services.
 
-A new revision changes nothing by itself: what runs of an older one goes on. Whose turn it is to be replaced is the
-leader's to say (core/leader/rollout.py). Then its copy is one that has to leave its place, as on a drained node
-(eviction.py), and when the new one is ready it is the replica (KeepCopy). What would run the same as before is adopted
-as it is: so whoever goes back to an earlier revision interrupts nothing that is left of it.
+A new revision does not stop anything by itself. The leader picks the replicas to replace (core/leader/rollout.py).
+Their instances become `leaving`, as on a drained node (eviction.py), and each new instance takes over once it is ready
+(KeepCopy). Instances that would run unchanged are adopted, so a rollback does not interrupt what is left of the old
+revision.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from gpulayer.core.cluster.eviction import judged
 from gpulayer.core.cluster.scaling import changeable, scale_job
 from gpulayer.core.cluster.termination import (
     begun_anew,
+    describe_outcome,
     finish,
-    in_words,
     node_name,
     stopped,
     stopped_there,
@@ -32,7 +32,7 @@ from gpulayer.model.features import level_of
 from gpulayer.model.job import OPTIONS, JobSpec
 from gpulayer.model.replica import Assignment, Reason
 
-# Beside those of which something runs still.
+# In addition to the revisions that still have instances.
 REVISIONS_KEPT = 10
 _CHANGED_IN_PLACE = tuple(name for name, each in OPTIONS.items() if each.in_place)
 
@@ -46,8 +46,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         return rejected(
             state,
             "refused",
-            f"{job.name} is at revision {job.revision} by now, and not at {command.revision}",
-            f"somebody else has updated it: see gpulayer job history {job.name}, and do it again",
+            f"{job.name} is now at revision {job.revision}, not {command.revision}",
+            f"check gpulayer job history {job.name} for the concurrent update, then retry",
         )
     fixed = {"kind": job.spec.kind, "name": job.name, "on_worker_loss": job.spec.on_worker_loss}
     for what, value in fixed.items():
@@ -55,8 +55,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
             return rejected(
                 state,
                 "refused",
-                f"{what}: {job.name} has {value}, and an update does not change that to {getattr(spec, what)}",
-                "submit another job with it",
+                f"{what}: an update cannot change {job.name} from {value} to {getattr(spec, what)}",
+                "submit a new job instead",
             )
     events: tuple[Event, ...] = ()
     if spec.replicas != job.spec.replicas:
@@ -64,11 +64,11 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         if isinstance(scaled.result, Rejected):
             return replace(scaled, state=state)
         state, events, job = scaled.state, scaled.events, scaled.state.jobs[job.id]
-    # Who takes back a --renew that is under way goes back to the same specification, and stops the rest of it.
+    # Rolling back a --renew in progress keeps the same spec, but must stop the rollout.
     takes_back = job.rollout is not None and command.back_to != 0 and job.rollout.back_to == command.back_to
     if spec == job.spec and not command.renews and not takes_back:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=events)
-    # What is on its way may never have worked: then there is something better to go back to.
+    # A revision that is still rolling out may never have worked, so keep the earlier rollback target.
     back_to = job.rollout.back_to if job.rollout is not None and job.rollout.back_to is not None else job.revision
     rollout = Rollout(
         since_utc=state.time_utc,
@@ -76,11 +76,11 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
         min_healthy_seconds=command.min_healthy_seconds,
         back_to=back_to,
     )
-    what = f" (as revision {command.back_to} was)" if command.back_to else ""
+    what = f" (rollback to revision {command.back_to})" if command.back_to else ""
     event = event_of(
         state,
         "job.updated",
-        f"{job.name} has revision {job.revision + 1} from here on{what}",
+        f"updating {job.name} to revision {job.revision + 1}{what}",
         job=job.id,
         data=(("revision", str(job.revision + 1)), ("was", str(job.revision))),
     )
@@ -93,7 +93,7 @@ def replace_replicas(state: ClusterState, command: ReplaceReplicas) -> Applied:
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
     if job.rollout is None or job.revision != command.revision:
-        return rejected(state, "refused", f"{job.name} is not on its way to revision {command.revision}")
+        return rejected(state, "refused", f"{job.name} is not updating to revision {command.revision}")
     moving = tuple(sorted({*job.rollout.moving, *command.replicas}))
     job = judged(replace(job, rollout=replace(job.rollout, moving=moving)), state.nodes)
     events: tuple[Event, ...] = ()
@@ -102,16 +102,16 @@ def replace_replicas(state: ClusterState, command: ReplaceReplicas) -> Applied:
         own = replica.assignment if replica is not None else None
         if replica is None or own is None or own.revision == job.revision or replica.outcome is not None:
             continue
-        how = "a new one takes over when it is ready"
+        how = "the new instance takes over when ready"
         if command.stops_first:
-            why = Reason(code="moved", text=f"it makes room for revision {job.revision} of {job.name}")
+            why = Reason(code="moved", text=f"stopped to make room for revision {job.revision} of {job.name}")
             job = with_replica(job, stopped_there(replica, own, why))
-            how = "it is stopped first, and the new one gets its place"
+            how = "the old instance stops first to make room"
         events += (
             event_of(
                 state,
                 "replica.replaced",
-                f"replica {index} of {job.name} is replaced by revision {job.revision}: {how}",
+                f"{job.name}.{index}: replacing with revision {job.revision}; {how}",
                 job=job.id,
                 replica=index,
                 node=node_name(state, own.node),
@@ -126,15 +126,15 @@ def end_rollout(state: ClusterState, command: EndRollout) -> Applied:
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
     if job.rollout is None or job.revision != command.revision:
-        return rejected(state, "refused", f"{job.name} is not on its way to revision {command.revision}")
+        return rejected(state, "refused", f"{job.name} is not updating to revision {command.revision}")
     if command.failed is not None:
         if job.rollout.back_to is None:
-            return rejected(state, "refused", f"{job.name} was gone back to revision {command.revision}")
-        return finish(state, *_gone_back(state, job, command.failed))
+            return rejected(state, "refused", f"revision {command.revision} of {job.name} is itself a rollback")
+        return finish(state, *_rolled_back(state, job, command.failed))
     event = event_of(
         state,
         "job.update_ended",
-        f"every replica of {job.name} is of revision {job.revision}",
+        f"{job.name} updated: all replicas are at revision {job.revision}",
         job=job.id,
         data=(("revision", str(job.revision)),),
     )
@@ -142,8 +142,10 @@ def end_rollout(state: ClusterState, command: EndRollout) -> Applied:
 
 
 def failure_of_update(job: Job, copy: Assignment) -> bool:
-    """Whether the end of this copy is no end of its replica, but a reason to go back to the revision before. Also with
-    exit code 0: what served until then would end with it."""
+    """Return whether the end of this instance triggers a rollback instead of ending its replica.
+
+    That includes exit code 0, which would otherwise end a replica that was serving.
+    """
     return (
         job.rollout is not None
         and job.rollout.back_to is not None
@@ -157,26 +159,26 @@ def failure_of_update(job: Job, copy: Assignment) -> bool:
 def ended_while_updated(
     state: ClusterState, job: Job, replica: Replica, copy: Assignment, command: ReplicaEnded
 ) -> Applied:
-    """The service goes back, and the replica waits for a place again, or has one still."""
+    """Roll the service back. The replica keeps its old instance, or is requeued."""
     freed = without_copy(replica, copy.attempt)
     if not command.released:
         freed = replace(freed, others=(*freed.others, stopped(copy, command.outcome.reason)))
     why = Reason(
         code=command.outcome.reason.code,
-        text=f"replica {replica.index} ended on {node_name(state, copy.node)}: {in_words(command.outcome)}",
+        text=f"replica {replica.index} ended on {node_name(state, copy.node)}: {describe_outcome(command.outcome)}",
     )
-    return finish(state, *_gone_back(state, with_replica(job, freed), why))
+    return finish(state, *_rolled_back(state, with_replica(job, freed), why))
 
 
 # --- revisions ------------------------------------------------------------------------------------------------------
 
 
 def runs_alike(one: JobSpec, other: JobSpec) -> bool:
-    """Whether a process of the one is as good as a new one of the other."""
+    """Return whether a process started from one spec is equivalent to one started from the other."""
     return one == replace(other, **{name: getattr(one, name) for name in _CHANGED_IN_PLACE})
 
 
-def _gone_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tuple[Event, ...]]:
+def _rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tuple[Event, ...]]:
     assert job.rollout is not None
     assert job.rollout.back_to is not None
     number, back_to = job.revision, job.rollout.back_to
@@ -185,8 +187,7 @@ def _gone_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tupl
     event = event_of(
         state,
         "job.rolled_back",
-        f"{job.name} goes back to what it was in revision {back_to}, for revision {number} has failed: "
-        f"{failed.text or failed.code}",
+        f"rolling {job.name} back to revision {back_to}; revision {number} failed: {failed.text or failed.code}",
         job=job.id,
         data=(("revision", str(number + 1)), ("failed", str(number)), ("reason", failed.code)),
     )
@@ -196,8 +197,10 @@ def _gone_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tupl
 def _revised(
     state: ClusterState, job: Job, spec: JobSpec, rollout: Rollout, failed: Reason | None, *, adopts: bool = True
 ) -> Job:
-    """With another specification. `failed`: what was wrong with the one that it has. `adopts`: what runs the same goes
-    on."""
+    """Return the job with a new revision.
+
+    `failed` is why the current revision failed. With `adopts`, instances that would run unchanged are kept.
+    """
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
     before = PastRevision(
         number=job.revision, spec=job.spec, since_utc=since_utc, failed=failed, was_complete=job.rollout is None
@@ -205,7 +208,7 @@ def _revised(
     revised = replace(
         job, revision=job.revision + 1, spec=spec, revised_at_utc=state.time_utc, past=(*job.past, before)
     )
-    # A rejected check says nothing against the processes that it was tried on.
+    # A rejected check does not count against the processes that it was tried on.
     sound = [past for past in revised.past if past.failed is None or past.failed.code == "check_rejected"]
     alike = {past.number for past in sound if adopts and runs_alike(past.spec, spec)}
     # An update that supersedes another one takes over its unproven instances. Level 0 treats them as proven.
@@ -226,9 +229,11 @@ def _has_revision(replica: Replica, revision: int) -> bool:
 
 
 def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up_to: int) -> Replica:
-    """Its copies that run what the new revision does are of that; another one that has not taken over is stopped. One
-    that has ended for good begins anew, unless nothing that it would read has changed."""
-    why = Reason(code="moved", text=f"{job.name} has revision {job.revision} by now")
+    """Adopt the replica's equivalent instances into the new revision, and stop other pending replacements.
+
+    An ended replica is requeued, unless the new revision would run it unchanged.
+    """
+    why = Reason(code="moved", text=f"superseded by revision {job.revision} of {job.name}")
 
     def judge(copy: Assignment) -> Assignment:
         if copy.withdrawn is None and copy.revision in alike:

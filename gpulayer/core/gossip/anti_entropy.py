@@ -1,7 +1,6 @@
-"""Anti-entropy: what two nodes find out about the difference of their tables, at a cost that fits the difference.
+"""Find the differences between two member tables, at a cost proportional to the difference (anti-entropy).
 
-Members fall into buckets by their id; a bucket is summed up in one hash, and only buckets that differ are told in
-full, as digests. What is better known here is sent, what is better known there is pulled:
+Members are bucketed by id. Each bucket is summarized by one hash, and only differing buckets are exchanged as digests:
 
     A                                   B
     SyncBuckets (64 hashes)       →     differing()
@@ -9,10 +8,8 @@ full, as digests. What is better known here is sent, what is better known there 
     and Deltas; SyncDigests,      →     compare(), send SyncMembers and Deltas
       is_answer
 
-Either side sends what the other lacks, so nothing has to be pulled; Difference names it all the same, for a side that
-would rather ask for records than have them all at once. A member's order is (epoch, incarnation, rank of its state).
-
-Pure functions; core.py calls them and knows what a merge may do.
+Each side pushes what the other lacks. Difference also lists what this side lacks, for a caller that prefers to pull.
+Members are ordered by (epoch, incarnation, state rank). Pure functions, called by record_sync.py.
 """
 
 from __future__ import annotations
@@ -32,35 +29,35 @@ M = TypeVar("M")
 
 BUCKETS: Final = 64
 DIGESTS_MAX: Final = 1000
-# A link sends its frames one after the other: probes and orders wait for no more than this.
+# A link sends frames sequentially, so this bounds how long probes and assignments wait.
 FRAME_BYTES_MAX: Final = 256 * 1024
-# What a frame's envelope (codec, length, class) takes of it.
+# Leaves room for the frame's envelope (codec, length, class).
 FRAME_ROOM: Final = FRAME_BYTES_MAX - 1024
 RANK: Final[Mapping[MemberState, int]] = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
-"""Of two states at the same (epoch, incarnation) the higher one holds."""
+"""At the same (epoch, incarnation), the state with the higher rank wins."""
 
 
 class Difference(Struct, frozen=True, kw_only=True):
-    """What a list of digests tells about the other side; sorted by node."""
+    """How a peer's table differs from ours. All fields are sorted by node."""
 
     members_lacking: tuple[NodeId, ...] = ()
-    """It has them older, or (in buckets that were told completely) not at all: send them."""
+    """Members to send: the peer has an older version, or none in a complete bucket."""
     records_lacking: tuple[Pull, ...] = ()
-    """As if it had sent these: answer them (Records.answer)."""
+    """Records to send, as if the peer had sent these Pulls (Records.answer)."""
     members_wanted: tuple[NodeId, ...] = ()
-    """We have them older, or not at all."""
+    """Members that are older or missing here."""
     records_wanted: tuple[Pull, ...] = ()
-    """Send it these."""
+    """The Pulls for records that are older or missing here."""
 
 
 @lru_cache(maxsize=8192)
 def bucket_of(node: NodeId) -> int:
-    """The same on every node and in every process, which hash() is not."""
+    """Return a node's bucket. Unlike hash(), this is the same in every process."""
     return sha256(node.encode()).digest()[0] % BUCKETS
 
 
 def hashes_of(digests: Iterable[Digest]) -> tuple[int, ...]:
-    """One number of 64 bits for each bucket, whatever the order of the digests: the sum of its members' hashes."""
+    """Return a 64-bit hash for each bucket: the sum of its members' hashes, so that order does not matter."""
     sums = [0] * BUCKETS
     for digest in digests:
         sums[bucket_of(digest.node)] += _hash_of(digest)
@@ -68,7 +65,7 @@ def hashes_of(digests: Iterable[Digest]) -> tuple[int, ...]:
 
 
 def differing(mine: Sequence[int], theirs: Sequence[int]) -> tuple[int, ...]:
-    """The buckets whose hashes differ; all of them where the other side counts buckets in another way."""
+    """Return the buckets whose hashes differ, or all of them if the peer uses another number of buckets."""
     if len(mine) != len(theirs):
         return tuple(range(BUCKETS))
     return tuple(bucket for bucket, (a, b) in enumerate(zip(mine, theirs, strict=True)) if a != b)
@@ -77,9 +74,11 @@ def differing(mine: Sequence[int], theirs: Sequence[int]) -> tuple[int, ...]:
 def digest_messages(
     seq: int, digests: Iterable[Digest], buckets: Iterable[int], *, is_answer: bool = False
 ) -> list[SyncDigests]:
-    """The digests of these buckets, in messages of DIGESTS_MAX at most. A message names the buckets that it tells
-    completely. One whose members are more than a message takes is named by none: of it differences are found, absence
-    is not. (64 buckets of 4,096 members have some 64 each.)"""
+    """Split the digests of these buckets into messages of at most DIGESTS_MAX.
+
+    A message lists the buckets that it contains completely. An oversized bucket is never listed, so its differences are
+    found but its absent members are not. At 4,096 members, a bucket has about 64.
+    """
     by_bucket: dict[int, list[Digest]] = {bucket: [] for bucket in sorted(set(buckets)) if 0 <= bucket < BUCKETS}
     for digest in sorted(digests, key=lambda digest: digest.node):
         if (bucket := bucket_of(digest.node)) in by_bucket:
@@ -101,7 +100,7 @@ def digest_messages(
 
 
 def compare(mine: Mapping[NodeId, Digest], theirs: Iterable[Digest], buckets: Iterable[int]) -> Difference:
-    """The difference between all that we have and the digests of the buckets that the other side has told."""
+    """Compare our whole table with a peer's digests. `buckets` are those that the peer sent completely."""
     told = {digest.node: digest for digest in theirs}
     complete = frozenset(buckets)
     members_lacking, members_wanted = [], []
@@ -132,8 +131,7 @@ def order_of(digest: Digest) -> tuple[int, int, int]:
 def frames(
     messages: Iterable[M], size_of: Callable[[M], int], bytes_max: int = FRAME_ROOM, count_max: int = 4096
 ) -> Iterator[tuple[M, ...]]:
-    """Messages in their order, as many to a frame as fit. One that is larger than bytes_max gets a frame of its own:
-    whoever made it answers for its size."""
+    """Pack messages into frames, in order. An oversized message gets its own frame, and its creator must bound it."""
     frame: list[M] = []
     size = 0
     for message in messages:
@@ -158,7 +156,7 @@ def _is_newer(one: Digest | None, other: Digest | None) -> bool:
 
 
 def _pull_of(asker: Digest | None, giver: Digest | None) -> Pull | None:
-    """What one who has `asker` would ask of one who has `giver`; None: there is nothing to be had."""
+    """Return the Pull that would bring the `asker` digest up to the `giver` digest, or None if there is no need."""
     if giver is None or giver.version == 0 or (asker and asker.epoch > giver.epoch):
         return None
     if asker is None or asker.epoch < giver.epoch:

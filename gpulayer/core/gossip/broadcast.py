@@ -1,8 +1,8 @@
-"""Which rumours are still to be told, and which fit into the packet at hand.
+"""Queue rumours, and choose those that go into each packet.
 
-A rumour is told a bounded number of times, rarest first, riding on packets that leave anyway; what is about life and
-death also gets packets of its own until it is through, the rest only for its first round. Hearing a rumour again is
-counted as telling it: who has heard it often enough may be silent (feedback; Demers et al. 1987, §1.4).
+A rumour is piggybacked on outgoing packets a bounded number of times, least sent first. An urgent (liveness) rumour
+also triggers its own packets until it is done, and any other only for its first sends. Receiving a non-urgent rumour
+again counts as sending it (feedback; Demers et al. 1987, §1.4).
 """
 
 from __future__ import annotations
@@ -17,16 +17,15 @@ from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
 
-# A rumour about nearly every member and its record at once; above it the most told one goes.
+# Enough for every member and its record at once. Beyond this, the most-sent rumour is dropped.
 RUMOURS_MAX = 8192
-# So many that do not fit are passed over for smaller ones before a packet is taken as full.
+# How many rumours that do not fit are skipped before a packet counts as full.
 MISFITS_MAX = 16
-# Smaller than any message: with less room the packet is full.
+# Smaller than any message, so a packet with less room is full.
 LEAST_BYTES = 8
-# Packets that a rumour gets for its own sake where it is not urgent: more than one, so that it grows; whom it does not
-# reach so, the packets of probes will.
+# Dedicated packets for a non-urgent rumour. More than one lets it multiply, and probe packets reach the rest.
 ROUTINE_PACKETS = 2
-# A vouch is news for a moment only; one that would be told later holds up a timer that should run.
+# A vouch expires quickly, because a late one would wrongly restart a suspicion timer.
 VOUCH_LIFE = 2.0
 
 _Key = tuple[NodeId, str]
@@ -35,41 +34,45 @@ _RUMOURS = get_args(Rumour)
 
 @dataclass(slots=True)
 class _Item:
+    """A queued rumour."""
+
     message: Rumour
     size: int
     told: int
-    """Times."""
+    """How often it has been sent."""
     is_urgent: bool
     times: int
-    """At most; 0: as often as the number of members asks for."""
+    """Its transmission limit, or 0 for the default that depends on the cluster size."""
     expires: Instant
 
 
-class Spread:
-    """`size_of`: bytes of a message in a packet."""
+class RumourQueue:
+    """The rumour queue. `size_of` returns a message's encoded size."""
 
     def __init__(self, profile: Profile, size_of: Callable[[Message], int]) -> None:
         self._size_of = size_of
-        # By the number of members, which seldom changes.
+        # Cached by cluster size, which rarely changes.
         self._transmissions = lru_cache(maxsize=64)(profile.transmissions)
         self._items: dict[_Key, _Item] = {}
         self._tiers: list[dict[_Key, None]] = [{}]
-        """Keys by the number of times told; within a tier the one that has waited longest first."""
+        """Keys by transmission count, oldest first within each tier."""
         self._subjects: dict[NodeId, set[_Key]] = {}
         self._fresh: set[_Key] = set()
-        """Those that deserve a packet of their own."""
+        """Rumours that trigger their own packets."""
 
     def __len__(self) -> int:
         return len(self._items)
 
     @property
     def is_pressing(self) -> bool:
-        """Whether packets should be sent for the sake of rumours alone."""
+        """Whether packets should be sent just to carry rumours."""
         return bool(self._fresh)
 
     def add(self, rumour: Rumour, now: Instant, *, is_urgent: bool = True, times: int = 0) -> None:
-        """Tell it, `times` at most (0: as often as the number of members asks for); what it overtakes is told no more.
-        The caller has judged that it is news."""
+        """Queue a rumour that the caller found to be new, and drop those that it supersedes.
+
+        `times` limits its transmissions; 0 selects the default for the cluster size.
+        """
         key = _key(rumour)
         for other in list(self._subjects.get(key[0], ())):
             if other == key or _overtakes(rumour, self._items[other].message):
@@ -83,7 +86,7 @@ class Spread:
         self._fresh.add(key)
 
     def heard_again(self, rumour: Rumour, members: int) -> None:
-        """Somebody told us what we are telling. Of life and death nobody can hear too much."""
+        """Count a received duplicate as a transmission, unless the rumour is urgent."""
         item = self._items.get(_key(rumour))
         if item is not None and not item.is_urgent and item.message == rumour:
             self._told(_key(rumour), item, members)
@@ -93,7 +96,7 @@ class Spread:
             self._remove(key)
 
     def pending(self, node: NodeId, kind: type[Rumour]) -> Rumour | None:
-        """What is being told of `node` in messages of this kind."""
+        """Return the queued rumour of this kind about `node`, if any."""
         for key in self._subjects.get(node, ()):
             if isinstance(self._items[key].message, kind):
                 return self._items[key].message
@@ -102,8 +105,10 @@ class Spread:
     def pack(
         self, room: int, members: int, now: Instant, without: tuple[Message, ...] = (), *, is_heard: bool = True
     ) -> list[Rumour]:
-        """Rumours for one packet with `room` bytes left, the least told first; they count as told if `is_heard`.
-        `members`: the live ones. `without`: what the packet holds already."""
+        """Return the least-sent rumours that fit in `room` bytes. They count as sent if `is_heard`.
+
+        `members` is the number of live members, and `without` is what the packet already contains.
+        """
         if not self._items:
             return []
         told = [message for message in without if isinstance(message, _RUMOURS)]
@@ -129,7 +134,7 @@ class Spread:
     def check(self) -> None:
         assert len(self._items) <= RUMOURS_MAX, len(self._items)
         assert sum(map(len, self._tiers)) == len(self._items), "a rumour is in no tier, or in two"
-        assert sum(map(len, self._subjects.values())) == len(self._items), "a rumour's subject does not know it"
+        assert sum(map(len, self._subjects.values())) == len(self._items), "the subject index is out of sync"
         assert self._fresh <= self._items.keys(), self._fresh - self._items.keys()
         for key, item in self._items.items():
             assert key in self._tiers[item.told], (key, item)
@@ -160,7 +165,7 @@ class Spread:
 
 
 def _key(rumour: Rumour) -> _Key:
-    """One rumour per subject and kind; a suspicion is one per reporter, since their number counts."""
+    """Return a rumour's key: its subject and kind, plus the reporter for suspicions and vouches, which are counted."""
     match rumour:
         case Alive(run=run):
             return run.node, "alive"
@@ -173,8 +178,8 @@ def _key(rumour: Rumour) -> _Key:
 
 
 def _overtakes(new: Rumour, old: Rumour) -> bool:
-    """SWIM §4.2: what is newer about a member makes the older untrue. Its record is another matter, though how far that
-    is an Alive says, too."""
+    """Return whether `new` supersedes `old` (SWIM §4.2). Record rumours are independent, but an Alive includes a
+    Newer."""
     if isinstance(old, Newer):
         return isinstance(new, Alive) and _version(old) <= _version(new)
     if isinstance(new, Delta | Newer) or isinstance(old, Delta):

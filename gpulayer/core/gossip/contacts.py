@@ -1,8 +1,8 @@
-"""Whom to look for that is not here, and which links are worth keeping.
+"""Discover and reconnect to peers, and close idle links.
 
-While no other member is known to be alive, or none is heard, every seed and everybody who was once here is called, with
-a growing delay. Otherwise, now and then and for ever, one of those who are gone or were never met: so a partition heals
-by itself, whatever it has cost both sides.
+An isolated node contacts every seed and every former member, with exponential backoff. Otherwise it periodically
+contacts one dead member or unknown seed, indefinitely, so that a partition heals even after each side has declared the
+other dead.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
 
-# While alone: the first delay, doubling up to the last. Short enough that who waits for a seed is there soon after it.
+# The backoff while isolated. The cap is low, so that a node finds a seed soon after the seed starts.
 ALONE_DELAY = 0.5
 ALONE_DELAY_MAX = 4.0
-# Called at once while alone; of more a random choice each time.
+# The most addresses contacted at once while isolated. Beyond that, each round takes a random sample.
 CALLS_MAX = 32
 SEEDS_MAX = 256
-# Links opened from here. Above it the one that was idle longest goes.
+# The limit on outbound links. Beyond it, the least recently used one is closed.
 LINKS_MAX = 64
 LEADER_DELAY = 0.5
 LEADER_DELAY_MAX = 5.0
 
 
 class Contacts:
-    """`rng`: whom to call next, and the stagger."""
+    """Peer discovery and link upkeep. `rng` chooses the next contact and the jitter."""
 
     def __init__(self, members: Members, outbox: Outbox, profile: Profile, rng: Random) -> None:
         self._members = members
@@ -44,7 +44,7 @@ class Contacts:
         self._next_at: Instant = NEVER
         self._links: set[NodeId] = set()
         self._ours: OrderedDict[NodeId, Instant] = OrderedDict()
-        """Those that were opened from here, and when each was used last; the one that is idle longest first."""
+        """Outbound links with their last use, least recently used first."""
         self._leader: NodeId | None = None
         self._leader_at: Instant = NEVER
         self._leader_delay = LEADER_DELAY
@@ -58,18 +58,18 @@ class Contacts:
 
     @property
     def is_alone(self) -> bool:
-        """Whether nobody else is thought to be alive."""
+        """Whether no other member is considered alive."""
         return not any(self._members.all[node].state == "alive" for node in self._members.live)
 
     def is_isolated(self, now: Instant) -> bool:
-        """Whether others are known, or should be found, and none of them is alive, or none has been heard for long."""
+        """Return whether peers are known or expected, but none is alive or none has been heard recently."""
         if len(self._members.all) == 1 and not self.has_seeds:
             return False
         return self.is_alone or now >= self._silent_from
 
     @property
     def has_seeds(self) -> bool:
-        """Whether there is somebody to be found: a seed that is not ourselves."""
+        """Whether any seed is not this node itself."""
         return any(seed not in self._members.own.addresses for seed in self._seeds)
 
     def set_seeds(self, addresses: tuple[Address, ...], now: Instant) -> None:
@@ -86,7 +86,7 @@ class Contacts:
             self._leader_at = now if self._wants_leader else NEVER
 
     def noticed(self, now: Instant) -> None:
-        """The table has changed, or nobody was heard for long."""
+        """Reschedule contacts after a change in the table or a period of silence."""
         is_isolated = self.is_alone or now >= self._silent_from
         if is_isolated and not self._was_isolated:
             self._alone_delay = ALONE_DELAY
@@ -150,13 +150,15 @@ class Contacts:
         assert self._ours.keys() <= self._links, self._ours.keys() - self._links
         assert len(self._ours) <= LINKS_MAX + 1
         assert len(self._seeds) <= SEEDS_MAX
-        assert not (self.is_alone and self._members.gone and self._next_at == NEVER), "nobody is looked for"
+        assert not (self.is_alone and self._members.gone and self._next_at == NEVER), (
+            "isolated, but no contact is scheduled"
+        )
 
-    # --- inside -----------------------------------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------------------------------
 
     @property
     def _silent_from(self) -> Instant:
-        """By then somebody of the living should have been heard again."""
+        """The time by which some live member should have been heard again."""
         return Instant(self._members.heard_anybody_at + self._profile.suspicion_min + self._profile.probe_interval)
 
     @property
@@ -166,7 +168,7 @@ class Contacts:
 
     @property
     def _longest_idle(self) -> tuple[NodeId, Instant] | None:
-        """Of the links of our own making that nobody else needs: the others are not due before it."""
+        """The least recently used outbound link, excluding the one to the leader."""
         for node, used in self._ours.items():
             if node != self._leader:
                 return node, used

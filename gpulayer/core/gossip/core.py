@@ -1,12 +1,15 @@
-"""Gossip: who is in the cluster and alive, and what each says of itself, without anybody who would have to know all.
+"""Run SWIM gossip for one node: membership, failure detection and replication of node records.
 
-One machine for one node: events in, effects out, nothing of time or chance of its own. It is made of smaller ones:
-Members (the table), Detection (probes and suspicions), Words and OwnWord (what is said of members, and of ourselves),
-Spread (rumours), Copies (records and comparison of tables), Contacts (looking for others, links), Streams (whether
-connections work), Departure (leaving). Here is which of them each kind of message and event goes to.
+Pure: events in, effects out, with time and randomness supplied by the caller. This module routes events to its parts:
+- members.py: the member table;
+- detection.py: probes and suspicions;
+- merge.py and refutation.py: rumours about other members and about this node;
+- broadcast.py: the rumour queue;
+- record_sync.py: record replication and anti-entropy;
+- contacts.py and tcp_health.py: peer discovery, links and TCP reachability;
+- departure.py: graceful leave.
 
-Late wake: whoever was stopped, or had its process stand still, has missed answers. Every step first looks whether it
-comes later than was asked for, and then blames nobody for what could not be read.
+A stalled process misses acks. Every step therefore first checks whether it is late, and if so blames no peer.
 """
 
 from __future__ import annotations
@@ -16,13 +19,13 @@ from random import Random
 from typing import assert_never
 
 from gpulayer.core.base import Tick
-from gpulayer.core.gossip.broadcast import Spread
+from gpulayer.core.gossip.broadcast import RumourQueue
 from gpulayer.core.gossip.contacts import Contacts
 from gpulayer.core.gossip.departure import Departure
 from gpulayer.core.gossip.detection import Detection
 from gpulayer.core.gossip.effects import Outbox
-from gpulayer.core.gossip.local_health import Health
-from gpulayer.core.gossip.members import Members, News
+from gpulayer.core.gossip.local_health import LocalHealth
+from gpulayer.core.gossip.members import Members, MergeResult
 from gpulayer.core.gossip.merge import Words
 from gpulayer.core.gossip.messages import (
     Ack,
@@ -59,12 +62,12 @@ from gpulayer.core.gossip.messages import (
     SyncMembers,
     Vouch,
 )
-from gpulayer.core.gossip.record_sync import Copies
+from gpulayer.core.gossip.record_sync import RecordSync
 from gpulayer.core.gossip.records import Records
-from gpulayer.core.gossip.refutation import OwnWord
+from gpulayer.core.gossip.refutation import Refuter
 from gpulayer.core.gossip.settings import Profile
 from gpulayer.core.gossip.suspicion import Suspicions
-from gpulayer.core.gossip.tcp_health import Streams
+from gpulayer.core.gossip.tcp_health import TcpHealth
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
@@ -74,9 +77,12 @@ _HEARD_AGAIN = (Alive, Delta, Newer)
 
 
 class Gossip:
-    """`own`: this run. `addresses`: where it is reached, four at most, the preferred one first. `random`: all chance
-    there is. `size_of`: bytes of a message in a packet; `room`: bytes of messages that one packet takes.
-    `incarnation`: of its first word. `key_ids`, `protocol`: what it says of itself."""
+    """One node's gossip state machine.
+
+    `own` is this run, and `addresses` its up to four addresses, the preferred one first. `random` is the only source of
+    randomness. `size_of` returns a message's encoded size, and `room` is a packet's capacity in bytes. `incarnation`,
+    `key_ids` and `protocol` go into its first Alive.
+    """
 
     def __init__(
         self,
@@ -106,8 +112,8 @@ class Gossip:
         self._random = stream()
         self._members = Members(member, profile)
         self._suspicions = Suspicions(profile)
-        self._spread = Spread(profile, size_of)
-        self._health = Health(profile)
+        self._spread = RumourQueue(profile, size_of)
+        self._health = LocalHealth(profile)
         self._records = Records(own, profile)
         self._outbox = Outbox(
             self._members, self._suspicions, self._spread, profile, size_of=size_of, room=room, rng=stream()
@@ -122,23 +128,25 @@ class Gossip:
             rng=stream(),
             order=stream(),
         )
-        self._copies = Copies(
+        self._record_sync = RecordSync(
             self._members, self._outbox, self._spread, self._records, profile, size_of=size_of, rng=stream()
         )
         self._contacts = Contacts(self._members, self._outbox, profile, stream())
         self._departure = Departure(self._members, self._outbox, profile)
-        self._own_word = OwnWord(self._members, self._spread, self._copies, self._outbox, self._health)
-        self._streams = Streams(self._members, self._contacts, self._outbox, self._own_word)
-        self._words = Words(self._members, self._detection, self._spread, self._copies, self._outbox, self._own_word)
+        self._refuter = Refuter(self._members, self._spread, self._record_sync, self._outbox, self._health)
+        self._tcp_health = TcpHealth(self._members, self._contacts, self._outbox, self._refuter)
+        self._merger = Words(
+            self._members, self._detection, self._spread, self._record_sync, self._outbox, self._refuter
+        )
         self._gossip_at: Instant = Instant(0.0)
-        """Not before: rumours alone make packets at this pace."""
+        """The earliest time for the next packet that carries only rumours."""
         self._due: Instant = NEVER
-        """The deadline as it was given after the last step."""
+        """The deadline after the last step."""
         self._awake_at: Instant = Instant(0.0)
-        """Lateness before this has been dealt with."""
+        """Stalls before this instant have been handled."""
         self._now: Instant = Instant(0.0)
 
-    # --- what is known ------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def own(self) -> Member:
@@ -150,69 +158,68 @@ class Gossip:
 
     @property
     def health(self) -> int:
-        """0 is well; from Profile.health_unreliable on our word counts for nothing."""
+        """The local health score: 0 is healthy, and from Profile.health_unreliable peers ignore our confirmations."""
         return self._health.score
 
     @property
     def heard_at(self) -> Instant:
-        """When the last packet or frame came from anybody; 0.0: never."""
+        """When the last packet or frame arrived from any peer, or 0.0 if none has."""
         return self._members.heard_anybody_at
 
     @property
     def is_isolated(self) -> bool:
-        """Others are known, or should be found, and nothing has been heard from any of them for a while."""
+        """Whether peers are known or expected, but none has been heard recently."""
         return self._contacts.is_isolated(self._now)
 
     def members(self) -> Mapping[NodeId, Member]:
-        """Ourselves, the living, and the dead and those who left until they are let go, or their tombstones end."""
+        """Return all members including this node. Dead and departed ones stay until they are removed or their tombstone
+        expires."""
         return self._members.all
 
     def member(self, node: NodeId) -> Member | None:
         return self._members.get(node)
 
     def record(self, node: NodeId) -> Mapping[str, bytes]:
-        """The values of its record; of a new run the old run's, until the new one's is here."""
+        """Return a node's record. After a restart, the old run's record stays until the new one is complete."""
         return self._records.values(node)
 
     def is_stale(self, node: NodeId) -> bool:
-        """Whether record() is that of an older run, or none at all."""
+        """Return whether record() is missing or belongs to an older run."""
         return self._records.is_stale(node)
 
     def announced_version(self, node: NodeId) -> int:
-        """The version of its record that it, or somebody, has announced and that record() has not reached yet; 0: there
-        is none, and record() is all that is known of."""
+        """Return the announced version that record() has not reached yet, or 0 if it is up to date."""
         return self._records.announced_version(node)
 
     def behind_since(self, node: NodeId) -> Instant | None:
-        """Since when record() has lacked something that was announced; None: it lacks nothing."""
-        return self._copies.behind_since(node)
+        """Return since when record() has been behind the announced version, or None."""
+        return self._record_sync.behind_since(node)
 
     def history(self, node: NodeId) -> tuple[tuple[Instant, str], ...]:
-        """What happened to it, as seen from here: the last lines of its story."""
+        """Return the recent local history of a member."""
         return self._outbox.story(node)
 
     def counters(self) -> Mapping[str, int]:
-        """What was done since the start, by name, and how many rumours wait."""
+        """Return the counters since startup, and the current numbers of rumours and suspicions."""
         return {**self._outbox.counters, "rumours": len(self._spread), "suspected": len(self._suspicions)}
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         for part in (
             self._members,
             self._spread,
             self._detection,
             self._records,
-            self._copies,
-            self._words,
+            self._record_sync,
+            self._merger,
             self._contacts,
-            self._streams,
+            self._tcp_health,
             self._departure,
         ):
             part.check()
 
     def heard_elsewhere(self, run: Run, now: Instant) -> None:
-        """Something of `run` has come that is not gossip's, over a link of its own: it lives, and need not be asked.
-        Costs less than an event, and there are many."""
+        """Count non-gossip traffic from `run` as proof of life. This is frequent, so it bypasses step()."""
         member = self._members.get(run.node)
         if member is not None and member.run == run and member.state == "alive":
             self._members.heard(run.node, now)
@@ -221,7 +228,7 @@ class Gossip:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def step(self, event: GossipEvent, now: Instant) -> list[GossipEffect]:
-        """Instants never go back. Effects are to be done in their order."""
+        """Handle one event, and return the effects in execution order. `now` must never decrease."""
         assert now >= self._now, (now, self._now)
         self._now = now
         self._notice_late_wake(now)
@@ -239,13 +246,13 @@ class Gossip:
             case SendFailed(address=address):
                 self._detection.send_failed(address, now)
             case SetOwn(values=values):
-                self._copies.set_own(values, now)
+                self._record_sync.set_own(values, now)
             case SetSelf():
-                self._own_word.set(event, now)
+                self._refuter.set(event, now)
             case SetRegistry():
                 self._set_registry(event, now)
             case SetLeader(node=node):
-                self._copies.leader = node
+                self._record_sync.leader = node
                 self._contacts.set_leader(node, now)
             case SetSeeds(addresses=addresses):
                 self._contacts.set_seeds(addresses, now)
@@ -261,7 +268,7 @@ class Gossip:
             self._contacts.noticed(now)
             for effect in effects:
                 if isinstance(effect, MemberChanged) and effect.after.state == "dead":
-                    self._copies.tell_held_version(effect.after.id, now)
+                    self._record_sync.tell_held_version(effect.after.id, now)
         if SendFrame in kinds or CloseLink in kinds:
             for effect in effects:
                 if isinstance(effect, SendFrame):
@@ -269,7 +276,7 @@ class Gossip:
                 elif isinstance(effect, CloseLink):
                     self._contacts.link_down(effect.node, now)
         due = self._next_deadline()
-        # What was due before this event is still due since then; what this event made due is due now.
+        # An overdue deadline keeps its time, and one that this event made due is due now.
         self._due = max(due, min(self._due, now))
         return effects
 
@@ -279,9 +286,9 @@ class Gossip:
             min(
                 gossip,
                 self._detection.deadline,
-                self._copies.deadline,
+                self._record_sync.deadline,
                 self._contacts.deadline,
-                self._streams.deadline,
+                self._tcp_health.deadline,
                 self._departure.deadline,
                 self._members.reap_at,
             )
@@ -289,11 +296,11 @@ class Gossip:
 
     def _tick(self, now: Instant) -> None:
         for node in self._members.reap(now):
-            self._forget(node, "its tombstone is over", now)
+            self._forget(node, "tombstone expired", now)
         self._detection.tick(now)
-        self._copies.tick(now)
+        self._record_sync.tick(now)
         self._contacts.tick(now)
-        self._streams.tick(now)
+        self._tcp_health.tick(now)
         self._departure.tick(now)
         if self._spread.is_pressing and self._members.count > 1 and self._gossip_at <= now:
             self._gossip_at = Instant(now + self._profile.gossip_interval)
@@ -307,12 +314,12 @@ class Gossip:
     def _paused(self, seconds: float, now: Instant, *, is_clock_stopped: bool) -> None:
         self._awake_at = now
         self._outbox.counters["pauses"] += 1
-        self._outbox.tell(self.own.id, f"this process stood still for {seconds:.1f} s", now)
+        self._outbox.tell(self.own.id, f"this process was stalled for {seconds:.1f} s", now)
         self._detection.paused(seconds, now, is_clock_stopped=is_clock_stopped)
         least, _ = self._profile.suspicion_bounds(self._members.count)
         if seconds > least and self.own.state == "alive" and self._members.live:
-            self._own_word.speak(self.own, now)
-            self._copies.open_sync(self._outbox.some_live(1)[0], now)
+            self._refuter.speak(self.own, now)
+            self._record_sync.open_sync(self._outbox.some_live(1)[0], now)
 
     # --- packets ------------------------------------------------------------------------------------------------------
 
@@ -323,7 +330,7 @@ class Gossip:
             return
         if source.node == self.own.id:
             if source != self.own.run:
-                self._own_word.notice_double(source, now)
+                self._refuter.notice_double(source, now)
             return
         self._detection.heard_anybody(now)
         if at is None:
@@ -358,8 +365,8 @@ class Gossip:
             self._outbox.observed_at(source.node, at)
         self._detection.heard(source.node, now)
         if member.state != "alive":
-            # Its link was closed, and is not opened again for whoever is leaving.
-            self._words.tell_subject(member, at, now, by_link=at is None and member.state != "left")
+            # Do not reopen the link to a member that is leaving.
+            self._merger.tell_subject(member, at, now, by_link=at is None and member.state != "left")
 
     def _hear(self, message: Message, source: Run, at: Address | None, now: Instant) -> None:
         match message:
@@ -375,41 +382,41 @@ class Gossip:
             case Nack():
                 self._detection.hear_nack(message, source)
             case Alive():
-                self._words.hear_alive(message, source, now)
+                self._merger.hear_alive(message, source, now)
             case Suspect() | Dead() | Left():
-                self._words.hear_accusation(message, source, at, now)
+                self._merger.hear_accusation(message, source, at, now)
             case Vouch():
                 self._detection.hear_vouch(message, source, now)
             case Delta():
                 if not self._is_copy(source, of=message.node):
-                    self._copies.hear_delta(message, source.node, now)
+                    self._record_sync.hear_delta(message, source.node, now)
             case Newer():
                 if not self._is_copy(source, of=message.node):
-                    self._copies.hear_newer(message, source.node, now)
+                    self._record_sync.hear_newer(message, source.node, now)
             case Pull():
-                self._copies.hear_pull(message, source.node, at, now)
+                self._record_sync.hear_pull(message, source.node, at, now)
             case SyncBuckets():
-                self._copies.hear_buckets(message, source.node, at, now)
+                self._record_sync.hear_buckets(message, source.node, at, now)
             case SyncDigests():
-                self._copies.hear_digests(message, source.node, at, now)
+                self._record_sync.hear_digests(message, source.node, at, now)
             case SyncMembers():
-                self._words.hear_members(message, source, now)
+                self._merger.hear_members(message, source, now)
             case _:
                 assert_never(message)
 
     def _is_copy(self, source: Run, *, of: NodeId) -> bool:
-        """A daemon with a copy of a member's data directory counts the same versions, for other values."""
+        """Return whether `source` is a clone of the member `of`. A clone reuses its versions for different values."""
         return source.node == of and (member := self._members.get(of)) is not None and member.run != source
 
     def _headline(self, run: Run, version: int, source: Run, now: Instant) -> None:
-        """A probe says, by the way, how far its sender's record is."""
+        """Handle the record version that is piggybacked on a probe."""
         member = self._members.get(run.node)
         if member is None or member.run.epoch != run.epoch or version <= member.version[1]:
             return
         if not self._is_copy(source, of=run.node):
-            self._copies.hear_version(run.node, run.epoch, (member.version[0], version), source.node, now)
+            self._record_sync.hear_version(run.node, run.epoch, (member.version[0], version), source.node, now)
 
-    # --- ourselves ----------------------------------------------------------------------------------------------------
+    # --- this node ----------------------------------------------------------------------------------------------------
 
     def _leave(self, now: Instant) -> None:
         own = self.own
@@ -432,24 +439,24 @@ class Gossip:
             return
         if node == self.own.id:
             if event.run != self.own.run:
-                self._own_word.notice_double(event.run, now)
+                self._refuter.notice_double(event.run, now)
             return
         self._detection.heard_anybody(now)
         said = self._members.admit(node)
         member = self._members.get(node)
         if said is not None and said.run == event.run:
-            self._words.hear_alive(said, event.run, now)
+            self._merger.hear_alive(said, event.run, now)
         elif member is None or member.run.epoch < event.run.epoch:
-            # All else of it comes with its first word; until then this much is enough to be a member.
+            # This is enough for a provisional member. The rest arrives with its first Alive.
             alive = Alive(run=event.run, incarnation=0, addresses=event.addresses)
-            if self._members.meet(alive, now) is News.JOINED:
-                self._words.joined(member, node, now)
-                self._copies.hear_version(node, event.run.epoch, (0, 0), node, now)
+            if self._members.meet(alive, now) is MergeResult.JOINED:
+                self._merger.joined(member, node, now)
+                self._record_sync.hear_version(node, event.run.epoch, (0, 0), node, now)
         self._contacts.link_up(node, now, is_ours=event.is_ours)
-        self._streams.opened(now)
+        self._tcp_health.opened(now)
         self._heard(event.run, None, now)
         if event.is_ours:
-            self._copies.meet(event.run, now)
+            self._record_sync.meet(event.run, now)
         else:
             self._outbox.frame(node, [self._members.word_of(self.own.id)])
 
@@ -465,22 +472,22 @@ class Gossip:
         elif event.why == "closed":
             self._detection.probe_now(event.node, now)
         elif event.why in ("timeout", "failed"):
-            self._streams.failed(event.node, now)
+            self._tcp_health.failed(event.node, now)
 
     def _set_registry(self, event: SetRegistry, now: Instant) -> None:
         dropped, admitted = self._members.set_registry(event.nodes, event.parting)
         for node in dropped:
             self._members.forget(node)
             self._outbox.do(CloseLink(node=node))
-            self._forget(node, "taken out of the cluster", now)
+            self._forget(node, "removed from the cluster", now)
         for alive in admitted:
-            self._words.hear_alive(alive, alive.run, now)
+            self._merger.hear_alive(alive, alive.run, now)
 
     def _forget(self, node: NodeId, why: str, now: Instant) -> None:
-        """It is in the table no more."""
+        """Clean up after a member that was dropped from the table."""
         self._detection.gone(node)
         self._spread.forget(node)
-        self._copies.forget(node)
-        self._words.forget(node)
-        self._streams.forget(node)
+        self._record_sync.forget(node)
+        self._merger.forget(node)
+        self._tcp_health.forget(node)
         self._outbox.forgotten(node, why, now)

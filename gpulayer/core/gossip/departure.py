@@ -1,7 +1,7 @@
-"""Leaving by one's own will: said to the living until enough of them have heard it, and not to the dead.
+"""Leave the cluster gracefully: announce it to live members until enough of them acknowledge.
 
-They tell the others, and until that is done whoever leaves stays and answers: its host would refuse what is still sent
-to it, and two that are refused call it dead.
+The node keeps responding while they spread the rumour. If it exited earlier, its host would refuse their packets, and
+two refusals would declare it dead.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.model.units import NEVER, Instant
 
-# Told in one round: twice as many as have to answer, so that one lost packet costs nothing.
+# Twice the required acks, so that a lost packet causes no delay.
 TOLD_PER_ROUND = 6
-# Rounds of gossip in which a word is through, for each power of ten of members.
+# Gossip rounds that a rumour needs to spread, per power of ten of members.
 SPREAD_ROUNDS = 2
 
 
 class Departure:
+    """The state of this node's leave announcement."""
+
     def __init__(self, members: Members, outbox: Outbox, profile: Profile) -> None:
         self._members = members
         self._outbox = outbox
@@ -62,11 +64,11 @@ class Departure:
                 ping = self._members.ping_of(seq, self._members.all[node].run)
                 self._outbox.datagram(node, [self._word, ping], now)
                 if not is_first:
-                    # Where all are well the first round is enough: datagrams may not get through.
+                    # The first round was not enough, so datagrams may be blocked.
                     self._outbox.frame(node, [self._word, ping])
 
     def _leave_it_to_others(self, now: Instant) -> bool:
-        """Once enough have heard it."""
+        """Stop announcing if enough members have acknowledged, and return whether that happened."""
         if self._next_at == NEVER or len(self._heard) < min(self._profile.leave_acks, len(self._members.live)):
             return False
         rounds = SPREAD_ROUNDS * math.ceil(math.log10(self._members.count + 1))

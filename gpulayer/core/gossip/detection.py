@@ -1,8 +1,9 @@
-"""Who lives: probes, makes suspicions of failures and deaths of suspicions, and weighs what others say of that.
+"""Detect failed members: probe them, suspect those that do not respond, and declare them dead on timeout.
 
-SWIM (Das, Gupta, Motivala 2002) with Lifeguard (Dadgar, Phillips, Currey 2018), and three things of our own: members
-that have heard a suspect vouch for it, refusals of two members prove that a daemon is gone, and after a pause of our
-own nobody is blamed for answers that we could not have read.
+This is SWIM (Das, Gupta, Motivala 2002) with Lifeguard (Dadgar, Phillips, Currey 2018), plus three extensions:
+- A member that hears from a suspect vouches for it, which restarts the suspicion's timer.
+- Refusals (port unreachable, connection refused) seen by two members prove that a daemon is down.
+- After a local stall, no member is blamed for missing acks.
 """
 
 from __future__ import annotations
@@ -12,10 +13,10 @@ from collections.abc import Sequence
 from random import Random
 from typing import Literal
 
-from gpulayer.core.gossip.address_conflicts import Twins
-from gpulayer.core.gossip.broadcast import Spread
+from gpulayer.core.gossip.address_conflicts import AddressConflicts
+from gpulayer.core.gossip.broadcast import RumourQueue
 from gpulayer.core.gossip.effects import Outbox
-from gpulayer.core.gossip.local_health import Health
+from gpulayer.core.gossip.local_health import LocalHealth
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import (
     Ack,
@@ -38,20 +39,20 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import IMPAIRED, DeathCause, Member, MemberState, Run
 from gpulayer.model.units import NEVER, Instant
 
-# Whoever cannot send declares nobody dead before so many probe intervals without that.
+# After a round in which it could not send, a node declares nobody dead for this many probe intervals.
 HELD_PROBES = 2
 
 
 class Detection:
-    """`rng`: who is a witness; `order`: who is probed when, and through whom."""
+    """The failure detector. `rng` chooses the witnesses, and `order` the probe targets and relays."""
 
     def __init__(
         self,
         members: Members,
         suspicions: Suspicions,
-        spread: Spread,
+        spread: RumourQueue,
         outbox: Outbox,
-        health: Health,
+        health: LocalHealth,
         profile: Profile,
         *,
         rng: Random,
@@ -67,13 +68,13 @@ class Detection:
         self.probes = Probes(profile, order)
         self._relaying = Relaying(members, outbox, self.probes)
         self._paths = Paths(outbox)
-        self._twins = Twins(members, outbox, profile)
+        self._conflicts = AddressConflicts(members, outbox, profile)
         self.datagram_at: Instant = Instant(0.0)
-        """When the last one came, of whomever."""
+        """When the last datagram arrived from any member."""
         self._hold_until: Instant = Instant(0.0)
-        """After a pause, or when nobody was heard: nobody is declared dead before."""
+        """No member is declared dead before this. Set after a stall or a period of silence."""
         self._deaf_from: Instant = NEVER
-        """When somebody was last heard, since a round in which nobody was."""
+        """Set after a round in which no member was heard: when one was last heard."""
 
     @property
     def deadline(self) -> Instant:
@@ -108,14 +109,14 @@ class Detection:
         self._mark_impaired(now)
 
     def paused(self, seconds: float, now: Instant, *, is_clock_stopped: bool) -> None:
-        """This process was away for so long: answers may have come and gone, and nobody is blamed for that."""
+        """Handle a local stall. Acks may have been missed, so no member is blamed for overdue probes."""
         self.probes.cancel_overdue(now)
         if not is_clock_stopped:
             self._suspicions.shift(seconds)
         self._hold_until = Instant(now + self._profile.probe_interval)
         self._health.worse()
         if seconds > self._profile.suspicion_bounds(self._members.count)[0]:
-            # The others have buried us by now: they hear first that we live.
+            # The peers have declared us dead by now, so let our refutation go out before we probe.
             self.probes.next_at = max(self.probes.next_at, self._hold_until)
 
     # --- rounds -----------------------------------------------------------------------------------------------------
@@ -126,11 +127,11 @@ class Detection:
             self.probes.schedule(now, self._health.probe_interval * self._random.random())
 
     def stop(self) -> None:
-        """We are leaving: we still answer, and ask nobody."""
+        """Stop probing because this node is leaving. Pings are still answered."""
         self.probes.next_at = NEVER
 
     def probe_now(self, node: NodeId, now: Instant) -> Round | None:
-        """Out of turn: something says that it may be gone."""
+        """Probe a member out of turn, because there is a sign that it may be down."""
         member = self._members.get(node)
         if member is None or not self._members.is_live(node) or self._members.own.state != "alive":
             return None
@@ -170,7 +171,7 @@ class Detection:
         return round_
 
     def _ask_around(self, round_: Round, now: Instant) -> None:
-        """No direct answer: ask through others, at its other addresses, and over a stream."""
+        """After a missed direct ack, probe through relays, at the member's other addresses, and over TCP."""
         member = self._members.get(round_.target.node)
         if member is None or member.run != round_.target or not self._members.is_live(member.id):
             self.probes.end(round_)
@@ -197,29 +198,28 @@ class Detection:
         self._outbox.counters["probes_failed"] += 1
         if round_.is_our_fault:
             self._health.worse()
-            # The others bury us, and tell us no more then that somebody has refuted what they told us of.
+            # The peers will declare us dead and stop sending us refutations of our suspicions.
             self._hold_until = max(self._hold_until, Instant(now + HELD_PROBES * self._health.probe_interval))
-            self._outbox.warn("cannot_send", "", "this host cannot send to any member: no route, or not permitted", now)
+            self._outbox.warn("cannot_send", "", "cannot send to any member: no route, or not permitted", now)
             return
         if self._members.well > 2 and self._members.heard_anybody_at < round_.asked_at:
             self._health.worse()
             self._outbox.counters["rounds_deaf"] += 1
             if self._deaf_from == NEVER:
                 self._deaf_from = self._members.heard_anybody_at
-                self._outbox.tell(self._members.own.id, "nobody at all is heard: nobody is accused meanwhile", now)
+                self._outbox.tell(self._members.own.id, "no member is reachable; suspending failure detection", now)
             return
-        if not self._twins.excuse(member.id, now):
+        if not self._conflicts.excuse(member.id, now):
             self._health.worse(self._missing_nacks(round_))
             self._accuse(member, "timeout", now)
 
     @property
     def _is_deaf(self) -> bool:
-        """Several others are thought to be alive, and not one of them was heard when several were asked: what fails is
-        between us and all of them, and who of them lives cannot be known here."""
+        """Whether several members should be alive but none was heard during a round, which points to a local fault."""
         return self._deaf_from != NEVER and self._members.well > 2
 
     def heard_anybody(self, now: Instant) -> None:
-        """A packet or frame came, of whomever."""
+        """Record a packet or frame from any member."""
         if self._deaf_from != NEVER:
             self._suspicions.shift(now - self._deaf_from)
             self._deaf_from = NEVER
@@ -227,18 +227,20 @@ class Detection:
         self._members.heard_anybody_at = now
 
     def _missing_nacks(self, round_: Round) -> int:
-        """How much a failed round speaks against ourselves (Lifeguard's local health): for each relay that should be
-        well and said nothing. One that is suspected is as likely to be gone as the target, above all in a cut."""
+        """Return a failed round's penalty to local health: one for each healthy relay that sent no nack (Lifeguard).
+
+        Suspect relays do not count, because they are as likely to be down as the target, especially in a partition.
+        """
         silent = [node for node, nacked in round_.relays.items() if not nacked]
         missing = sum((member := self._members.get(node)) is not None and member.state == "alive" for node in silent)
         return missing if missing or len(silent) < len(round_.relays) else 1
 
-    # --- answers ----------------------------------------------------------------------------------------------------
+    # --- responses --------------------------------------------------------------------------------------------------
 
     def hear_ping(self, ping: Ping, source: Run, at: Address | None, now: Instant) -> None:
         own = self._members.own
         if (ping.target, ping.epoch) != (own.id, own.run.epoch):
-            # Somebody else was here before, or another run of us: who asks should know.
+            # The ping is for a previous node or run at this address. Tell the sender who is here now.
             self._outbox.counters["pings_for_others"] += 1
             self._answer(source.node, [self._members.word_of(own.id)], at, now)
             return
@@ -260,7 +262,7 @@ class Detection:
                 self.probes.proved(round_, now)
         elif source.node in round_.relays:
             self._paths.answered(ack.node, now, by_stream=False)
-            # The relay has heard it just now.
+            # The relay has just heard from the target.
             self._hear_vouch(ack.node, source.node, now, is_direct=True)
         else:
             return
@@ -273,9 +275,9 @@ class Detection:
             round_.relays[source.node] = True
 
     def heard(self, node: NodeId, now: Instant) -> None:
-        """A packet or frame of its present run came directly from it."""
+        """Record a packet or frame that came directly from the member's current run."""
         self._members.heard(node, now)
-        self._twins.heard(node, now)
+        self._conflicts.heard(node, now)
         suspicion = self._suspicions.get(node)
         if suspicion is None:
             return
@@ -290,7 +292,7 @@ class Detection:
         )
         self._spread.add(vouch, now)
         if is_refused:
-            # The grace of refusals may be over before gossip is due again.
+            # The refusal grace period may end before the next gossip round.
             self._outbox.gossip(now, without=(node,))
 
     # --- refusals ---------------------------------------------------------------------------------------------------
@@ -300,7 +302,7 @@ class Detection:
             self._refused(member, now)
 
     def stream_refused(self, node: NodeId, now: Instant) -> None:
-        """Nobody accepts connections. Alone that may be a firewall's word: it counts with an unanswered ping."""
+        """Handle a refused connection. A firewall can cause that too, so it counts only together with a missed ack."""
         round_ = self.probe_now(node, now)
         if round_ is None:
             return
@@ -313,14 +315,14 @@ class Detection:
             for round_ in self.probes.with_packets_to(member.id):
                 round_.failed.add(address)
                 if not round_.is_indirect and round_.target == member.run:
-                    self._ask_around(round_, now)  # a failed step; nothing is gained by waiting
+                    self._ask_around(round_, now)  # the send failed, so there is no ack to wait for
 
     def _live_at(self, address: Address) -> list[Member]:
         return [m for n in self._members.live if address in (m := self._members.all[n]).addresses]
 
     def _refused(self, member: Member, now: Instant) -> None:
-        """Its host has answered that its daemon is not there: the probe is over, and the relays are asked at once."""
-        if self._members.own.state != "alive" or self._twins.excuse(member.id, now):
+        """Handle a host's report that its daemon is not listening: suspect it, and ask the relays at once."""
+        if self._members.own.state != "alive" or self._conflicts.excuse(member.id, now):
             return
         self._relaying.refused(self._suspect(member, "refused"), now)
         round_ = self.probe_now(member.id, now)
@@ -341,13 +343,13 @@ class Detection:
         )
 
     def _accuse(self, member: Member, cause: Literal["refused", "timeout"], now: Instant) -> None:
-        """On our own observation."""
+        """Suspect a member based on our own probe."""
         held = self._suspicions.get(member.id)
         if held is None:
             if not self._suspicions.may_begin(self._members.count, now):
                 self._outbox.counters["accusations_suppressed"] += 1
                 self._outbox.warn(
-                    "suspects_too_many", "", "so many members do not answer that the trouble is taken to be here", now
+                    "suspects_too_many", "", "too many members are unresponsive; assuming a local fault", now
                 )
                 self._health.worst()
                 return
@@ -355,8 +357,10 @@ class Detection:
         self.hear_suspect(self._suspect(member, cause), now)
 
     def hear_suspect(self, word: Suspect, now: Instant, *, merged: MemberState | None = None) -> None:
-        """About a live member, of its present run, at its incarnation or a higher one. `merged`: its state in
-        somebody's table, which is no observation and is not passed on."""
+        """Apply a suspicion of a live member's current run, at its incarnation or a higher one.
+
+        `merged` is its state in a peer's table. That is not an observation, and is not gossiped.
+        """
         before = self._members.all[word.node]
         own = self._members.own.id
         needed = min(2, self._members.count - 1)
@@ -369,14 +373,14 @@ class Detection:
         if merged is None:
             self._spread.add(word, now)
         if said == "confirmed":
-            self._outbox.tell(word.node, f"{word.reporter} says so too ({word.cause})", now)
+            self._outbox.tell(word.node, f"suspicion confirmed by {word.reporter} ({word.cause})", now)
             return
         self._outbox.counters["suspicions"] += 1
-        why = {"refused": "its host refused", "timeout": "no answer"}[word.cause]
+        why = {"refused": "refused by its host", "timeout": "no response"}[word.cause]
         if merged is not None:
-            why = f"{merged} in its table"
+            why = f"{merged} in that member's table"
         self._outbox.changed(before, word.node, f"suspected by {word.reporter}: {why}", now)
-        # A merge is told to nobody else, so nobody else would ask.
+        # A merged suspicion is not gossiped, so no other member would act as witness.
         if word.reporter == own or merged or self._random.random() < self._profile.witnesses / self._members.count:
             least, _ = self._profile.suspicion_bounds(self._members.count)
             suspicion.pings.extend(Instant(now + least * part / 3) for part in range(3))
@@ -396,11 +400,11 @@ class Detection:
             return False
         news = self._suspicions.vouch(node, suspicion.incarnation, witness, now, is_direct=is_direct)
         if news:
-            self._outbox.tell(node, f"{witness} has heard it since", now)
+            self._outbox.tell(node, f"vouched for by {witness}", now)
         return news
 
     def _ping_as_witness(self, node: NodeId, now: Instant) -> None:
-        """The suspicion goes first in the packet; whatever comes back makes us vouch for it."""
+        """Ping a suspect. The packet carries the suspicion, and any response makes us vouch for it."""
         member = self._members.get(node)
         if member is None or not self._members.is_live(node):
             return
@@ -409,15 +413,15 @@ class Detection:
         self._outbox.frame(node, [ping])
 
     def _ask_before_its_end(self, suspicion: Suspicion, now: Instant) -> None:
-        """That somebody has refuted goes around in datagrams, and none of them comes here: it is asked itself."""
+        """Ping a suspect before declaring it dead. No datagrams are arriving, so we may have missed its refutation."""
         suspicion.is_asked = True
         suspicion.timer_from = Instant(suspicion.timer_from + self._profile.probe_interval)
         self._ping_as_witness(suspicion.node, now)
 
     def _declare_dead(self, suspicion: Suspicion, now: Instant) -> None:
         member = self._members.all[suspicion.node]
-        # Those who could have been refused too: a member that is suspected itself may be gone with it. What was enough
-        # stays enough when others come.
+        # Count only unsuspected members as possible reporters, since a suspect may be down too. Once the refusals were
+        # enough, new members do not change that.
         is_refused = suspicion.refused_at != NEVER or len(suspicion.refused) >= min(2, self._members.well)
         cause: DeathCause = "daemon" if is_refused else "silent"
         word = Dead(
@@ -430,7 +434,7 @@ class Detection:
         self.hear_dead(word, now)
 
     def hear_dead(self, word: Dead, now: Instant) -> None:
-        """About a live member, of its present run, at its incarnation or a higher one."""
+        """Apply the death of a live member's current run, at its incarnation or a higher one."""
         before = self._members.all[word.node]
         self._suspicions.end(word.node)
         self.probes.forget(word.node)
@@ -438,23 +442,23 @@ class Detection:
         self._spread.add(word, now)
         self._outbox.counters["deaths"] += 1
         self._paths.forget(word.node)
-        self._twins.forget(word.node)
-        why = {"daemon": "its host refuses, its daemon is gone", "silent": "nothing answers"}[word.cause]
-        self._outbox.changed(before, word.node, f"dead, says {word.reporter}: {why}", now)
+        self._conflicts.forget(word.node)
+        why = {"daemon": "its host is up, but its daemon is down", "silent": "no response"}[word.cause]
+        self._outbox.changed(before, word.node, f"declared dead by {word.reporter}: {why}", now)
         self._outbox.do(CloseLink(node=word.node))
 
     def alive_again(self, node: NodeId) -> None:
-        """Its own newer word, or a new run: what was held against it is over."""
+        """End the suspicion of a member that refuted it or restarted."""
         self._suspicions.end(node)
 
     def gone(self, node: NodeId) -> None:
-        """It left, is forgotten, or was replaced by a new run."""
+        """Clear the state of a member that left, was forgotten or restarted."""
         self._suspicions.end(node)
         self.probes.forget(node)
         self._paths.forget(node)
-        self._twins.forget(node)
+        self._conflicts.forget(node)
 
-    # --- half-heard members -------------------------------------------------------------------------------------------
+    # --- partly reachable members -------------------------------------------------------------------------------------
 
     def _impaired_at(self) -> Instant:
         waiting = [
@@ -471,10 +475,10 @@ class Detection:
             before = self._members.all[suspicion.node]
             is_due = suspicion.vouches and suspicion.since + self._profile.impaired_after <= now
             if is_due and self._members.mark(suspicion.node, IMPAIRED):
-                self._outbox.changed(before, suspicion.node, "heard only in part, for long", now)
+                self._outbox.changed(before, suspicion.node, "impaired: only partly reachable for a long time", now)
 
     def _answer(self, to: NodeId, messages: Sequence[Message], at: Address | None, now: Instant) -> None:
-        """The way it was asked."""
+        """Reply over the transport that the request used."""
         if at is None:
             self._outbox.frame(to, messages)
         else:

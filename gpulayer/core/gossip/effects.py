@@ -1,7 +1,4 @@
-"""What gossip wants done: collects the effects of a step, fills packets up with rumours, remembers members' stories.
-
-Knows the table and the rumours, and decides nothing about either.
-"""
+"""Collect a gossip step's effects, piggyback rumours on its packets, and keep each member's history."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from random import Random
 
 from gpulayer.core.gossip.anti_entropy import frames
-from gpulayer.core.gossip.broadcast import Spread
+from gpulayer.core.gossip.broadcast import RumourQueue
 from gpulayer.core.gossip.members import Accusation, Members
 from gpulayer.core.gossip.messages import (
     Alive,
@@ -32,22 +29,22 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member
 from gpulayer.model.units import Instant
 
-STORY_LINES = 64
-# Of those that are members no more: for whoever asks soon after.
-STORIES_MAX = 4096
-# A warning about the same thing is said again after so long.
+HISTORY_LINES = 64
+# Histories outlive their members, up to this limit.
+HISTORIES_MAX = 4096
+# The minimum interval between two warnings about the same subject.
 WARNING_INTERVAL = 300.0
 WARNINGS_MAX = 256
 
 
 class Outbox:
-    """`room`: bytes of messages in one packet. `rng`: to whom rumours go."""
+    """The effects of the current step. `room` is a packet's capacity in bytes, and `rng` chooses gossip targets."""
 
     def __init__(
         self,
         members: Members,
         suspicions: Suspicions,
-        spread: Spread,
+        spread: RumourQueue,
         profile: Profile,
         *,
         size_of: Callable[[Message], int],
@@ -65,9 +62,9 @@ class Outbox:
         self._stories: dict[NodeId, deque[tuple[Instant, str]]] = {}
         self._warned: dict[tuple[str, str], Instant] = {}
         self._observed: dict[NodeId, Address] = {}
-        """Where datagrams of a member come from, where that is none of its addresses (a NAT on the way)."""
+        """The source address of a member's datagrams, if it is not one that the member advertises (NAT)."""
         self.over_stream: set[NodeId] = set()
-        """Members that datagrams do not reach: what is meant for them goes over a link."""
+        """Members that datagrams do not reach. Their messages go over a link."""
         self.counters: Counter[str] = Counter()
 
     def take(self) -> list[GossipEffect]:
@@ -77,17 +74,17 @@ class Outbox:
     def do(self, effect: GossipEffect) -> None:
         self._effects.append(effect)
 
-    # --- to members -------------------------------------------------------------------------------------------------
+    # --- sending ----------------------------------------------------------------------------------------------------
 
     def datagram(self, to: NodeId, messages: Sequence[Message], now: Instant, at: Address | None = None) -> None:
-        """One packet to a member (`at`: to where it has just spoken from), filled up with rumours."""
+        """Send one packet, filled up with rumours. `at` overrides the address, for a reply."""
         address = at or self.address_of(to)
         if address is None:
             return
         packed = self._with_accusation(to, messages)
         room = self._room - sum(map(self._size_of, packed))
         assert room >= 0, (room, packed)
-        # Who is suspected may be gone: to tell it is no loss, and counts as nothing where somebody else can be told.
+        # A suspect may be down, so a send to it does not count as a transmission unless there is no other member.
         is_heard = self._members.get(to) is None or self._members.all[to].state == "alive" or self._members.well == 1
         packed += self._spread.pack(room, self._members.count, now, tuple(packed), is_heard=is_heard)
         if packed:
@@ -95,7 +92,7 @@ class Outbox:
             self.do(SendDatagram(to=to, address=address, messages=tuple(packed)))
 
     def frame(self, to: NodeId, messages: Sequence[Message]) -> None:
-        """Over the link, which is opened where there is none; in as many frames as it takes."""
+        """Send messages over the link in as many frames as needed, opening the link if there is none."""
         member = self._members.get(to)
         addresses = member.addresses if member else ()
         for packed in frames(self._with_accusation(to, messages), self._size_of):
@@ -103,7 +100,7 @@ class Outbox:
             self.do(SendFrame(to=to, addresses=addresses, messages=packed))
 
     def send(self, to: NodeId, messages: Sequence[Message], now: Instant, at: Address | None = None) -> None:
-        """In one packet where they fit into one and datagrams reach it, else over a link."""
+        """Send messages in one datagram if they fit and UDP works, otherwise over the link."""
         fits = sum(map(self._size_of, self._with_accusation(to, messages))) <= self._room
         if fits and to not in self.over_stream and (at or self.address_of(to)):
             self.datagram(to, messages, now, at)
@@ -114,7 +111,7 @@ class Outbox:
         return self._size_of(message) <= min(bytes_max, self._room)
 
     def gossip(self, now: Instant, without: Collection[NodeId] = ()) -> None:
-        """Rumours to a few live members, for their own sake; to suspects only where nobody else is left."""
+        """Send rumours to a few live members. Suspects are chosen only if there are no others."""
         if self._members.well > 1:
             without = {*without, *self._members.suspects}
         for node in self.some_live(self._profile.gossip_fanout, without):
@@ -136,7 +133,7 @@ class Outbox:
         return member.addresses[0]
 
     def other_addresses_of(self, node: NodeId) -> list[Address]:
-        """Where else it may be reached."""
+        """Return a member's secondary and observed addresses."""
         member = self._members.get(node)
         known = list(member.addresses[1:]) if member else []
         observed = self._observed.get(node)
@@ -152,7 +149,7 @@ class Outbox:
             self._observed[node] = address
 
     def accusation_of(self, member: Member) -> Accusation | None:
-        """What is held against it here, and it can refute."""
+        """Return the current accusation against a member, for it to refute."""
         if member.state == "left":
             return Left(node=member.id, epoch=member.run.epoch, incarnation=member.incarnation)
         if member.state == "dead" and member.cause is not None:
@@ -174,7 +171,7 @@ class Outbox:
             )
         return None
 
-    # --- upwards ----------------------------------------------------------------------------------------------------
+    # --- notifications ----------------------------------------------------------------------------------------------
 
     def changed(self, before: Member | None, node: NodeId, text: str, now: Instant) -> None:
         after = self._members.get(node)
@@ -189,7 +186,7 @@ class Outbox:
         self.do(MemberForgotten(node=node))
 
     def warn(self, code: str, subject: str, text: str, now: Instant) -> None:
-        """Once in a while about the same subject."""
+        """Emit a warning, rate-limited by code and subject."""
         if now < self._warned.get((code, subject), Instant(-WARNING_INTERVAL)) + WARNING_INTERVAL:
             return
         self._warned[code, subject] = now
@@ -198,11 +195,11 @@ class Outbox:
         self.do(Warned(code=code, text=text))
 
     def tell(self, node: NodeId, text: str, now: Instant) -> None:
-        """A line of its story."""
+        """Append a line to a member's history."""
         story = self._stories.pop(node, None)
         if story is None:
-            story = deque(maxlen=STORY_LINES)
-            if len(self._stories) >= STORIES_MAX:
+            story = deque(maxlen=HISTORY_LINES)
+            if len(self._stories) >= HISTORIES_MAX:
                 del self._stories[next(iter(self._stories))]
         story.append((now, text))
         self._stories[node] = story
@@ -210,11 +207,10 @@ class Outbox:
     def story(self, node: NodeId) -> tuple[tuple[Instant, str], ...]:
         return tuple(self._stories.get(node, ()))
 
-    # --- inside -----------------------------------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------------------------------
 
     def _with_accusation(self, to: NodeId, messages: Sequence[Message]) -> list[Message]:
-        """Who is suspected or gone here hears of it first, in everything that goes to it (Lifeguard's buddy system);
-        and who has never heard from us hears who we are."""
+        """Prepend any accusation against the recipient (Lifeguard's buddy system), and our Alive on first contact."""
         member = self._members.get(to)
         packed = list(messages)
         if member is None or member.heard_at == 0.0:

@@ -1,7 +1,7 @@
-"""How far this node may trust its own judgement: Lifeguard's local health score (Dadgar, Phillips, Currey 2018).
+"""Track Lifeguard's local health score (Dadgar, Phillips, Currey 2018): how far this node can trust its own probes.
 
-0 is well. It grows with everything that says "the trouble may be here": answers that did not come back from relays
-that should be well, having been accused, having slept. It slows our probing and takes the weight from our word.
+0 is healthy. The score rises with signs of a local fault: missing nacks, being suspected, or a stall. A high score
+slows our probes, and makes peers ignore our confirmations.
 """
 
 from __future__ import annotations
@@ -9,19 +9,21 @@ from __future__ import annotations
 from gpulayer.core.gossip.settings import Profile
 
 
-class Health:
+class LocalHealth:
+    """The local health score."""
+
     def __init__(self, profile: Profile) -> None:
         self._profile = profile
         self.score = 0
 
     @property
     def is_reliable(self) -> bool:
-        """Whether our word confirms a suspicion."""
+        """Whether our reports may confirm a suspicion."""
         return self.score < self._profile.health_unreliable
 
     @property
     def probe_interval(self) -> float:
-        """Seconds of one round: Lifeguard scales the interval, and not the timeout of the direct ping."""
+        """The length of a round in seconds. Lifeguard scales the interval, but not the direct ping's timeout."""
         return self._profile.probe_interval * (self.score + 1)
 
     def better(self) -> None:

@@ -1,11 +1,10 @@
-"""The table of members: who is in it, and which word about one of them is newer.
+"""Keep the member table, and order the rumours about each member by (epoch, incarnation, state).
 
-Holds the order of (epoch, incarnation, state) and nothing of time but tombstones: when somebody is suspected or dead is
-suspicion's business. Besides itself a node keeps `live` members (alive or suspect), gone ones (dead or left), and
-pending ones, of whom it has heard but who have not shown yet that they were let in.
+Besides this node, the table has live members (alive or suspect) and gone ones (dead or left). Pending nodes, which are
+known from rumours but not proven to be admitted, are kept separately. suspicion.py owns the failure timers.
 
-Who is gone is forgotten with its entry in the registry, everywhere at once. Only without one is it forgotten after a
-time, its tombstone: each node would end that at another instant, and learn of the dead anew from those who still know.
+A gone member is forgotten when its registry entry is removed, on all nodes at once. Tombstone expiry is only for
+members without an entry: it happens at different times, so nodes would relearn the member from each other.
 """
 
 from __future__ import annotations
@@ -22,65 +21,67 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DeathCause, Member, Run
 from gpulayer.model.units import NEVER, Instant
 
-# Known by hearsay, let in by nobody yet: a few racing joins are normal, more is a flood.
+# A few pending nodes are normal when joins race. More would be a flood.
 PENDING_MAX = 256
-# Nodes that were taken out of the registry: what is said of them is not believed, whoever says it.
+# How many removed nodes are remembered, so that rumours about them are ignored.
 REMOVED_MAX = 4096
 
 Accusation = Suspect | Dead | Left
 
 
-class News(Enum):
-    """What an Alive turned out to be."""
+class MergeResult(Enum):
+    """The result of merging an Alive."""
 
     JOINED = auto()
-    """Somebody new, or a new run of somebody known."""
+    """A new member, or a new run of a known one."""
     CHANGED = auto()
-    """A higher incarnation: it lives, whatever was said."""
+    """A higher incarnation, which overrides any accusation."""
     KNOWN = auto()
     STALE = auto()
-    """It is held to be suspect or gone at this incarnation or a higher one: it should be told."""
+    """The member is suspect or dead at this or a higher incarnation, and should be told."""
     OLD = auto()
-    """Of a run that is over."""
+    """From an earlier run."""
     CLONE = auto()
-    """Of another run with the same epoch: a copied data directory."""
+    """From another run with the same epoch, which means a copied data directory."""
     PENDING = auto()
-    """Not let in, as far as is known here; kept apart."""
+    """Not known to be admitted."""
     FULL = auto()
 
 
 class Members:
+    """The member table."""
+
     def __init__(self, own: Member, profile: Profile) -> None:
         self._profile = profile
         self._own = own.id
         self._members: dict[NodeId, Member] = {own.id: own}
         self._words: dict[NodeId, Alive] = {}
-        """The newest that each of the others said of itself: only this is passed on in its name, while an accusation
-        that we believe may be of a higher incarnation."""
+        """Each peer's latest Alive. Only this is forwarded in its name, since an accusation may have a higher
+        incarnation."""
         self._live: dict[NodeId, None] = {}
-        """Others that are alive or suspect."""
+        """Peers that are alive or suspect."""
         self.suspects: set[NodeId] = set()
         self._gone: dict[NodeId, None] = {}
-        """Others that are dead or have left."""
+        """Peers that are dead or have left."""
         self._pending: dict[NodeId, Alive] = {}
         self._provisional: set[NodeId] = set()
-        """Known from a link alone: their own Alive, whatever its incarnation, is news."""
+        """Members known only from a link. Their first Alive is accepted at any incarnation."""
         self._registry: frozenset[NodeId] | None = None
         self._linked: set[NodeId] = set()
-        """Shown by certificate that they were let in."""
+        """Nodes whose certificate proved that they were admitted."""
         self._removed: dict[NodeId, None] = {}
         self._parting: dict[NodeId, int] = {}
-        """Taken out of the registry a moment ago, and the epoch that is heard still."""
+        """Recently removed nodes in their leave grace period, with the epoch that is still accepted."""
         self._reap_at: Instant = NEVER
         self._claims: dict[NodeId, tuple[tuple[Address, ...], Instant]] = {}
-        """The address that each of the live ones is reached at, and since when it says so."""
+        """Each live member's primary address, and since when it has claimed it."""
         self._claimants: dict[tuple[Address, ...], set[NodeId]] = {}
         self._is_shared = False
-        """Whether any address is claimed twice, which is rare, and is asked for with each packet."""
+        """Whether any address is claimed twice. Cached, because every packet checks it."""
         self.heard_anybody_at: Instant = Instant(0.0)
-        """When the last authenticated packet or frame came, of anybody; 0.0: never."""
+        """When the last authenticated packet or frame arrived, or 0.0 if none has."""
         self.revision = 0
-        """Another number where somebody's run, incarnation or state is another one."""
+        """Increases whenever a member's run, incarnation or state changes."""
 
     @property
     def own(self) -> Member:
@@ -92,34 +93,34 @@ class Members:
 
     @property
     def live(self) -> KeysView[NodeId]:
-        """Other members that are alive or suspect."""
+        """Peers that are alive or suspect."""
         return self._live.keys()
 
     @property
     def count(self) -> int:
-        """N of the formulas: live members, this one too."""
+        """The number of live members including this node: N in the formulas."""
         return len(self._live) + 1
 
     @property
     def well(self) -> int:
-        """Live members that are not suspected, this one too."""
+        """The number of unsuspected live members, including this node."""
         return 1 + len(self._live) - len(self.suspects)
 
     @property
     def gone(self) -> list[Member]:
-        """Others that are dead or have left."""
+        """Peers that are dead or have left."""
         return [self._members[node] for node in self._gone]
 
     @property
     def reap_at(self) -> Instant:
-        """When the first tombstone ends."""
+        """When the first tombstone expires."""
         return self._reap_at
 
     def get(self, node: NodeId) -> Member | None:
         return self._members.get(node)
 
     def word_of(self, node: NodeId) -> Alive:
-        """What is passed on in its name, with the newest version of its record that is known of."""
+        """Return the Alive to gossip for a member, with the latest known version of its record."""
         member = self._members[node]
         if node == self._own:
             return Alive(
@@ -138,14 +139,14 @@ class Members:
         return word
 
     def ping_of(self, seq: int, target: Run) -> Ping:
-        """Are you there? With the headline of our own record."""
+        """Return a ping for `target` that carries our incarnation and record version."""
         own = self.own
         return Ping(
             seq=seq, target=target.node, epoch=target.epoch, incarnation=own.incarnation, version=own.version[1]
         )
 
     def newer_of(self, node: NodeId) -> Newer:
-        """How far its record is."""
+        """Return the announcement of a member's record version."""
         member = self._members[node]
         gc_version, version = member.version
         return Newer(node=node, epoch=member.run.epoch, gc_version=gc_version, version=version)
@@ -154,7 +155,7 @@ class Members:
         return node in self._live
 
     def twins_of(self, node: NodeId) -> list[NodeId]:
-        """Other live members that are reached at the address of this one; sorted."""
+        """Return the other live members that claim this member's address, sorted."""
         if not self._is_shared:
             return []
         member, own = self._members[node], self.own
@@ -166,18 +167,18 @@ class Members:
         return sorted((there | ours) - {node}) if ours or len(there) > 1 else []
 
     def claimed_at(self, node: NodeId) -> Instant:
-        """Since when a live member is reached at its present address, as far as known here; 0.0 for ourselves."""
+        """Return since when a live member has claimed its current address, or 0.0 for this node."""
         return self._claims[node][1] if node in self._claims else Instant(0.0)
 
     def is_provisional(self, node: NodeId) -> bool:
         return node in self._provisional
 
     def is_let_go(self, run: Run) -> bool:
-        """Whether nothing that it says, or that is said of it, is believed any more."""
+        """Return whether a run was removed, so that messages from or about it are ignored."""
         return run.node in self._removed or self._parting.get(run.node, run.epoch) != run.epoch
 
     def is_admitted(self, node: NodeId) -> bool:
-        """Whether a word about an unknown `node` makes it a member."""
+        """Return whether a rumour may add this unknown node to the table."""
         if node in self._removed or node in self._parting:
             return False
         return self._registry is None or node in self._registry or node in self._linked
@@ -207,12 +208,12 @@ class Members:
                 assert word.run == member.run, (word, member)
                 assert word.incarnation <= member.incarnation, (word, member)
 
-    # --- who may be here --------------------------------------------------------------------------------------------
+    # --- admission --------------------------------------------------------------------------------------------------
 
     def set_registry(
         self, nodes: frozenset[NodeId] | None, parting: frozenset[NodeId] = frozenset()
     ) -> tuple[list[NodeId], list[Alive]]:
-        """-> members that the registry has dropped (to be forgotten), what pending ones said that it now holds."""
+        """Set the registry. Return the members to forget, and the Alives of pending nodes that it now admits."""
         before = {*(self._registry or ()), *self._parting}
         self._registry = nodes
         if nodes is None:
@@ -234,33 +235,33 @@ class Members:
         return [node for node in dropped if node in self._members], admitted
 
     def admit(self, node: NodeId) -> Alive | None:
-        """A link with it stands, and it was not let go -> what it was heard to say before."""
+        """Admit a node that has an authenticated link and was not removed. Return its pending Alive, if any."""
         self._linked.add(node)
         return self._pending.pop(node, None)
 
-    # --- words about others -----------------------------------------------------------------------------------------
+    # --- rumours about peers ----------------------------------------------------------------------------------------
 
-    def hear_alive(self, alive: Alive, now: Instant) -> News:
-        """Judge and apply what a member says of itself; never called with our own run."""
+    def hear_alive(self, alive: Alive, now: Instant) -> MergeResult:
+        """Merge a peer's Alive into the table."""
         node = alive.run.node
         assert node != self._own, alive
         held = self._members.get(node)
         if held is None:
             return self._hear_of_unknown(alive, now)
         if self.is_let_go(alive.run):
-            return News.PENDING
+            return MergeResult.PENDING
         if alive.run.epoch < held.run.epoch:
-            return News.OLD
+            return MergeResult.OLD
         if alive.run.epoch > held.run.epoch:
             self._provisional.discard(node)
             self._join(alive, now)
-            return News.JOINED
+            return MergeResult.JOINED
         if alive.run.run_id != held.run.run_id:
-            return News.CLONE
+            return MergeResult.CLONE
         is_provisional = node in self._provisional
         if alive.incarnation < self._words[node].incarnation + (not is_provisional):
             stale = held.state in ("suspect", "dead") and alive.incarnation <= held.incarnation
-            return News.STALE if stale else News.KNOWN
+            return MergeResult.STALE if stale else MergeResult.KNOWN
         self._words[node] = alive
         self._provisional.discard(node)
         said = replace(
@@ -273,31 +274,33 @@ class Members:
         )
         if held.state != "alive" and alive.incarnation <= held.incarnation:
             if held.state == "left":
-                return News.KNOWN
+                return MergeResult.KNOWN
             self._put(said, now)
-            return News.STALE
+            return MergeResult.STALE
         changed_at = held.changed_at if held.state == "alive" else now
         self._put(replace(said, incarnation=alive.incarnation, state="alive", cause=None, changed_at=changed_at), now)
-        return News.CHANGED
+        return MergeResult.CHANGED
 
     def hear_version(self, node: NodeId, epoch: int, version: tuple[int, int]) -> bool:
-        """Its record is at `version` -> whether that is news."""
+        """Record the announced version of a member's record. Return whether it is newer."""
         held = self._members.get(node)
         if held is None or held.run.epoch != epoch or version <= held.version:
             return False
         self._members[node] = replace(held, version=version)
         return True
 
-    def meet(self, alive: Alive, now: Instant) -> News:
-        """A link with this run stands; `alive` is the little that it shows of it."""
+    def meet(self, alive: Alive, now: Instant) -> MergeResult:
+        """Add a provisional member from a new link. `alive` has only what the handshake shows."""
         news = self.hear_alive(alive, now)
-        if news is News.JOINED:
+        if news is MergeResult.JOINED:
             self._provisional.add(alive.run.node)
         return news
 
     def accuses_too_far(self, word: Accusation, held: Member) -> bool:
-        """An accusation that its subject could never refute, or only by a leap (at 2^64 - 1, say). What counts is the
-        subject's own word: else accusations could climb out of its reach, one upon the other."""
+        """Return whether an accusation's incarnation is implausibly high, such as an irrefutable 2^64 - 1.
+
+        The reference is the member's own incarnation, so that accusations cannot build on each other.
+        """
         said = held.incarnation if held.id == self._own else self._words[held.id].incarnation
         return word.incarnation > said + self._profile.incarnation_jump_max
 
@@ -330,7 +333,7 @@ class Members:
         self._members[node] = replace(self._members[node], heard_at=now)
 
     def mark(self, node: NodeId, flags: int) -> bool:
-        """Set flags on our view of a member -> whether any is new; gone with its next own word."""
+        """Set local flags on a member until its next Alive. Return whether any flag is new."""
         held = self._members[node]
         if held.flags | flags == held.flags:
             return False
@@ -338,14 +341,14 @@ class Members:
         return True
 
     def unmark(self, node: NodeId, flags: int) -> bool:
-        """Take back flags that were marked here -> whether any was; what the member says of itself stays."""
+        """Clear local flags, except those that the member sets itself. Return whether any was cleared."""
         held = self._members[node]
         own_word = self._words[node].flags
         after = held.flags & ~flags | own_word & flags
         self._members[node] = replace(held, flags=after)
         return after != held.flags
 
-    # --- ourselves, and the end -------------------------------------------------------------------------------------
+    # --- this node, and removal -------------------------------------------------------------------------------------
 
     def set_own(self, own: Member) -> None:
         assert own.run == self.own.run, own
@@ -368,11 +371,11 @@ class Members:
         self._unclaim(node)
         self._gone.pop(node, None)
         self._provisional.discard(node)
-        # Of whoever is in no registry nothing but a new link shows again that it was let in.
+        # A node outside the registry must prove its admission again with a new link.
         self._linked.discard(node)
 
     def reap(self, now: Instant) -> list[NodeId]:
-        """Forget those whose tombstone is over."""
+        """Forget and return the members whose tombstone has expired."""
         if now < self._reap_at:
             return []
         registry = self._registry or frozenset()
@@ -384,21 +387,21 @@ class Members:
         self._reap_at = Instant(min(ends.values(), default=NEVER))
         return over
 
-    # --- inside -----------------------------------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def _hear_of_unknown(self, alive: Alive, now: Instant) -> News:
+    def _hear_of_unknown(self, alive: Alive, now: Instant) -> MergeResult:
         node = alive.run.node
         if not self.is_admitted(node):
             if not self.is_let_go(alive.run) and (node in self._pending or len(self._pending) < PENDING_MAX):
                 known = self._pending.get(node)
                 if known is None or (alive.run.epoch, alive.incarnation) > (known.run.epoch, known.incarnation):
                     self._pending[node] = alive
-            return News.PENDING
+            return MergeResult.PENDING
         if len(self._members) >= self._profile.members_max:
-            return News.FULL
+            return MergeResult.FULL
         self._pending.pop(node, None)
         self._join(alive, now)
-        return News.JOINED
+        return MergeResult.JOINED
 
     def _join(self, alive: Alive, now: Instant) -> None:
         self._words[alive.run.node] = alive

@@ -1,8 +1,7 @@
-"""What gossip says to peers (messages), hears (events) and wants done (effects).
+"""Define gossip's peer messages, events and effects.
 
-Messages are wire format: a new meaning is a new message or a new last field with a default, never a changed one.
-wire/peer/gossip.py makes bytes of them. Who sent a message is never one of its fields: that is the authenticated run it
-came from.
+Messages are a wire format (wire/peer/gossip.py): new behaviour needs a new message, or a new last field with a default.
+A message never names its sender, which is always the authenticated run that it came from.
 """
 
 from __future__ import annotations
@@ -20,8 +19,10 @@ from gpulayer.model.member import DeathCause, Member, MemberState, Run
 
 
 class Ping(Struct, frozen=True, kw_only=True):
-    """Are you there? `target` and `epoch`: whom I mean; another run at that address does not acknowledge. The headline
-    (`incarnation`, `version`) is the sender's own."""
+    """Probe the run (`target`, `epoch`). Another run at that address does not acknowledge.
+
+    `incarnation` and `version` are the sender's own.
+    """
 
     seq: int
     target: NodeId
@@ -31,7 +32,7 @@ class Ping(Struct, frozen=True, kw_only=True):
 
 
 class Ack(Struct, frozen=True, kw_only=True):
-    """`node` of `epoch` is there: the sender itself, or the one that a relay was asked about."""
+    """Acknowledge a probe of (`node`, `epoch`), either directly or as a relay."""
 
     seq: int
     node: NodeId
@@ -41,7 +42,7 @@ class Ack(Struct, frozen=True, kw_only=True):
 
 
 class PingRequest(Struct, frozen=True, kw_only=True):
-    """Ping it for me. The relay answers with its Ack, or with a Nack at 80 % of the indirect window."""
+    """Ask a relay to ping `target`. It forwards the Ack, or sends a Nack at 80% of the indirect window."""
 
     seq: int
     target: NodeId
@@ -50,7 +51,7 @@ class PingRequest(Struct, frozen=True, kw_only=True):
 
 
 class Nack(Struct, frozen=True, kw_only=True):
-    """The relay is well and has heard nothing of the target (`refused`: its host refused the relay)."""
+    """The relay is reachable, but got no ack. `refused` means that the target's host refused its ping."""
 
     seq: int
     refused: bool = False
@@ -60,21 +61,21 @@ class Nack(Struct, frozen=True, kw_only=True):
 
 
 class Alive(Struct, frozen=True, kw_only=True):
-    """What a member says of itself; passed on by all. Only its owner makes one with a higher incarnation or version."""
+    """A member's own state, gossiped by all. Only the member itself may increase the incarnation or version."""
 
     run: Run
     incarnation: int
     addresses: tuple[Address, ...]
     gc_version: int = 0
     version: int = 0
-    """max_version of its record."""
+    """The max_version of its record."""
     flags: int = 0
     key_ids: tuple[int, ...] = ()
     protocol: tuple[int, int] = (1, 1)
 
 
 class Suspect(Struct, frozen=True, kw_only=True):
-    """`reporter` got no answer from it, in any way (`timeout`), or its host refused (`refused`)."""
+    """`reporter` got no response on any path (`timeout`), or the member's host refused it (`refused`)."""
 
     node: NodeId
     epoch: int
@@ -82,11 +83,11 @@ class Suspect(Struct, frozen=True, kw_only=True):
     cause: Literal["refused", "timeout"]
     reporter: NodeId
     reporter_health: int = 0
-    """The reporter's local health score: from 4 on its word counts for nothing."""
+    """The reporter's local health score. From 4 upwards, its report confirms nothing."""
 
 
 class Dead(Struct, frozen=True, kw_only=True):
-    """A suspicion of it ran out (`silent`), or two members were refused (`daemon`)."""
+    """A suspicion timed out (`silent`), or the host refused two members (`daemon`)."""
 
     node: NodeId
     epoch: int
@@ -96,7 +97,7 @@ class Dead(Struct, frozen=True, kw_only=True):
 
 
 class Left(Struct, frozen=True, kw_only=True):
-    """It has left by its own will, and says nothing more in that epoch; if it does, another said this of it."""
+    """The member left voluntarily. A later Alive in the same epoch shows that this rumour was false."""
 
     node: NodeId
     epoch: int
@@ -104,7 +105,7 @@ class Left(Struct, frozen=True, kw_only=True):
 
 
 class Vouch(Struct, frozen=True, kw_only=True):
-    """`witness` had an authenticated packet from it after the suspicion began."""
+    """`witness` received an authenticated packet from the suspect after the suspicion began."""
 
     node: NodeId
     epoch: int
@@ -116,7 +117,7 @@ class Vouch(Struct, frozen=True, kw_only=True):
 
 
 class Entry(Struct, frozen=True):
-    """One key of a record. `value` None: deleted (a tombstone until gc_version passes it)."""
+    """One key of a record. A `value` of None is a tombstone, which is kept until gc_version passes it."""
 
     key: str
     version: int
@@ -124,10 +125,11 @@ class Entry(Struct, frozen=True):
 
 
 class Delta(Struct, frozen=True, kw_only=True):
-    """Entries with versions in (from_version, to_version], in version order, all of them that are still current.
+    """All current entries with versions in (from_version, to_version], in version order.
 
-    `reset`: forget what you hold of this run first (a new run, or your copy is older than gc_version); from_version is
-    0 then. A receiver that is not at `from_version` or above cannot apply it, and pulls."""
+    With `reset` (a new run, or a copy older than gc_version), from_version is 0 and the delta replaces the copy. A
+    receiver that is below `from_version` cannot apply the delta, and pulls instead.
+    """
 
     node: NodeId
     epoch: int
@@ -137,11 +139,11 @@ class Delta(Struct, frozen=True, kw_only=True):
     entries: tuple[Entry, ...] = ()
     reset: bool = False
     max_version: int = 0
-    """What the sender has in all; above to_version where there is more to come."""
+    """The sender's latest version. If it is above to_version, more deltas follow."""
 
 
 class Newer(Struct, frozen=True, kw_only=True):
-    """The record of this run is at (gc_version, version): what an Alive says of it too, at a quarter of the bytes."""
+    """Announce a record's (gc_version, version), in a quarter of the size of an Alive."""
 
     node: NodeId
     epoch: int
@@ -150,7 +152,7 @@ class Newer(Struct, frozen=True, kw_only=True):
 
 
 class Pull(Struct, frozen=True, kw_only=True):
-    """Send me what you have of this node's record above `have` (gc_version, max_version; (0, 0): nothing)."""
+    """Request a node's record above `have`, which is (gc_version, max_version), or (0, 0) for all of it."""
 
     node: NodeId
     epoch: int
@@ -172,15 +174,17 @@ class Digest(Struct, frozen=True):
 
 
 class SyncBuckets(Struct, frozen=True, kw_only=True):
-    """Opens a sync: one hash (64 bits) for each of the buckets that members fall into by their id."""
+    """Start a sync, with a 64-bit hash for each bucket of members."""
 
     seq: int
     hashes: tuple[int, ...]
 
 
 class SyncDigests(Struct, frozen=True, kw_only=True):
-    """Members of the buckets that differ. The receiver answers with what it knows better (SyncMembers and Deltas) and,
-    unless `is_answer`, with digests of its own for the same buckets."""
+    """The members in the differing buckets.
+
+    The receiver responds with what it has newer (SyncMembers and Deltas) and, unless `is_answer`, with its own digests.
+    """
 
     seq: int
     buckets: tuple[int, ...]
@@ -189,8 +193,7 @@ class SyncDigests(Struct, frozen=True, kw_only=True):
 
 
 class SyncMembers(Struct, frozen=True, kw_only=True):
-    """Whole members: the newest Alive of each with its state. A merge is no probe: a dead one becomes a suspicion at
-    the receiver, and confirms nothing."""
+    """Members with their latest Alive and state. The receiver only suspects a dead one, and counts no confirmation."""
 
     members: tuple[tuple[Alive, MemberState, DeathCause | None], ...]
 
@@ -203,8 +206,7 @@ Message: TypeAlias = Ping | Ack | PingRequest | Nack | Rumour | Pull | SyncBucke
 
 
 class Received(Struct, frozen=True, kw_only=True):
-    """Messages of one packet or frame, authenticated, fresh (no replay) and decoded. `at`: where a datagram came from;
-    None for a link."""
+    """The authenticated, replay-checked and decoded messages of one packet or frame. `at` is None for a link."""
 
     source: Run
     messages: tuple[Message, ...]
@@ -212,7 +214,7 @@ class Received(Struct, frozen=True, kw_only=True):
 
 
 class LinkUp(Struct, frozen=True, kw_only=True):
-    """A peer link stands, both ends shown by certificate. `is_ours`: opened from here."""
+    """A mutually authenticated peer link is up. `is_ours` means that this node opened it."""
 
     run: Run
     addresses: tuple[Address, ...]
@@ -220,34 +222,34 @@ class LinkUp(Struct, frozen=True, kw_only=True):
 
 
 class LinkDown(Struct, frozen=True, kw_only=True):
-    """A link has ended, or could not be opened. `node` None: it was a Contact to an address alone."""
+    """A link closed, or could not be opened. `node` is None for a Contact to a bare address."""
 
     node: NodeId | None
     address: Address | None
     why: Literal["refused", "timeout", "closed", "failed", "goodbye"]
-    """`refused`: its host answered that nobody listens; `closed`: the other end broke off without a goodbye."""
+    """`refused`: nothing listens on the peer's port. `closed`: the peer disconnected without a goodbye."""
 
 
 class DatagramRefused(Struct, frozen=True, kw_only=True):
-    """The network says that nobody listens where a datagram was sent (port unreachable)."""
+    """A datagram to this address caused an ICMP port unreachable."""
 
     address: Address
 
 
 class SendFailed(Struct, frozen=True, kw_only=True):
-    """This host could not send to it at all (no route, no buffer, not permitted)."""
+    """Sending to this address failed locally: no route, no buffer, or not permitted."""
 
     address: Address
 
 
 class SetOwn(Struct, frozen=True, kw_only=True):
-    """Keys of our own record; None deletes. Setting what is there already changes nothing."""
+    """Set keys in our record; None deletes. Unchanged values have no effect."""
 
     values: dict[str, bytes | None]
 
 
 class SetSelf(Struct, frozen=True, kw_only=True):
-    """What we say of ourselves. None leaves a field as it is."""
+    """Update our own member state. None leaves a field unchanged."""
 
     addresses: tuple[Address, ...] | None = None
     flags_on: int = 0
@@ -256,33 +258,36 @@ class SetSelf(Struct, frozen=True, kw_only=True):
 
 
 class SetRegistry(Struct, frozen=True, kw_only=True):
-    """Who may exist, as was agreed; None: not known here yet, links decide. `parting`: let go a moment ago; of these
-    the run that is known here is heard still, for its last words, and no later one."""
+    """Set the committed registry. With None, it is not known yet, and authenticated links admit members.
+
+    `parting` nodes were just removed. Their current run is still accepted during the leave grace period, but no later
+    one.
+    """
 
     nodes: frozenset[NodeId] | None
     parting: frozenset[NodeId] = frozenset()
 
 
 class SetLeader(Struct, frozen=True, kw_only=True):
-    """To whom our record goes at once, over a link that is kept."""
+    """Set the leader, which gets our record changes immediately over a persistent link."""
 
     node: NodeId | None
 
 
 class SetSeeds(Struct, frozen=True, kw_only=True):
-    """Addresses to try while we are alone, and those of remembered peers; resolved anew by the shell each time."""
+    """Set the seeds and remembered peers to contact while isolated. The shell resolves them again each time."""
 
     addresses: tuple[Address, ...]
 
 
 class Suspended(Struct, frozen=True, kw_only=True):
-    """The whole machine slept for so long (monotonic time stood still)."""
+    """The machine was suspended for this long, during which monotonic time stopped."""
 
     seconds: float
 
 
 class LeaveWanted(Struct, frozen=True, kw_only=True):
-    """Announce LEFT; answered by Departed."""
+    """Leave the cluster. Answered by Departed."""
 
 
 GossipEvent: TypeAlias = (
@@ -306,7 +311,7 @@ GossipEvent: TypeAlias = (
 
 
 class SendDatagram(Struct, frozen=True, kw_only=True):
-    """One packet; what is in it fits. `to` tells whose keys it is for."""
+    """Send one packet, whose messages are known to fit. `to` selects the encryption keys."""
 
     to: NodeId
     address: Address
@@ -314,7 +319,7 @@ class SendDatagram(Struct, frozen=True, kw_only=True):
 
 
 class SendFrame(Struct, frozen=True, kw_only=True):
-    """Over the link to `to`, which is opened if there is none. `urgent`: a probe; says LinkDown if it cannot be."""
+    """Send messages over the link to `to`, opening it if needed. A failure is reported as LinkDown."""
 
     to: NodeId
     addresses: tuple[Address, ...]
@@ -322,34 +327,34 @@ class SendFrame(Struct, frozen=True, kw_only=True):
 
 
 class Contact(Struct, frozen=True, kw_only=True):
-    """Open a link to whoever of the cluster is at this address; ends in LinkUp or LinkDown."""
+    """Open a link to whichever member is at this address. Answered by LinkUp or LinkDown."""
 
     address: Address
 
 
 class CloseLink(Struct, frozen=True, kw_only=True):
-    """No longer needed."""
+    """Close the link to a node."""
 
     node: NodeId
 
 
 class MemberChanged(Struct, frozen=True, kw_only=True):
-    """`before` None: it is new (joined)."""
+    """A member changed. `before` is None if it has just joined."""
 
     before: Member | None
     after: Member
     text: str
-    """Why, for its history and the log."""
+    """The cause, for its history and the log."""
 
 
 class MemberForgotten(Struct, frozen=True, kw_only=True):
-    """Its tombstone is over."""
+    """A member was dropped from the table."""
 
     node: NodeId
 
 
 class RecordChanged(Struct, frozen=True, kw_only=True):
-    """Keys of a node's record that changed or went away here; `is_complete`: all that was announced is here."""
+    """Keys of a node's record changed or were deleted. `is_complete` means that the copy is up to date."""
 
     node: NodeId
     keys: tuple[str, ...]
@@ -357,13 +362,13 @@ class RecordChanged(Struct, frozen=True, kw_only=True):
 
 
 class Departed(Struct, frozen=True, kw_only=True):
-    """LEFT was announced: to so many that have acknowledged it."""
+    """The leave has finished, and this many members acknowledged it."""
 
     acknowledged: int
 
 
 class Warned(Struct, frozen=True, kw_only=True):
-    """Something a person should know: a stable code and a sentence."""
+    """A warning for the operator, with a stable code."""
 
     code: str
     text: str

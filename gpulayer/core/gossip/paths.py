@@ -1,4 +1,4 @@
-"""Which way answers come: members that connections reach and datagrams do not are spoken to over links."""
+"""Detect members that TCP reaches but UDP does not, and route their messages over links."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ from gpulayer.core.gossip.effects import Outbox
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant
 
-# Rounds in a row that only a stream answered, before datagrams are taken as blocked; and answers by datagram in a row
-# that show that they are not any more. One lost packet moves nothing.
+# Consecutive TCP-only rounds before UDP counts as blocked, and consecutive UDP acks before it counts as working again.
 BLOCKED_AFTER = 3
 
 
 class Paths:
+    """Tracks which transport each member's acks arrive on."""
+
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._rows: dict[NodeId, int] = {}
-        """Rounds in a row that were answered over the stream alone (above 0), or by datagram (below 0)."""
+        """Consecutive rounds answered only over TCP (positive), or over UDP (negative)."""
 
     def answered(self, node: NodeId, now: Instant, *, by_stream: bool) -> None:
         row = self._rows.get(node, 0)
@@ -24,10 +25,10 @@ class Paths:
             self._outbox.over_stream.add(node)
             blocked = len(self._outbox.over_stream)
             if blocked <= 2:
-                text = f"datagrams do not reach {node}, connections do: is UDP blocked to or from it?"
+                text = f"{node} is reachable over TCP but not UDP; check for a firewall that blocks UDP to or from it"
                 self._outbox.warn("datagrams_blocked", node, text, now)
             else:
-                text = f"datagrams do not reach {blocked} members, connections do: is UDP blocked here?"
+                text = f"{blocked} members are reachable over TCP but not UDP; check this host's firewall"
                 self._outbox.warn("datagrams_blocked", "", text, now)
         if row <= -BLOCKED_AFTER:
             self._outbox.over_stream.discard(node)

@@ -1,8 +1,8 @@
-"""Probes: whom to ask, who has answered, and who is asked on others' behalf.
+"""Schedule probe rounds, and track the pings relayed for other members.
 
-A round (SWIM §3.1 with Lifeguard's nacks): a direct ping; without an answer by the direct timeout the same question
-through relays and, at the same time, over a stream; without any answer by the end it has failed. What a failure means
-is detection's business. Sends nothing itself: says which steps are due.
+A round follows SWIM §3.1 with Lifeguard's nacks. It starts with a direct ping. After the direct timeout, the ping is
+repeated through relays and over TCP. Without any ack, the round fails. This module only reports which steps are due;
+detection.py sends the messages and handles failures.
 """
 
 from __future__ import annotations
@@ -19,31 +19,33 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
 from gpulayer.model.units import NEVER, Instant
 
-# Rounds at once: the one whose turn it is and those out of turn (a broken link, a refusal). More would be a storm.
+# The limit on concurrent rounds, scheduled or triggered (broken link, refusal). It prevents probe storms.
 ROUNDS_MAX = 16
-# Questions of others at once, in all and of one asker; above it they are not answered, which costs the asker a nack.
+# The limits on concurrent relayed pings, in total and per requester. Excess requests get no response, not even a nack.
 RELAYED_MAX = 256
 RELAYED_PER_ASKER_MAX = ROUNDS_MAX
 
 
 @dataclass(slots=True)
 class Round:
+    """One probe of one member."""
+
     seq: int
     target: Run
     is_in_turn: bool
     indirect_at: Instant
     ends_at: Instant
     told_version: int
-    """Of our own record: who answers has heard of it."""
+    """The version of our record that the ping announced."""
     asked_at: Instant = NEVER
-    """When others were asked; NEVER: not yet."""
+    """When the indirect probes started, or NEVER."""
     is_refused_by_stream: bool = False
     relays: dict[NodeId, bool] = field(default_factory=dict)
-    """Asked -> whether it said that it is there, at least (a nack)."""
+    """For each relay, whether it sent a nack."""
     sent: int = 0
-    """Packets of this round."""
+    """The number of packets sent in this round."""
     failed: set[Address] = field(default_factory=set)
-    """To whom nothing could leave this host meanwhile, of this round or not; it sends one packet to an address."""
+    """The addresses to which a send failed during this round. A round sends one packet per address."""
 
     @property
     def is_indirect(self) -> bool:
@@ -55,15 +57,15 @@ class Round:
 
     @property
     def is_our_fault(self) -> bool:
-        """Nothing of it has left this host."""
+        """Whether every send of this round failed locally."""
         return self.sent > 0 and len(self.failed) >= self.sent
 
 
 class Relayed(Struct, frozen=True):
-    """A ping for somebody else."""
+    """A ping sent on behalf of another member."""
 
     seq: int
-    """Ours, towards the target."""
+    """Our sequence number for the ping to the target."""
     asker: Run
     asked_seq: int
     target: NodeId
@@ -72,7 +74,7 @@ class Relayed(Struct, frozen=True):
 
 
 class Probes:
-    """`random`: for the order of targets, the choice of relays and the stagger of rounds."""
+    """The probe schedule. `rng` chooses the order of targets, the relays and the jitter."""
 
     def __init__(self, profile: Profile, rng: Random) -> None:
         self._profile = profile
@@ -80,28 +82,28 @@ class Probes:
         self._seq = 0
         self._turns = 0
         self._order: list[NodeId] = []
-        """This pass, the next target last."""
+        """The remaining targets of this pass, the next one last."""
         self._rounds: dict[int, Round] = {}
         self._proofs: dict[NodeId, tuple[int, Instant]] = {}
-        """Who has answered by datagram last: the version of our record that it was told, and when."""
+        """For each member's last UDP ack: the record version that we had announced, and the time."""
         self._relayed: dict[int, Relayed] = {}
         self.next_at: Instant = NEVER
-        """When the next round in turn begins."""
+        """When the next scheduled round starts."""
 
     # --- turns ------------------------------------------------------------------------------------------------------
 
     def joined(self, node: NodeId) -> None:
-        """Into the present pass, at a random place: a newcomer waits for half a pass on average (SWIM §4.3)."""
+        """Insert a member at a random position in the current pass, so it waits half a pass on average (SWIM §4.3)."""
         if node not in self._order:
             self._order.insert(self._random.randint(0, len(self._order)), node)
 
     def schedule(self, now: Instant, interval: float) -> None:
-        """The next round: one interval, staggered, from now."""
+        """Schedule the next round one interval from now, with jitter."""
         jitter = self._profile.probe_jitter
         self.next_at = Instant(now + interval * self._random.uniform(1 - jitter, 1 + jitter))
 
     def neighbour_in_turn(self, own: NodeId, live: Collection[NodeId]) -> NodeId | None:
-        """Asked once in each turn. The next one in the ring of ids where the turn is its; None: it is next_target's."""
+        """Return our successor in the ring of ids if this is its turn, otherwise None. Call this once per turn."""
         self._turns += 1
         if len(live) < self._profile.neighbour_above or self._turns % self._profile.neighbour_every:
             return None
@@ -110,8 +112,10 @@ class Probes:
     def next_target(
         self, live: Collection[NodeId], is_known_to_live: Callable[[NodeId], bool] = lambda node: False
     ) -> NodeId | None:
-        """Every live member once in each pass, in an order that is drawn anew for each; those that are known to live
-        have had their turn with that. None: there is nobody else."""
+        """Return the next member to probe, or None.
+
+        Each pass visits every live member once, in a new random order, and skips those that are known to be alive.
+        """
         members = set(live)
         while members:
             if not self._order:
@@ -133,7 +137,7 @@ class Probes:
     def begin(
         self, target: Member, now: Instant, interval: float, *, is_in_turn: bool, told_version: int = 0
     ) -> Round | None:
-        """None: it is being probed already, or too many are."""
+        """Start a round. Return None if the member is already being probed, or too many rounds are running."""
         if len(self._rounds) >= ROUNDS_MAX or self.of(target.id) is not None:
             return None
         seq = self.next_seq()
@@ -158,16 +162,16 @@ class Probes:
         return [r for r in self._rounds.values() if r.target.node == node or node in r.relays]
 
     def proved(self, round_: Round, now: Instant) -> None:
-        """Its target itself has answered, by datagram."""
+        """Record that the target acknowledged directly over UDP."""
         self._proofs[round_.target.node] = round_.told_version, now
 
     def has_proof(self, node: NodeId, version: int, now: Instant) -> bool:
-        """Whether datagrams went both ways a while ago, and it knows of our record at `version`."""
+        """Return whether UDP recently worked in both directions, and the member knows of our record at `version`."""
         told, at = self._proofs.get(node, (-1, Instant(0.0)))
         return told == version and now - at < self._profile.proof_life
 
     def forget(self, node: NodeId) -> None:
-        """It is no live member any more, or another run."""
+        """Clear the state of a member that is no longer live or has restarted."""
         round_ = self.of(node)
         if round_ is not None:
             self.end(round_)
@@ -177,24 +181,24 @@ class Probes:
         self._rounds.pop(round_.seq, None)
 
     def due(self, now: Instant) -> list[Round]:
-        """Rounds whose next step is due: the indirect one, or the end."""
+        """Return the rounds whose indirect step or end is due."""
         return [r for r in self._rounds.values() if r.deadline <= now]
 
     def relays_for(self, target: NodeId, live: Collection[NodeId]) -> list[NodeId]:
-        """All others where they are few: a random choice could miss the only one with a working path."""
+        """Choose relays at random. A small cluster uses all members, so that the only working path is not missed."""
         others = [node for node in live if node != target]
         return self._random.sample(others, min(self._profile.relays, len(others)))
 
-    # --- on behalf of others ------------------------------------------------------------------------------------------
+    # --- relaying -----------------------------------------------------------------------------------------------------
 
     def relay(self, asker: Run, asked_seq: int, target: NodeId, epoch: int, now: Instant) -> Relayed | None:
-        """None: too many are being asked for, or this very question already."""
+        """Register a relayed ping. Return None for a duplicate request, or if there are too many."""
         if len(self._relayed) >= RELAYED_MAX:
             return None
         asked = [r.asked_seq for r in self._relayed.values() if r.asker == asker]
         if asked_seq in asked or len(asked) >= RELAYED_PER_ASKER_MAX:
             return None
-        # Of the unscaled window: whoever waits longer is not helped by a later nack, and who does not would miss it.
+        # Use the unscaled window, so that the nack is in time even for a requester with perfect health.
         window = self._profile.probe_interval - self._profile.direct_timeout
         nack_at = Instant(now + self._profile.nack_part * window)
         relayed = Relayed(self.next_seq(), asker, asked_seq, target, epoch, nack_at)
@@ -202,14 +206,14 @@ class Probes:
         return relayed
 
     def take_relayed(self, seq: int, by: Run) -> Relayed | None:
-        """The question that `by`'s ack answers, if it does."""
+        """Remove and return the relayed ping that an ack from `by` answers, if any."""
         relayed = self._relayed.get(seq)
         if relayed is None or (relayed.target, relayed.epoch) != (by.node, by.epoch):
             return None
         return self._relayed.pop(seq)
 
     def take_relayed_for(self, target: NodeId) -> list[Relayed]:
-        """All questions about it: its host has refused."""
+        """Remove and return all relayed pings for a target whose host refused."""
         found = [r for r in self._relayed.values() if r.target == target]
         for relayed in found:
             del self._relayed[relayed.seq]
@@ -230,7 +234,7 @@ class Probes:
         return min(self.next_at, steps, nacks)
 
     def cancel_overdue(self, now: Instant) -> int:
-        """After a pause: answers to these may have come and gone unread. Nobody is to be blamed -> how many."""
+        """Cancel the overdue rounds after a stall, since their acks may have been missed. Return how many."""
         overdue = self.due(now)
         for round_ in overdue:
             self.end(round_)

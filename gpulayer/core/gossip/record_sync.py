@@ -1,8 +1,10 @@
-"""How a change of one node's record gets to all others: pushed while small, pulled when not, compared now and then.
+"""Replicate node records: push small changes, pull large ones, and run periodic anti-entropy.
 
-The rules of a record itself are records.py's, of a comparison anti_entropy.py's; here is when, to whom, and over what.
-A node passes on that a record has moved once it has it itself. So whoever hears of it can ask the one who said so, and
-a large record goes down a tree of many instead of being drawn from its owner by all.
+records.py has the rules for a record, and anti_entropy.py those for a comparison. This module chooses times, peers and
+transports.
+
+A node announces a new version only once it has that version itself. Receivers pull from the announcer, so a large
+record spreads along a tree instead of being fetched from its owner by everyone.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from random import Random
 from msgspec.structs import replace
 
 from gpulayer.core.gossip.anti_entropy import FRAME_ROOM, compare, differing, digest_messages, hashes_of
-from gpulayer.core.gossip.broadcast import Spread
+from gpulayer.core.gossip.broadcast import RumourQueue
 from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import (
@@ -37,42 +39,44 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
 from gpulayer.model.units import NEVER, Instant
 
-# A pull is asked again after so long, doubling; then the next comparison of tables has to find the difference. Of the
-# hundreds of pulls that a change causes in a large cluster some are lost, and the last one is when it is everywhere.
+# The first retry delay of a pull, which then doubles. After the last try, anti-entropy takes over. It is short, because
+# one lost pull among hundreds determines the convergence time.
 PULL_RETRY = 0.25
 PULL_TRIES_MAX = 6
-# The tries after these go over a link, and so do their answers: a path may swallow large datagrams and no others.
+# Later tries use a link, because a path may drop only large datagrams.
 PULL_TRIES_BY_DATAGRAM = 3
-# Pulls that leave in one step; the rest wait a moment, for the answers.
+# Pulls sent per step. The rest pause briefly, to let the responses arrive.
 PULLS_PER_STEP = 64
 PULL_PAUSE = 0.02
-# Seconds in which the rumours of a join are through, at any size that a cluster has.
+# The time that join rumours need to spread, at any supported cluster size.
 SYNC_SOON = 1.0
-# Who ends each link at once wants nothing of us, and a sync would open the next one.
+# The minimum interval between syncs on new links. A peer that closes each link at once would otherwise cause a loop.
 MEET_AGAIN = 1.0
 MEMBERS_PER_MESSAGE = 64
-# To so many members the leader pushes its own record, as all others push theirs to it.
+# The leader pushes its own record to this many members. All others push theirs to the leader.
 LEADER_PUSHES = 2
-# Records that one answer to a sync carries; what is left is pulled.
+# The limit on records in one sync response. The rest is pulled.
 SYNC_RECORDS_BYTES_MAX = 4 * 1024 * 1024
 
 
 @dataclass(slots=True)
 class _Pull:
+    """A scheduled pull of one record."""
+
     source: NodeId
-    """Who said that there is something."""
+    """The member that announced the new version."""
     due: Instant
     tries: int = 0
 
 
-class Copies:
-    """`rng`: when to pull, and with whom to compare."""
+class RecordSync:
+    """Record replication. `rng` chooses the pull jitter and the sync times."""
 
     def __init__(
         self,
         members: Members,
         outbox: Outbox,
-        spread: Spread,
+        spread: RumourQueue,
         records: Records,
         profile: Profile,
         *,
@@ -89,17 +93,17 @@ class Copies:
         self.leader: NodeId | None = None
         self._pulls: dict[NodeId, _Pull] = {}
         self._untold: set[NodeId] = set()
-        """Members whose record is known to have moved; it is passed on when it is here."""
+        """Members with a new record version, which we announce once we have it."""
         self._behind: dict[NodeId, Instant] = {}
-        """Members of whose record something is missing here, and since when."""
+        """Since when each member's record has been incomplete here."""
         self._met: dict[NodeId, tuple[Run, Instant]] = {}
-        """Whom we told by a link that we had opened what we know, and when."""
+        """The run and time of the last sync on an outbound link, by member."""
         self._sync_seq = 0
         self._sync_at: Instant = NEVER
         self._digests: dict[NodeId, Digest] = {}
         self._hashes: tuple[int, ...] = ()
         self._digested = (-1, -1)
-        """Of which revision of members and records these two are."""
+        """The revisions of members and records from which `_digests` and `_hashes` were computed."""
 
     @property
     def deadline(self) -> Instant:
@@ -120,7 +124,7 @@ class Copies:
                 self.schedule_sync(now)
                 self.open_sync(others[0], now)
 
-    # --- our own ------------------------------------------------------------------------------------------------------
+    # --- our record ---------------------------------------------------------------------------------------------------
 
     def set_own(self, values: Mapping[str, bytes | None], now: Instant) -> None:
         own = self._members.own
@@ -135,7 +139,7 @@ class Copies:
         deltas = self._records.deltas(own.id, before, FRAME_ROOM)
         for node in self._told_first():
             self._outbox.frame(node, [self._members.word_of(own.id), *deltas])
-        # One that is still being told is told again from where it began, or those who missed it could not go on.
+        # Extend a delta that is still being gossiped, or members that missed it could not apply the new one.
         pending = self._spread.pending(own.id, Delta)
         if isinstance(pending, Delta):
             base = (min(before[0], pending.gc_version), pending.from_version)
@@ -145,15 +149,17 @@ class Copies:
             self._spread.add(deltas[0], now, is_urgent=False, times=self._profile.delta_owner_transmissions)
 
     def _told_first(self) -> list[NodeId]:
-        """Who gets a change at once, so that it outlives this daemon. Always the same ones: a delta joins on to the one
-        before."""
+        """Return the members that get our changes immediately, so that the changes outlive this daemon.
+
+        The choice is stable, because each delta builds on the previous one.
+        """
         if self.leader == self._members.own.id:
             well = (node for node in self._members.live if node not in self._members.suspects)
             return heapq.nsmallest(LEADER_PUSHES, well)
         return [self.leader] if self.leader is not None and self._members.is_live(self.leader) else []
 
     def outbid(self, version: tuple[int, int], now: Instant) -> None:
-        """Somebody has a record of our run that is newer than ours."""
+        """Handle a peer that has a newer version of our own record."""
         if self._records.outbid(version):
             self._tell_own_version(now)
 
@@ -164,7 +170,7 @@ class Copies:
     def _rides_along(self, deltas: Sequence[Delta]) -> bool:
         return len(deltas) == 1 and self._outbox.fits(deltas[0], self._profile.delta_bytes_max)
 
-    # --- others' ------------------------------------------------------------------------------------------------------
+    # --- peers' records -----------------------------------------------------------------------------------------------
 
     def hear_newer(self, newer: Newer, source: NodeId, now: Instant) -> None:
         version = newer.gc_version, newer.version
@@ -174,7 +180,7 @@ class Copies:
             self.outbid(version, now)
 
     def hear_version(self, node: NodeId, epoch: int, version: tuple[int, int], source: NodeId, now: Instant) -> None:
-        """`source` says how far the record of a member is."""
+        """Handle `source`'s announcement of a member's record version."""
         member = self._members.get(node)
         if member is None or member.run.epoch != epoch or node == self._members.own.id:
             return
@@ -184,7 +190,7 @@ class Copies:
         pull = self._pulls.get(node)
         is_in_vain = pull is not None and member.state != "alive" and (pull.source == node or pull.tries > 1)
         if applied.wanted is not None and (pull is None or (is_in_vain and source not in (node, pull.source))):
-            # Long enough that what rides in the same packet is there before.
+            # The delay also lets a delta in the same packet be applied first.
             self._pulls[node] = _Pull(source, Instant(now + self._jitter(node, source)))
         self._settle(node, applied, now)
 
@@ -214,7 +220,7 @@ class Copies:
         self._give(source, self._records.answer(pull, FRAME_ROOM), at, now)
 
     def tell_held_version(self, node: NodeId, now: Instant) -> None:
-        """How far the copy here is. Once more when its owner dies, whose probes would have told whom rumours miss."""
+        """Announce the version that we hold. Repeated when the owner dies, since its probes no longer announce it."""
         member = self._members.get(node)
         if member is None or member.state == "left":
             return
@@ -231,7 +237,7 @@ class Copies:
         self._behind.pop(node, None)
 
     def behind_since(self, node: NodeId) -> Instant | None:
-        """Since when the copy of its record has not been what was announced; None: nothing is missing."""
+        """Return since when a member's record has been behind the announced version, or None."""
         return self._behind.get(node)
 
     def _settle(self, node: NodeId, applied: Applied, now: Instant) -> None:
@@ -246,7 +252,7 @@ class Copies:
             self.tell_held_version(node, now)
 
     def _jitter(self, node: NodeId, source: NodeId) -> float:
-        """An owner may be asked by all at once; who passes it on is asked by a few."""
+        """Return the delay before a pull. It is longer for the owner, which everyone may be pulling from."""
         most = self._profile.pull_jitter
         if self.leader == self._members.own.id:
             return 0.0
@@ -259,7 +265,7 @@ class Copies:
             del self._pulls[node]
             return
         others = self._outbox.some_live(1, without=(node,))
-        # Who said so, then the owner, then anybody.
+        # Try the announcer, then the owner, then any member.
         sources = ([pull.source, node], [node, *others], [*others, node])[min(pull.tries, 2)]
         to = next((one for one in [*sources, *others] if self._members.is_live(one)), None)
         if to is None:
@@ -274,28 +280,27 @@ class Copies:
         else:
             self._outbox.frame(to, asked)
 
-    # --- comparing ----------------------------------------------------------------------------------------------------
+    # --- anti-entropy -------------------------------------------------------------------------------------------------
 
     def joined(self, now: Instant) -> None:
-        """Somebody is new. Where many are at once, rumours miss some pair or other: tables are compared as soon as the
-        rumours are through, and not only when that is due anyway."""
+        """Schedule an early sync after a join, because rumours can miss members when many join at once."""
         soon = Instant(now + SYNC_SOON * self._random.uniform(1.0, 2.0))
         self._sync_at = min(self._sync_at, soon)
 
     def schedule_sync(self, now: Instant) -> None:
-        """The next one by itself, if none is to come."""
+        """Schedule the next periodic sync, unless one is scheduled."""
         if self._sync_at == NEVER:
             self._sync_at = Instant(now + self._profile.sync_interval * self._random.uniform(0.8, 1.2))
 
     def meet(self, run: Run, now: Instant) -> None:
-        """We have opened a link to it."""
+        """Sync with a member to which we have just opened a link."""
         known, at = self._met.get(run.node, (None, now))
         if known != run or at + MEET_AGAIN <= now:
             self._met[run.node] = run, now
             self.open_sync(run.node, now, by_link=True)
 
     def open_sync(self, to: NodeId, now: Instant, *, by_link: bool = False) -> None:
-        """Most often the tables are equal, and one packet shows it: no stream is opened for that."""
+        """Start a sync. The tables are usually equal, which one datagram can show without opening a link."""
         self._sync_seq += 1
         self._outbox.counters["syncs"] += 1
         opening = SyncBuckets(seq=self._sync_seq, hashes=self._table()[1])
@@ -327,7 +332,7 @@ class Copies:
         self._give(source, given, at, now)
 
     def _table(self) -> tuple[dict[NodeId, Digest], tuple[int, ...]]:
-        """What is compared, and the hash of each bucket of it. Most often it is what it was the last time."""
+        """Return the table's digests and bucket hashes, cached until the table changes."""
         revision = self._members.revision, self._records.revision
         if self._digested != revision:
             self._digested = revision
@@ -342,8 +347,8 @@ class Copies:
         return self._digests, self._hashes
 
     def _last_word_of(self, member: Member) -> Alive:
-        """Of one that has left at the incarnation that it had then: an older word of it, which comes later, must not
-        bring it back."""
+        """Return a member's Alive for a sync. A departed one gets its final incarnation, so no late Alive can revive
+        it."""
         word = self._members.word_of(member.id)
         return replace(word, incarnation=member.incarnation) if member.state == "left" else word
 
@@ -359,7 +364,7 @@ class Copies:
         ]
 
     def _give(self, to: NodeId, messages: Sequence[Message], at: Address | None, now: Instant) -> None:
-        """The way that was used, if it fits."""
+        """Reply over the request's transport, or over a link if the messages do not fit in a datagram."""
         if not messages:
             return
         if at is not None:

@@ -1,6 +1,6 @@
-"""One node's record at one state of its owner, the parts of a later one as they come, and the bounds of both.
+"""Define an immutable version of a node record, a partly received newer one, and the size limits of both.
 
-records.py decides what becomes of them.
+records.py decides when they are applied.
 """
 
 from __future__ import annotations
@@ -13,20 +13,19 @@ from gpulayer.model.record import RECORD_BYTES_MAX
 
 KEY_LENGTH_MAX = 128
 ENTRIES_MAX = 4096
-# A value travels whole: with what is around it, it stays below a frame of 256 KiB.
+# A value is never split, so it must fit in a 256 KiB frame with its envelope.
 VALUE_BYTES_MAX = RECORD_BYTES_MAX - 8 * 1024
-# No owner gets there; a version near the end of 64 bits could never be outbid.
+# Unreachable in practice. A version near 2^64 could never be superseded.
 VERSION_MAX = 2**62
-# What an entry, and a delta without entries, take on the wire at most beside keys and values: CBOR's heads (RFC 8949
-# §3) and versions of nine bytes.
+# Upper bounds on the wire overhead of an entry and of a delta: CBOR heads (RFC 8949 §3) and nine-byte versions.
 ENTRY_BYTES = 20
 DELTA_BYTES = 80
-# A series may hold parts of two states of its owner at once, each as large as a record may be.
+# A series may hold parts of two full-size versions at once.
 SERIES_STATES_MAX = 2
 
 
 class RecordCopy:
-    """A record at one state of its owner. Never changed: a later state is another RecordCopy."""
+    """An immutable snapshot of a record, as its owner once had it."""
 
     __slots__ = ("_is_checked", "_values", "bytes", "entries", "epoch", "gc_version", "max_version")
 
@@ -37,7 +36,7 @@ class RecordCopy:
         self.gc_version = gc_version
         self.max_version = max_version
         self.entries = entries or {}
-        """By version, the lowest first: what changed since a version is at the end. Tombstones too."""
+        """Sorted by version and including tombstones, so the changes since any version are at the end."""
         self.bytes = sum(map(bytes_of, self.entries.values()))
         self._values: Mapping[str, bytes] | None = None
         self._is_checked = False
@@ -53,19 +52,19 @@ class RecordCopy:
         return self._values
 
     def after(self, entries: Iterable[Entry], gc_version: int, max_version: int) -> RecordCopy:
-        """The state with these later entries, and without the tombstones up to gc_version."""
+        """Return the record with these entries applied, and without the tombstones up to `gc_version`."""
         merged = dict(self.entries)
         for entry in entries:
             present = merged.get(entry.key)
             if present is None or present.version < entry.version:
-                merged.pop(entry.key, None)  # so that it goes to the end
+                merged.pop(entry.key, None)  # move it to the end
                 merged[entry.key] = entry
         gc_version = max(gc_version, self.gc_version)
         kept = {key: e for key, e in merged.items() if e.value is not None or e.version > gc_version}
         return RecordCopy(self.epoch, gc_version, max_version, kept)
 
     def above(self, version: int) -> list[Entry]:
-        """Entries that are newer, in version order."""
+        """Return the entries newer than `version`, in version order."""
         found = []
         for entry in reversed(self.entries.values()):
             if entry.version <= version:
@@ -74,11 +73,11 @@ class RecordCopy:
         return found[::-1]
 
     def broken_bound(self) -> str:
-        """Empty: it may be so large."""
+        """Describe the exceeded size limit, or return an empty string."""
         if self.bytes > RECORD_BYTES_MAX:
-            return f"{self.bytes} bytes in {len(self.entries)} keys, {RECORD_BYTES_MAX} bytes may be"
+            return f"{self.bytes} bytes in {len(self.entries)} keys (limit {RECORD_BYTES_MAX} bytes)"
         if len(self.entries) > ENTRIES_MAX:
-            return f"{len(self.entries)} keys, {ENTRIES_MAX} may be"
+            return f"{len(self.entries)} keys (limit {ENTRIES_MAX})"
         return ""
 
     def check(self) -> None:
@@ -95,18 +94,18 @@ class RecordCopy:
 
 
 class Series:
-    """Deltas of one run that join on to one another, and do not reach yet all that their senders had."""
+    """Consecutive deltas of one run, buffered until they add up to a complete version."""
 
     __slots__ = ("bytes", "entries", "epoch", "gc_version", "is_whole", "moved_at", "to_version", "view")
 
     def __init__(self, epoch: int, *, is_whole: bool, from_version: int) -> None:
         self.epoch = epoch
         self.is_whole = is_whole
-        """It replaces what is held; else it is applied to it."""
+        """Whether it replaces the held record rather than updating it."""
         self.gc_version = 0
         self.to_version = from_version
         self.view = 0
-        """The newest state (max_version) that a part of it was taken from. It is complete when it reaches that."""
+        """The newest `max_version` of any part. The series is complete when it reaches that."""
         self.entries: dict[str, Entry] = {}
         self.bytes = 0
         self.moved_at = 0.0
@@ -116,7 +115,7 @@ class Series:
         return self.to_version >= self.view
 
     def goes_on_with(self, delta: Delta) -> bool:
-        # A part of an older state than those before it may lack an entry that they left out as newer than their end.
+        # A part of an older version may lack an entry that the earlier parts omitted as too new.
         return (
             delta.epoch == self.epoch
             and delta.from_version <= self.to_version
@@ -137,34 +136,36 @@ class Series:
 
     def broken_bound(self) -> str:
         if self.bytes > SERIES_STATES_MAX * RECORD_BYTES_MAX or len(self.entries) > SERIES_STATES_MAX * ENTRIES_MAX:
-            return f"{self.bytes} bytes in {len(self.entries)} keys of a part, far above {RECORD_BYTES_MAX} bytes"
+            return (
+                f"a partial update has {self.bytes} bytes in {len(self.entries)} keys (limit {RECORD_BYTES_MAX} bytes)"
+            )
         return ""
 
 
 def bytes_of(entry: Entry) -> int:
-    """What it counts for, and at least what it takes on the wire. Keys are ASCII."""
+    """Return an entry's accounted size, which is at least its wire size. Keys are ASCII."""
     return len(entry.key) + (len(entry.value) if entry.value else 0) + ENTRY_BYTES
 
 
 def broken_bound_of(key: str, value: bytes | None) -> str:
-    """Empty: such an entry may be."""
+    """Describe the limit that an entry exceeds, or return an empty string."""
     if not 0 < len(key) <= KEY_LENGTH_MAX or not key.isascii():
         return f"key {key!r:.300} is not 1 to {KEY_LENGTH_MAX} ASCII characters"
     if value is not None and len(value) > VALUE_BYTES_MAX:
-        return f"key {key!r} has {len(value)} bytes, {VALUE_BYTES_MAX} may be"
+        return f"key {key!r} has {len(value)} bytes (limit {VALUE_BYTES_MAX})"
     return ""
 
 
 def malformed(delta: Delta) -> str:
-    """Why no owner and no honest node can have made this; empty: one may have."""
+    """Return why no correct node could have sent this delta, or an empty string."""
     if not 0 <= delta.from_version <= delta.to_version <= delta.max_version <= VERSION_MAX:
-        return f"versions {delta.from_version}, {delta.to_version}, {delta.max_version} do not rise"
+        return f"versions {delta.from_version}, {delta.to_version}, {delta.max_version} are out of order"
     if not 0 <= delta.gc_version <= delta.max_version:
         return f"gc_version {delta.gc_version} is not between 0 and {delta.max_version}"
     if delta.reset and delta.from_version:
-        return f"a reset that begins at version {delta.from_version}"
+        return f"a reset starts at version {delta.from_version}, not 0"
     if len(delta.entries) > ENTRIES_MAX:
-        return f"{len(delta.entries)} entries, {ENTRIES_MAX} may be"
+        return f"{len(delta.entries)} entries (limit {ENTRIES_MAX})"
     last = delta.from_version
     for entry in delta.entries:
         if not last < entry.version <= delta.to_version:
@@ -173,12 +174,12 @@ def malformed(delta: Delta) -> str:
             return why
         last = entry.version
     if len({entry.key for entry in delta.entries}) < len(delta.entries):
-        return "a key occurs twice"
+        return "duplicate key"
     return ""
 
 
 def parts(entries: list[Entry], bytes_max: int) -> Iterator[tuple[list[Entry], bool]]:
-    """Cut between entries so that each part has bytes_max at most, or one entry: (part, whether it is the last)."""
+    """Yield (part, is_last), where each part has at most `bytes_max` bytes or a single entry."""
     part: list[Entry] = []
     size = 0
     for entry in entries:

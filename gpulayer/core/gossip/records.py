@@ -1,19 +1,17 @@
-"""The nodes' records as one node holds them: its own, which it alone writes, and a copy of every other's.
+"""Store this node's record, which only it writes, and a cached copy of every other node's.
 
-A record is a map from key to value. Set and delete both take the owner's next version, so (epoch, gc_version,
-max_version) only grows, and what a copy lacks is told by one number: all entries above it (van Renesse, Dumitriu,
-Gough, Thomas: "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", 2008).
+A record maps keys to values. Every set and delete takes the owner's next version, so (epoch, gc_version, max_version)
+only grows, and one number identifies what a copy lacks (van Renesse, Dumitriu, Gough, Thomas: "Efficient Reconciliation
+and Flow Control for Anti-Entropy Protocols", 2008).
 
-- A delete leaves a tombstone. The owner drops tombstones after a while and raises gc_version to the last of them;
-  others follow it, and drop none by themselves. Whoever has not got as far as gc_version may have missed a delete, and
-  is given everything anew (`reset`).
-- Deltas are cut between versions, never within one. What came of a cut one is kept aside as a *series*, and takes
-  effect when it has reached all that its sender had: a copy is always a state that its owner was in. Without that, two
-  nodes at the same version could differ for good once the owner is gone, because an entry that was written anew between
-  two parts is in neither.
-- A new run's map replaces the old run's when it is here completely, and not before.
+- A delete leaves a tombstone. Only the owner expires tombstones, by raising gc_version. A copy that is behind
+  gc_version may have missed a delete, and gets the whole record again (`reset`).
+- Deltas are split between versions. The parts are buffered as a *series* and applied together, so a copy is always a
+  state that its owner once had. Otherwise, an entry rewritten between two parts would be in neither, and copies at the
+  same version could differ permanently after the owner's death.
+- A new run's record replaces the old run's only once it is complete.
 
-Nothing here says who is alive: core.py alone decides that, and asks this module for Deltas and Pulls to send.
+This module knows nothing about liveness. It provides the Deltas and Pulls that record_sync.py sends.
 """
 
 from __future__ import annotations
@@ -41,24 +39,24 @@ from gpulayer.model.member import Run
 from gpulayer.model.record import RECORDS_BYTES_MAX
 from gpulayer.model.units import NEVER, Instant
 
-# Of which nothing more came for so long: its sender is gone, and it only takes room.
+# A series that makes no progress for this long is dropped, since its sender is gone.
 SERIES_SECONDS_MAX = 60.0
 _NOTHING: Mapping[str, bytes] = MappingProxyType({})
 
 
 class Applied(Struct, frozen=True, kw_only=True):
-    """What a delta, or an announcement, did."""
+    """The result of a delta or a version announcement."""
 
     changed: tuple[str, ...] = ()
-    """Keys whose value is another one now, or gone; sorted."""
+    """The sorted keys that changed or were deleted."""
     is_complete: bool = False
-    """All that was announced of the newest run is here."""
+    """The copy has reached the latest announced version of the latest run."""
     is_new_run: bool = False
-    """This run's map took the place of the one of the run before, or of none; `changed` may be empty all the same."""
+    """The first record of a new run was installed. `changed` may still be empty."""
     wanted: Pull | None = None
-    """Something is missing here: ask the sender for this."""
+    """The Pull to send for what is still missing."""
     refused: str = ""
-    """It broke a bound, in a sentence; nothing was changed."""
+    """The limit that was exceeded, in which case nothing changed."""
 
 
 _NO_NEWS = Applied(is_complete=True)
@@ -66,7 +64,7 @@ _STILL_BEHIND = Applied()
 
 
 class _Peer:
-    """One other node's record here."""
+    """The local state of one peer's record."""
 
     __slots__ = ("announced", "counted", "held", "node", "series")
 
@@ -75,9 +73,9 @@ class _Peer:
         self.held: RecordCopy | None = None
         self.series: Series | None = None
         self.announced = (0, 0)
-        """(epoch, max_version): the newest that anybody said there is."""
+        """The latest announced (epoch, max_version)."""
         self.counted = 0
-        """Its part of Records' bytes."""
+        """Its share of `Records._bytes`."""
 
     @property
     def bytes(self) -> int:
@@ -89,30 +87,32 @@ class _Peer:
 
 
 class Records:
-    """All records at one node. A version, unless said otherwise, is (gc_version, max_version)."""
+    """All records on one node. A version is (gc_version, max_version) unless stated otherwise."""
 
     def __init__(self, own: Run, profile: Profile) -> None:
         self._run = own
         self._profile = profile
         self._own = RecordCopy(own.epoch)
         self._tombstones: deque[tuple[float, int]] = deque()
-        """(made at, version) of our own, in the order of both; some have been replaced by a value since."""
+        """The (time, version) of our own tombstones, in order. Some keys may have been set again since."""
         self._peers: dict[NodeId, _Peer] = {}
         self._unfinished: dict[NodeId, _Peer] = {}
-        """Those with a series."""
+        """The peers that have an incomplete series."""
         self._bytes = 0
         self.revision = 0
-        """Another number where the version of a record is another one."""
+        """Increases whenever a record's version changes."""
 
-    # --- our own ------------------------------------------------------------------------------------------------------
+    # --- our record ---------------------------------------------------------------------------------------------------
 
     @property
     def own_version(self) -> tuple[int, int]:
         return self._own.version
 
     def set_own(self, values: Mapping[str, bytes | None], now: Instant) -> tuple[str, ...]:
-        """Sets keys of our record; None deletes. Gives the keys that changed, in the order of their new versions: what
-        has its value already takes no version. Refused where a bound would be broken: then nothing was changed."""
+        """Set keys in our record (None deletes), and return those that changed, in version order.
+
+        Raises Refused, without changing anything, if a limit would be exceeded.
+        """
         own = self._own
         changes: dict[str, bytes | None] = {}
         for key, value in values.items():
@@ -126,12 +126,12 @@ class Records:
         entries = [Entry(key, own.max_version + n, value) for n, (key, value) in enumerate(changes.items(), start=1)]
         after = own.after(entries, own.gc_version, own.max_version + len(entries))
         if after.broken_bound():
-            # Tombstones only spare a whole copy to those who are behind.
+            # Drop the tombstones. They only save lagging peers a full copy.
             after = own.after(entries, after.max_version, after.max_version)
         if why := after.broken_bound():
             raise _too_large(why)
         if (room := RECORDS_BYTES_MAX - self._bytes + own.bytes) < after.bytes:
-            raise _too_large(f"{after.bytes} bytes, but all nodes' records together leave room for {room}")
+            raise _too_large(f"{after.bytes} bytes, but only {room} are left under the limit for all records")
         self._set_own_copy(after)
         if own.gc_version < after.gc_version:
             self._tombstones.clear()
@@ -140,13 +140,14 @@ class Records:
         return tuple(changes)
 
     def set_own_as_fits(self, values: Mapping[str, bytes | None], now: Instant) -> tuple[tuple[str, ...], str]:
-        """set_own(); where a bound would be broken, of what fits: one thing too much must not keep an endpoint listed
-        that is gone. Deletes come first, then what is told already, then what is new. Gives the keys that changed, and
-        why the rest did not (empty: there is none)."""
+        """Set as many keys as fit. Return the changed keys, and why the others were refused (empty if none were).
+
+        Deletes go first, then updates, then new keys, so that an overflow never keeps a dead endpoint listed.
+        """
         items = sorted(values.items(), key=lambda item: (item[1] is not None, item[0] not in self._own.entries))
         changed: list[str] = []
         why = ""
-        # Halves of what was refused, so that few keys too many cost few tries.
+        # Bisect refused batches, so that a few excess keys cost few attempts.
         waiting = [items]
         while waiting:
             part = waiting.pop()
@@ -161,8 +162,11 @@ class Records:
         return tuple(changed), why
 
     def outbid(self, version: tuple[int, int]) -> bool:
-        """Somebody has a record of our run at `version`. Where that is above ours, another daemon with a copy of our
-        data directory wrote it: ours goes above it, and from there to everybody anew. False: it is not above ours."""
+        """Move our version above one that a peer holds for our run, and return whether that was needed.
+
+        A higher version comes from a clone of our data directory. Superseding it makes every peer fetch our whole
+        record.
+        """
         gc_version, max_version = version
         if gc_version <= self._own.gc_version and max_version <= self._own.max_version:
             return False
@@ -175,7 +179,7 @@ class Records:
 
     @property
     def deadline(self) -> Instant:
-        """When tick() has something to do."""
+        """When tick() is next due."""
         if not self._unfinished and not self._tombstones:
             return NEVER
         due = [peer.series.moved_at + SERIES_SECONDS_MAX for peer in self._unfinished.values() if peer.series]
@@ -184,56 +188,57 @@ class Records:
         return Instant(min(due, default=NEVER))
 
     def tick(self, now: Instant) -> bool:
-        """Drops what is due. True: own_version has moved, and is to be told."""
+        """Expire stalled series and old tombstones. Return whether own_version changed and must be announced."""
         for peer in list(self._unfinished.values()):
             if peer.series and peer.series.moved_at + SERIES_SECONDS_MAX <= now:
                 self._put(peer, peer.held, None)
         keep = self._profile.record_tombstone
         if not self._tombstones or self._tombstones[0][0] + keep > now:
             return False
-        # Those of half the age go along: everybody is told of a collection, so there are two within that time at most.
+        # Include tombstones of half the age, so that at most two collections per period are gossiped.
         gc_version = self._own.gc_version
         while self._tombstones and self._tombstones[0][0] + keep / 2 <= now:
             gc_version = self._tombstones.popleft()[1]
         self._set_own_copy(self._own.after((), gc_version, self._own.max_version))
         return True
 
-    # --- all ----------------------------------------------------------------------------------------------------------
+    # --- all records --------------------------------------------------------------------------------------------------
 
     def values(self, node: NodeId) -> Mapping[str, bytes]:
-        """Its record; of a new run the old run's, until the new one's is here. What was given never changes."""
+        """Return an immutable view of a record. After a restart, the old run's stays until the new one is complete."""
         copy = self._copy(node)
         return copy.values if copy else _NOTHING
 
     def is_stale(self, node: NodeId) -> bool:
-        """Whether values() are none, or those of an older run than is known of."""
+        """Return whether values() is missing or belongs to an older run."""
         copy = self._copy(node)
         return copy is None or (node in self._peers and copy.epoch < self._peers[node].announced[0])
 
     def announced_version(self, node: NodeId) -> int:
-        """The version of its newest run's record that was announced and is not here yet; 0: nothing is missing."""
+        """Return the announced version that has not arrived yet, or 0 if the copy is complete."""
         peer = self._peers.get(node)
         return 0 if peer is None or peer.is_complete else peer.announced[1]
 
     def version_of(self, node: NodeId) -> tuple[int, int, int]:
-        """(epoch, gc_version, max_version) of values(), zeros for none. Equal for equal values, so that what was made
-        of them can be kept."""
+        """Return the (epoch, gc_version, max_version) of values(), or zeros. It is usable as a cache key."""
         copy = self._copy(node)
         return (copy.epoch, *copy.version) if copy else (0, 0, 0)
 
     def version_at(self, node: NodeId, epoch: int) -> tuple[int, int]:
-        """What is held of this run of it, as a digest says it; (0, 0): nothing."""
+        """Return the held version of this run's record, or (0, 0)."""
         copy = self._copy(node)
         return copy.version if copy and copy.epoch == epoch else (0, 0)
 
     def deltas(self, node: NodeId, have: tuple[int, int], bytes_max: int) -> list[Delta]:
-        """What is here above `have` (of the run that is held here), in version order, each delta of bytes_max on the
-        wire at most; an entry that alone is larger travels alone. Empty: nothing is above it."""
+        """Return the held entries above `have` as deltas, in version order.
+
+        Each delta has at most `bytes_max` bytes on the wire, unless it consists of one larger entry.
+        """
         copy = self._copy(node)
         if copy is None or copy.max_version == 0:
             return []
         have_gc, have_max = have
-        # Who has followed gc_version so far, or is past it, has missed no delete of which nothing is left here.
+        # A copy at or past gc_version has not missed any delete whose tombstone is gone.
         reset = have_max == 0 or max(have) < copy.gc_version
         begin = 0 if reset else min(have_max, copy.max_version)
         if begin == copy.max_version and have_gc >= copy.gc_version:
@@ -257,22 +262,21 @@ class Records:
         return found
 
     def answer(self, pull: Pull, bytes_max: int) -> list[Delta]:
-        """deltas() for a Pull, which may mean another run than the one that is held here."""
+        """Return the deltas for a Pull, which may refer to another run than the held one."""
         copy = self._copy(pull.node)
         if copy is None or copy.epoch < pull.epoch:
             return []
         return self.deltas(pull.node, pull.have if copy.epoch == pull.epoch else (0, 0), bytes_max)
 
-    # --- others' ------------------------------------------------------------------------------------------------------
+    # --- peers' records -----------------------------------------------------------------------------------------------
 
     def announced(self, node: NodeId, epoch: int, version: tuple[int, int]) -> Applied:
-        """Somebody says that this run of `node` has its record at this version (a gc_version of 0 says nothing).
-        `wanted`: what of it is not here. Cheap where nothing is new."""
+        """Record an announced version, and return the Pull for anything missing. A gc_version of 0 means unknown."""
         gc_version, max_version = version
         if node == self._run.node:
             return Applied(is_complete=True)
         if not 0 <= gc_version <= max_version <= VERSION_MAX:
-            return Applied(refused=f"{node}'s record at version {max_version}, collected to {gc_version}: impossible")
+            return Applied(refused=f"{node}'s record: invalid version {max_version} with gc_version {gc_version}")
         peer = self._peer(node)
         if peer is None:
             return Applied(refused=self._too_many(node))
@@ -285,16 +289,14 @@ class Records:
         return Applied(wanted=self.pull(node, epoch) if max_version else None)
 
     def pull(self, node: NodeId, epoch: int) -> Pull:
-        """What to ask for to have this run's record: what is above the copy, or above the series that has come
-        further."""
+        """Return the Pull for everything above the held copy, or above the series in progress."""
         peer = self._peers.get(node)
         if peer and peer.series and peer.series.epoch == epoch:
             return Pull(node=node, epoch=epoch, have=(peer.series.gc_version, peer.series.to_version))
         return Pull(node=node, epoch=epoch, have=self.version_at(node, epoch))
 
     def apply(self, delta: Delta, now: Instant) -> Applied:
-        """Takes what raises (epoch, gc_version, max_version) here and drops anything else. The bounds hold, whatever it
-        says."""
+        """Apply a delta if it advances (epoch, gc_version, max_version). The limits are enforced for any input."""
         node = delta.node
         if node == self._run.node:
             return Applied(is_complete=True)
@@ -306,7 +308,7 @@ class Records:
         peer.announced = max(peer.announced, (delta.epoch, delta.max_version))
         held = peer.held
         if held and (delta.epoch, delta.max_version) <= (held.epoch, held.max_version):
-            # Late, or said before. A collection may be news in it, and needs nothing of what it carries.
+            # A late or duplicate delta may still carry a newer gc_version.
             if delta.epoch == held.epoch:
                 self._follow(peer, held, delta.gc_version)
             return Applied(is_complete=peer.is_complete)
@@ -322,14 +324,14 @@ class Records:
         return Applied(refused=f"{node}'s record: {why}" if why else "")
 
     def forget(self, node: NodeId) -> None:
-        """Everything of it: its tombstone as a member is over."""
+        """Drop the record of a member that was forgotten."""
         peer = self._peers.get(node)
         if peer:
             self._put(peer, None, None)
             del self._peers[node]
 
     def check(self) -> None:
-        """Asserts what must always hold."""
+        """Assert the invariants."""
         assert self._own.epoch == self._run.epoch
         assert self._run.node not in self._peers
         assert len(self._peers) <= self._profile.members_max
@@ -350,7 +352,7 @@ class Records:
         made = [version for _, version in self._tombstones]
         assert made == sorted(set(made))
 
-    # --- within -------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _copy(self, node: NodeId) -> RecordCopy | None:
         if node == self._run.node:
@@ -359,39 +361,39 @@ class Records:
         return peer.held if peer else None
 
     def _peer(self, node: NodeId) -> _Peer | None:
-        """What is here of it, new if need be; None: there are too many."""
+        """Return a peer's state, creating it if needed, or None if the table is full."""
         peer = self._peers.get(node)
         if peer is None and len(self._peers) < self._profile.members_max:
             peer = self._peers[node] = _Peer(node)
         return peer
 
     def _series_for(self, peer: _Peer, base: RecordCopy | None, delta: Delta) -> Series | None:
-        """The series that this delta goes on with, or a new one that it begins; None: it joins on to nothing here."""
+        """Return the series that this delta continues or starts, or None if there is a gap."""
         begun = None
         if base and delta.from_version <= base.max_version and delta.gc_version <= base.max_version:
             begun = Series(delta.epoch, is_whole=False, from_version=base.max_version)
         elif delta.from_version == 0:
             begun = Series(delta.epoch, is_whole=True, from_version=0)
         if begun and delta.to_version == delta.max_version:
-            return begun  # all there is, at once
+            return begun  # a complete update in one delta
         if peer.series and peer.series.goes_on_with(delta):
             return peer.series
         if peer.series and peer.series.epoch > delta.epoch:
-            return None  # parts of an older run do not displace those of the newer
+            return None  # an older run must not displace a newer one
         return begun
 
     def _way_on(self, peer: _Peer, base: RecordCopy | None, delta: Delta) -> Pull | None:
-        """What to ask the sender of a delta that joined on to nothing, so that its answer does."""
+        """Return the Pull that fills the gap before a delta."""
         series = peer.series
         if series and series.epoch > delta.epoch:
             return None
         if series and series.epoch == delta.epoch and delta.max_version < series.view:
-            # It lacks something that the series needs; what it has is taken up where the copy ends.
+            # The sender is behind the series, so pull from the held copy's version instead.
             return Pull(node=delta.node, epoch=delta.epoch, have=base.version if base else (0, 0))
         return self.pull(delta.node, delta.epoch)
 
     def _commit(self, peer: _Peer, series: Series) -> Applied:
-        """A complete series takes effect: the copy moves on to a later state of its owner."""
+        """Apply a complete series to the held copy."""
         held = peer.held
         base = held if held and held.epoch == series.epoch else None
         is_whole = base is None or series.is_whole
@@ -413,7 +415,7 @@ class Records:
         )
 
     def _follow(self, peer: _Peer, held: RecordCopy, gc_version: int) -> None:
-        """Its owner has dropped the tombstones up to gc_version, and this copy is past that: so can it."""
+        """Drop the tombstones that the owner has collected, up to `gc_version`."""
         assert gc_version <= held.max_version, (gc_version, held.max_version)
         if held.gc_version < gc_version:
             self._put(peer, held.after((), gc_version, held.max_version), peer.series)
@@ -435,15 +437,19 @@ class Records:
 
     def _broken_total(self, peer: _Peer, bytes_wanted: int) -> str:
         room = RECORDS_BYTES_MAX - self._bytes + peer.counted
-        return f"{bytes_wanted} bytes, but all records together leave room for {room}" if bytes_wanted > room else ""
+        return (
+            f"{bytes_wanted} bytes, but only {room} are left under the limit for all records"
+            if bytes_wanted > room
+            else ""
+        )
 
     def _too_many(self, node: NodeId) -> str:
-        return f"{node}'s record: records of {len(self._peers)} nodes are here, {self._profile.members_max} may be"
+        return f"{node}'s record: already holding {len(self._peers)} records (limit {self._profile.members_max})"
 
 
 def _too_large(why: str) -> Refused:
     return Refused(
-        f"not all of this node's record can be told to others: {why}",
+        f"part of this node's record cannot be published: {why}",
         hint="run fewer replicas on this node",
         code="record_too_large",
     )

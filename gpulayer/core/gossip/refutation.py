@@ -1,33 +1,37 @@
-"""What this node says of itself: only it makes such words, and a new one overrides what others say of it."""
+"""Announce this node's own state, and refute accusations against it with a higher incarnation."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from gpulayer.core.gossip.broadcast import Spread
+from gpulayer.core.gossip.broadcast import RumourQueue
 from gpulayer.core.gossip.effects import Outbox
-from gpulayer.core.gossip.local_health import Health
+from gpulayer.core.gossip.local_health import LocalHealth
 from gpulayer.core.gossip.members import Accusation, Members
 from gpulayer.core.gossip.messages import Alive, Left, SetSelf
-from gpulayer.core.gossip.record_sync import Copies
+from gpulayer.core.gossip.record_sync import RecordSync
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, RESTARTING, Member, Run
 from gpulayer.model.units import Instant
 
 
-class OwnWord:
-    def __init__(self, members: Members, spread: Spread, copies: Copies, outbox: Outbox, health: Health) -> None:
+class Refuter:
+    """The only source of new Alive rumours about this node."""
+
+    def __init__(
+        self, members: Members, spread: RumourQueue, copies: RecordSync, outbox: Outbox, health: LocalHealth
+    ) -> None:
         self._members = members
         self._spread = spread
-        self._copies = copies
+        self._record_sync = copies
         self._outbox = outbox
         self._health = health
         self._answered: tuple[NodeId, int, Instant] | None = None
-        """To whom, with which incarnation, and when: one answer is enough for all the accusations of a packet."""
+        """The recipient, incarnation and time of the last refutation. One answers all the accusations in a packet."""
 
     def speak(self, said: Member, now: Instant, *, above: int = -1) -> None:
-        """A new word: `said` with an incarnation that overrides the present one and `above`."""
+        """Announce `said` as our state, with an incarnation above both the current one and `above`."""
         incarnation = max(self._members.own.incarnation, above) + 1
         self._members.set_own(replace(said, incarnation=incarnation))
         self._spread.add(self._members.word_of(said.id), now)
@@ -43,13 +47,13 @@ class OwnWord:
         if said == own or own.state == "left":
             return
         self.speak(said, now)
-        self._outbox.changed(own, own.id, "said anew what it is", now)
+        self._outbox.changed(own, own.id, "announced updated node details", now)
         if event.flags_on & RESTARTING:
-            # There may be no next tick.
+            # The process may exit before the next tick.
             self._outbox.gossip(now)
 
     def hear_accusation(self, word: Accusation, source: Run, at: Address | None, now: Instant) -> None:
-        """Somebody doubts us: it hears at once that we live, and so do all."""
+        """Refute an accusation against this node: directly to the sender, and by gossip to all."""
         own = self._members.own
         if own.state == "left":
             return
@@ -62,7 +66,7 @@ class OwnWord:
         if word.epoch == own.run.epoch and word.incarnation >= own.incarnation:
             self._health.worse()
             self._outbox.counters["refutations"] += 1
-            self._outbox.tell(own.id, f"accused ({type(word).__name__.lower()}) by {source.node}, and refuted it", now)
+            self._outbox.tell(own.id, f"refuted a {type(word).__name__.lower()} rumour from {source.node}", now)
             self.speak(own, now, above=word.incarnation)
             if not isinstance(word, Left) and word.reporter != source.node and self._members.is_live(word.reporter):
                 self._outbox.datagram(word.reporter, [self._members.word_of(own.id)], now)
@@ -70,32 +74,32 @@ class OwnWord:
         if answer == self._answered:
             return
         self._answered = answer
-        # The way it came: where datagrams are blocked, the answer is else never read.
+        # Reply over the same transport, in case datagrams are blocked.
         if at is None:
             self._outbox.frame(source.node, [self._members.word_of(own.id)])
         else:
             self._outbox.send(source.node, [self._members.word_of(own.id)], now, at)
 
     def hear_alive(self, alive: Alive, now: Instant) -> None:
-        """Our own words come back; what we have not said is of a copy of us."""
+        """Handle an Alive about this node. One that we did not send comes from a clone."""
         own = self._members.own
         if alive.run.epoch >= own.run.epoch and alive.run != own.run:
             self.notice_double(alive.run, now)
         elif alive.run == own.run:
-            self._copies.outbid((alive.gc_version, alive.version), now)
+            self._record_sync.outbid((alive.gc_version, alive.version), now)
             if alive.incarnation > own.incarnation and own.state == "alive":
-                # Nobody but us makes these: a copy of this process does.
+                # Only we increase our incarnation, so this comes from a copy of this process.
                 self.speak(own, now, above=alive.incarnation)
 
     def notice_double(self, other: Run, now: Instant) -> None:
-        """`other` uses our id."""
+        """Report that another run uses this node's id."""
         own = self._members.own
-        text = f"another daemon uses this node's identity {own.id} (its epoch {other.epoch}, ours {own.run.epoch})"
+        text = f"another daemon is using this node's id {own.id} (its epoch {other.epoch}, ours {own.run.epoch})"
         if other.epoch > own.run.epoch:
-            # Its own earlier run, then, and nobody would ever believe this one.
+            # It may be our own earlier run, in which case no peer will ever accept this one.
             text += (
-                "; or there is none, and the data directory was set back, by a snapshot perhaps: then write "
-                f"{other.epoch} into its file epoch, and start the daemon again"
+                f"; if there is none and the data directory was restored from a snapshot, write {other.epoch} to "
+                "its `epoch` file and restart the daemon"
             )
         self._outbox.warn("duplicate_id", own.id, text, now)
         if not own.flags & DUPLICATE and own.state == "alive":

@@ -1,4 +1,4 @@
-"""Pings on behalf of others: a member that got no answer asks whether we do."""
+"""Relay pings for members whose direct probe failed (SWIM's ping-req)."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from gpulayer.model.units import Instant
 
 
 class Relaying:
+    """The relay's side of indirect probes."""
+
     def __init__(self, members: Members, outbox: Outbox, probes: Probes) -> None:
         self._members = members
         self._outbox = outbox
         self._probes = probes
 
     def tick(self, now: Instant) -> None:
-        """Who has asked hears that we are well, where the target has not answered us."""
+        """Send a nack for each relayed ping that timed out, to show the requester that we are reachable."""
         for relayed in self._probes.take_unanswered(now):
             self._outbox.datagram(relayed.asker.node, [Nack(seq=relayed.asked_seq)], now)
 
@@ -26,7 +28,7 @@ class Relaying:
         if request.target == self._members.own.id:
             return
         if member is None or member.run.epoch != request.epoch or member.state in ("dead", "left"):
-            # Of no help, but well; and perhaps with news of the target.
+            # We cannot probe the target. Send a nack, with the target's newer run if we know one.
             news = [self._members.word_of(member.id)] if member and member.run.epoch > request.epoch else []
             self._outbox.datagram(source.node, [Nack(seq=request.seq), *news], now)
             return
@@ -35,7 +37,7 @@ class Relaying:
             self._outbox.datagram(member.id, [self._members.ping_of(relayed.seq, member.run)], now)
 
     def pass_on(self, ack: Ack, source: Run, now: Instant) -> bool:
-        """Whether it answers a question of somebody else, who then has it."""
+        """Forward an ack that answers a relayed ping. Return whether it did."""
         relayed = self._probes.take_relayed(ack.seq, source)
         if relayed is None:
             return False
@@ -46,7 +48,7 @@ class Relaying:
         return True
 
     def refused(self, word: Suspect, now: Instant) -> None:
-        """The target's host refused us, as `word` says: nobody has to wait any longer."""
+        """Tell the requesters at once that the target's host refused our ping."""
         for relayed in self._probes.take_relayed_for(word.node):
             words = [word] if relayed.epoch == word.epoch else []
             self._outbox.datagram(relayed.asker.node, [*words, Nack(seq=relayed.asked_seq, refused=True)], now)

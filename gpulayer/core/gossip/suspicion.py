@@ -1,8 +1,8 @@
-"""Suspicions: who is held to be failing, on whose word, and until when.
+"""Track suspicions: their reporters, confirmations and timeouts.
 
-The timeout shrinks as others confirm, independently, from T_max towards T_min (Lifeguard's suspicion). Each reporter
-counts once for each incarnation, and a word from a merge never. Refusals of two members, neither of whom nor we have
-heard from that run since, prove that its daemon is gone, and end the wait at once.
+Independent confirmations shrink the timeout from T_max towards T_min (Lifeguard). Each reporter counts once per
+incarnation, and a table merge never counts. Refusals reported by two members, with no traffic from that run since,
+prove that its daemon is down and end the wait early.
 """
 
 from __future__ import annotations
@@ -20,51 +20,53 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import MemberState, Run
 from gpulayer.model.units import NEVER, Instant
 
-# A witness says it again while it lasts, and not more often.
+# The minimum interval between one witness's vouches.
 VOUCH_INTERVAL = 1.0
-# The same word of the same witness, passed on by others: an echo, unless this much later.
+# A forwarded vouch from the same witness within this time is an echo.
 VOUCH_ECHO = 5.0
 LONG_AGO = Instant(-math.inf)
 
 
 @dataclass(slots=True)
 class Suspicion:
+    """The suspicion of one member at one incarnation."""
+
     run: Run
     incarnation: int
     began: Instant
     since: Instant
-    """When the member was last alive here: a suspicion of a higher incarnation goes on from a lower one's."""
+    """When the member was last alive. This carries over to a suspicion of a higher incarnation."""
     timer_from: Instant
     first: NodeId
-    """Whose word began it; it does not confirm itself."""
+    """The first reporter, which cannot also confirm."""
     counted: set[NodeId] = field(default_factory=set)
-    """Reporters that have had their say."""
+    """The reporters that have been counted."""
     confirmed: set[NodeId] = field(default_factory=set)
     refused: set[NodeId] = field(default_factory=set)
     refused_at: Instant = NEVER
-    """When the refusals became enough."""
+    """When there were enough refusals."""
     vouches: dict[NodeId, Instant] = field(default_factory=dict)
-    """By witness, when its word was last believed."""
+    """When each witness's last vouch was accepted."""
     vouched_at: Instant = LONG_AGO
-    """When any was."""
+    """When any vouch was last accepted."""
     pings: deque[Instant] = field(default_factory=deque)
-    """When we, a witness, ask it directly."""
+    """When we ping the suspect as a witness."""
     is_asked: bool = False
-    """By us, before its end, for want of news from others."""
+    """We have sent a final ping, because no rumours were arriving."""
     merged: MemberState | None = None
-    """Only somebody's table said so; dead there, it has had its time, and waits here no longer than to be refuted."""
+    """The state in a peer's table, if that is the only evidence. If `dead`, the suspect gets only T_min to refute."""
 
     @property
     def node(self) -> NodeId:
         return self.run.node
 
     def proves(self, word: Suspect, now: Instant) -> bool:
-        """Whether it is a refusal that counts as one. What is told soon after a vouch may be from before it, and goes
-        around still; who is refused then will be refused again."""
+        """Return whether `word` counts as a refusal. One soon after a vouch may predate it, and a real one will
+        recur."""
         return word.cause == "refused" and now >= self.vouched_at + VOUCH_ECHO
 
     def has_counted(self, word: Suspect, now: Instant) -> bool:
-        """A reporter counts once; one that was refused after all counts for that too."""
+        """Return whether this reporter was already counted. A refusal counts separately from an earlier timeout."""
         return word.reporter in (self.refused if self.proves(word, now) else self.counted)
 
 
@@ -72,13 +74,15 @@ Said = Literal["began", "renewed", "confirmed", "nothing"]
 
 
 class Suspicions:
+    """All current suspicions."""
+
     def __init__(self, profile: Profile) -> None:
         self._profile = profile
-        # Asked for after every step, with the same few numbers.
+        # Cached, because every step needs it for the same few arguments.
         self._timeout = lru_cache(maxsize=256)(profile.suspicion_timeout)
         self._all: dict[NodeId, Suspicion] = {}
         self._own: deque[Instant] = deque()
-        """When suspicions began on our own word."""
+        """When our own probes started suspicions."""
 
     def __len__(self) -> int:
         return len(self._all)
@@ -90,8 +94,10 @@ class Suspicions:
         return self._all.get(node)
 
     def hear(self, word: Suspect, run: Run, needed: int, now: Instant, *, merged: MemberState | None = None) -> Said:
-        """Take a reporter's word. `needed`: how many must be refused before that proves a death. The caller has seen
-        that it is not about a lower incarnation than is known."""
+        """Record a report, and return its effect. `needed` is the number of refusals that prove a death.
+
+        The caller must have checked that the report's incarnation is not outdated.
+        """
         assert (word.node, word.epoch) == (run.node, run.epoch), (word, run)
         held = self._all.get(word.node)
         is_reliable = word.reporter_health < self._profile.health_unreliable
@@ -108,7 +114,7 @@ class Suspicions:
             said = "confirmed"
             if word.reporter not in held.counted and word.reporter != held.first:
                 if held.merged == "suspect":
-                    # The first real word: the table that began it was nobody's observation.
+                    # This is the first real observation, since a table merge started the suspicion.
                     held.merged, held.first = None, word.reporter
                 else:
                     held.confirmed.add(word.reporter)
@@ -121,8 +127,11 @@ class Suspicions:
         return said
 
     def vouch(self, node: NodeId, incarnation: int, witness: NodeId, now: Instant, *, is_direct: bool) -> bool:
-        """Somebody heard it after we began to suspect it: the timer starts anew, and all that was confirmed or refused
-        before is void. The suspicion stays: only its subject ends it. -> whether the word was news."""
+        """Record that a witness heard from the suspect, and return whether that is new.
+
+        This restarts the timer and voids earlier confirmations and refusals. Only the suspect itself can end the
+        suspicion.
+        """
         held = self._all.get(node)
         if held is None or incarnation < held.incarnation:
             return False
@@ -143,7 +152,7 @@ class Suspicions:
     # --- time -------------------------------------------------------------------------------------------------------
 
     def ends_at(self, held: Suspicion, members: int) -> Instant:
-        """When it becomes a death, if nothing is said any more. `members`: the live ones, suspects and this one too."""
+        """Return when the suspect is declared dead without further news. `members` counts all live members."""
         timeout = self._timeout(members, members - len(self._all), len(held.confirmed))
         if held.merged == "dead":
             timeout, _ = self._profile.suspicion_bounds(members)
@@ -151,23 +160,23 @@ class Suspicions:
         return Instant(min(slow, held.refused_at + self._profile.refusal_grace))
 
     def deadline(self, members: int) -> Instant:
-        """The first death."""
+        """Return when the first suspicion expires."""
         return Instant(min((self.ends_at(held, members) for held in self._all.values()), default=NEVER))
 
     def pings_at(self) -> Instant:
-        """The first ping of a witness."""
+        """Return when the next witness ping is due."""
         return Instant(min((held.pings[0] for held in self._all.values() if held.pings), default=NEVER))
 
     def shift(self, seconds: float) -> None:
-        """We were away for so long, and heard nothing that would have spoken for anybody."""
+        """Extend all timers by a period in which we could not receive refutations."""
         for held in self._all.values():
             held.timer_from = Instant(held.timer_from + seconds)
             held.refused_at = Instant(held.refused_at + seconds)
 
-    # --- our own ------------------------------------------------------------------------------------------------------
+    # --- rate limit ---------------------------------------------------------------------------------------------------
 
     def may_begin(self, members: int, now: Instant) -> bool:
-        """Whether one more suspicion on our word alone is credible."""
+        """Return whether our own probes may start another suspicion."""
         while self._own and self._own[0] + self._profile.accusations_window <= now:
             self._own.popleft()
         most = max(self._profile.accusations_min, self._profile.accusations_part * members)

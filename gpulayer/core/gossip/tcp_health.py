@@ -1,7 +1,7 @@
-"""Whether connections work from here: a host whose TCP is blocked looks well to everybody who only sends it datagrams.
+"""Detect that this host's TCP is blocked, which UDP probes cannot reveal.
 
-Some links that cannot be opened are their other end's trouble. Several, to members whose datagrams go on arriving,
-while not one link stands, are ours, and the node says so of itself: nothing new should be placed on it.
+A few failed connections may be the peers' fault. If several fail while those peers' datagrams still arrive and no link
+is up, the fault is local. The node then flags itself, so that nothing new is placed on it.
 """
 
 from __future__ import annotations
@@ -10,30 +10,31 @@ from gpulayer.core.gossip.contacts import Contacts
 from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.members import Members
 from gpulayer.core.gossip.messages import SetSelf
-from gpulayer.core.gossip.refutation import OwnWord
+from gpulayer.core.gossip.refutation import Refuter
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import TCP_IMPAIRED
 from gpulayer.model.units import NEVER, Instant
 
-# Members that could not be reached by a link before it is taken as our trouble; all others where they are fewer, and
-# never one alone.
+# How many members must be unreachable before the fault counts as local. A smaller cluster needs all, and at least two.
 UNREACHED_MIN = 3
-# Of these failures the older ones say nothing about now.
+# Older failures are ignored.
 UNREACHED_LIFE = 60.0
-# After a failure others are tried, so that it is known soon whose trouble it is.
+# After a failure, try another member soon to locate the fault.
 TRY_DELAY = 1.0
-# While connections are taken as blocked: how often that is tried.
+# The retry interval while TCP counts as blocked.
 TRY_AGAIN = 10.0
 
 
-class Streams:
-    def __init__(self, members: Members, contacts: Contacts, outbox: Outbox, own: OwnWord) -> None:
+class TcpHealth:
+    """Tracks failed outbound connections."""
+
+    def __init__(self, members: Members, contacts: Contacts, outbox: Outbox, own: Refuter) -> None:
         self._members = members
         self._contacts = contacts
         self._outbox = outbox
         self._own = own
         self._unreached: dict[NodeId, Instant] = {}
-        """Live members to which no link could be opened, and when."""
+        """Live members to which a connection failed, and when."""
         self._try_at: Instant = NEVER
 
     @property
@@ -41,14 +42,14 @@ class Streams:
         return self._try_at
 
     def opened(self, now: Instant) -> None:
-        """A link stands, or nothing says any more that none could."""
+        """Clear the failures, because a link is up or the evidence has expired."""
         self._unreached.clear()
         self._try_at = NEVER
         if self._members.own.flags & TCP_IMPAIRED:
             self._own.set(SetSelf(flags_off=TCP_IMPAIRED), now)
 
     def failed(self, node: NodeId, now: Instant) -> None:
-        """A link to a live member could not be opened, and not because it was refused."""
+        """Record a connection to a live member that failed other than by refusal."""
         self._unreached[node] = now
         if self._try_at == NEVER:
             self._try_at = Instant(now + TRY_DELAY)
@@ -69,12 +70,12 @@ class Streams:
             self.opened(now)
             return
         is_blocked = bool(self._members.own.flags & TCP_IMPAIRED)
-        # A datagram of it since: it lives, and the network between us works for datagrams at least.
+        # A later datagram shows that the member is alive and that the network carries UDP.
         proofs = sum(self._members.all[node].heard_at > at for node, at in self._unreached.items())
         if not is_blocked and proofs >= max(2, min(UNREACHED_MIN, len(self._members.live))):
             is_blocked = True
-            text = f"no connection to any of {proofs} members can be opened, though their datagrams arrive"
-            self._outbox.warn("streams_blocked", "", f"{text}: is TCP blocked here?", now)
+            text = f"cannot connect to any of {proofs} members, although their datagrams arrive"
+            self._outbox.warn("streams_blocked", "", f"{text}; check whether this host's firewall blocks TCP", now)
             self._own.set(SetSelf(flags_on=TCP_IMPAIRED), now)
         self._try_at = Instant(now + (TRY_AGAIN if is_blocked else TRY_DELAY))
         for node in self._outbox.some_live(1, without=() if is_blocked else self._unreached):

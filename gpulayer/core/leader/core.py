@@ -1,8 +1,8 @@
-"""What a leader owes the cluster: plans as soon as one could help, nodes as they are now, an end to orders that nobody
-takes up, and to what is kept too long.
+"""Drive the leader's duties: plan placements, commit node changes, recall unacknowledged assignments, and collect
+garbage.
 
-Stands on cluster, placement and orders, and decides only when: where things go is placement's business, what is agreed
-is cluster's. A leader that is not one any more does no harm: apply checks everything again.
+This module decides when to propose. placement/ decides where replicas go, and cluster/ what a command does. A deposed
+leader is harmless, because apply() validates every command again.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Closed, Command, CommitPlan, ForgetJobs, Placement
 from gpulayer.core.cluster.feature_levels import LevelRaiser
 from gpulayer.core.leader.device_faults import DeviceFaults
-from gpulayer.core.leader.duplicate_replicas import Copies
+from gpulayer.core.leader.duplicate_replicas import DuplicateResolver
 from gpulayer.core.leader.failed_starts import FailedStarts
 from gpulayer.core.leader.failing_replicas import FailingReplicas
 from gpulayer.core.leader.node_changes import OBSERVED_SECONDS, NodeChanges
@@ -36,46 +36,49 @@ from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import Assignment, Reason, ReplicaStatus
 from gpulayer.model.units import NEVER, Duration, Instant
 
-# How long things are kept, in seconds of cluster time.
+# Retention periods, in seconds of cluster time.
 ENDED_JOBS_KEPT_SECONDS = 7 * 86400.0
 ENDED_JOBS_MAX = 10_000
 ANSWERS_KEPT_SECONDS = 24 * 3600.0
-# So long after its expiry a host that shows it is told that it has expired, and not that nobody knows it.
+# For this long, an expired token is reported as expired rather than unknown.
 JOIN_TOKENS_KEPT_SECONDS = 24 * 3600.0
-# A host that is mended within a weekend is the same node again.
+# A host that is repaired within a weekend keeps its identity.
 LOST_NODES_KEPT_SECONDS = 72 * 3600.0
 FORGET_INTERVAL = Duration(60.0)
-# So long nothing is placed on who did not answer: by then gossip knows whether it is there.
+# How long a node that missed a pre-placement probe is skipped. By then, gossip knows whether it is alive.
 UNANSWERED_SECONDS = Duration(5.0)
-# One entry of the log with this many ids and keys stays far below 1 MiB.
+# Keeps a ForgetJobs entry far below 1 MiB.
 FORGET_BATCH = 1000
-# After a proposal that failed: long enough not to spin on a full disk, short enough that nobody notices a lost race.
+# The delay after a failed proposal: long enough not to spin on a full disk, and short enough to hide a lost race.
 RETRY_DELAY = Duration(1.0)
-# After a plan that came to nothing although the state says that it fits: its node has refused it, and its record, which
-# says why, is committed once in ten seconds at most.
+# The delay before repeating a plan that a node refused. Its record, which says why, is committed at most every 10 s.
 REFUSED_DELAY = Duration(10.0)
-# Replicas that are refused in turn take turns in plans; so many of these are remembered.
+# How many recent plan inputs are remembered, since refused replicas can alternate between plans.
 TRIED_MAX = 16
-_NOT_SEEN = "it was let in, and has not been seen yet"
-_UNANSWERED = "it did not answer a moment ago"
+_NOT_SEEN = "admitted, but not seen yet"
+_UNANSWERED = "missed a recent probe"
 
 
 class StateAdvanced(Struct, frozen=True, kw_only=True):
-    """A newer state was applied. Some may be skipped, the newest is always told."""
+    """A newer state was applied. Intermediate states may be skipped."""
 
     state: ClusterState
 
 
 class PlaceableChanged(Struct, frozen=True, kw_only=True):
-    """Why nothing may be placed on a node now; empty text: it may. A node that is left out is closed. Before the first
-    of these all are open."""
+    """Why each node is unschedulable, or an empty string if it is schedulable.
+
+    An omitted node is unschedulable. Before the first such event, all nodes are schedulable.
+    """
 
     placeable: Mapping[NodeId, str]
 
 
-class NodeSaid(Struct, frozen=True, kw_only=True):
-    """What a node's record says now: itself, the attempts that it has something to say about, and which of them are
-    ready. `is_heard`: gossip calls it alive; while it does not, nothing new is expected of it."""
+class NodeReported(Struct, frozen=True, kw_only=True):
+    """A node's record: its facts and the status of its attempts.
+
+    `is_heard` means that gossip considers the node alive. Otherwise, no new reports are expected from it.
+    """
 
     node: NodeId
     facts: NodeFacts | None
@@ -83,20 +86,20 @@ class NodeSaid(Struct, frozen=True, kw_only=True):
     ready: frozenset[AttemptId] = frozenset()
     backing_off: frozenset[AttemptId] = frozenset()
     busy: frozenset[AttemptId] = frozenset()
-    """Those that listen, and are too busy to be checked: they may well serve whoever knows where they are."""
+    """Attempts that are listening but too busy to probe. They may still be serving clients."""
     start_failed: Mapping[AttemptId, str] = {}
-    """Those of which no run has been ready, with the code of the reason."""
+    """Attempts that have never been ready, with the reason code."""
     failed: Mapping[AttemptId, Reason] = {}
-    """Those of which a run has ended by itself, with the reason of the last one."""
+    """Attempts with a run that ended by its own fault, with the latest reason."""
     statuses: Mapping[AttemptId, ReplicaStatus] = {}
     is_heard: bool = True
 
 
 def said_by(
     node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_heard: bool
-) -> NodeSaid:
-    """What is in a node's record."""
-    return NodeSaid(
+) -> NodeReported:
+    """Build a NodeReported event from a node's record."""
+    return NodeReported(
         node=node,
         facts=facts,
         attempts=frozenset(replicas),
@@ -115,26 +118,26 @@ def said_by(
 
 
 class ProposalFailed(Struct, frozen=True, kw_only=True):
-    """What was proposed was rejected, or is not known to be committed; or it was not proposed, since some of those that
-    had to be there first did not answer."""
+    """A proposal was rejected or may not have committed, or was skipped because the `unanswered` nodes did not
+    respond."""
 
     command: Command
     unanswered: frozenset[NodeId] = frozenset()
 
 
-LeaderEvent: TypeAlias = StateAdvanced | PlaceableChanged | NodeSaid | ProposalFailed | Tick
+LeaderEvent: TypeAlias = StateAdvanced | PlaceableChanged | NodeReported | ProposalFailed | Tick
 
 
 class Propose(Struct, frozen=True, kw_only=True):
-    """Commit this; answered by a StateAdvanced that has it, or by ProposalFailed."""
+    """Propose a command. Answered by a StateAdvanced that includes it, or by ProposalFailed."""
 
     command: Command
     if_there: frozenset[NodeId] = frozenset()
-    """Only if the daemons of all of these answer now."""
+    """Propose only if the daemons of all these nodes respond now."""
 
 
 class _Inputs(Struct, frozen=True):
-    """All that a plan is made from: an equal one would give an equal plan."""
+    """Everything that a plan depends on. Equal inputs give equal plans."""
 
     waiting: tuple[tuple[JobId, int, tuple[int, ...]], ...]
     free: Mapping[NodeId, Free]
@@ -145,7 +148,7 @@ class _Inputs(Struct, frozen=True):
 
 
 class Leader:
-    """Events in, proposals out. One plan is in flight at a time, and one ForgetJobs. A new one for each election."""
+    """The leader's state machine, created anew for each term. At most one plan and one ForgetJobs are in flight."""
 
     def __init__(
         self,
@@ -154,14 +157,16 @@ class Leader:
         observed_interval: Duration = OBSERVED_SECONDS,
         planner: Planner | None = None,
     ) -> None:
-        """`log_end`: the index of the last entry of the log at the election. Before that is applied the state is not
-        yet what was agreed, and nothing is proposed. `observed_interval`: between two entries about one node.
-        `planner`: one that others use, too; it saves time if it knows the state already."""
+        """`log_end` is the last log index at the election. Nothing is proposed before it is applied.
+
+        `observed_interval` is the minimum time between two updates of one node. A shared `planner` saves time if it has
+        already indexed the state.
+        """
         self._log_end = log_end
         self._acceptance = Acceptance()
         self._node_changes = NodeChanges(observed_interval)
         self._level_raiser = LevelRaiser()
-        self._copies = Copies()
+        self._copies = DuplicateResolver()
         self._rollouts = Rollouts(fits_instead=self._fits_instead, fits_beside=self._fits_beside)
         self._failed_starts = FailedStarts()
         self._failing = FailingReplicas(fits_elsewhere=self._fits_elsewhere)
@@ -171,11 +176,11 @@ class Leader:
         self._planner = planner or Planner()
         self._planned: _Inputs | None = None
         self._tried: deque[tuple[_Inputs, Instant]] = deque(maxlen=TRIED_MAX)
-        """What the newest plans with placements were made from, and when, while the nodes are as they are. Inputs that
-        come back have come to nothing."""
+        """The inputs and times of recent non-empty plans, until the nodes change. Recurring inputs mean that a plan
+        failed."""
         self._again_at: Instant = NEVER
         self._unanswered: dict[NodeId, Instant] = {}
-        """Who was not there for a plan, and until when nothing is placed on it for that."""
+        """Nodes that missed a pre-placement probe, and until when they are skipped."""
         self._plan_in_flight: CommitPlan | None = None
         self._retry_at: Instant = NEVER
         self._forget_in_flight: ForgetJobs | None = None
@@ -213,7 +218,7 @@ class Leader:
                     self._notice_commits(now)
             case PlaceableChanged(placeable=placeable):
                 self._placeable_told = dict(placeable)
-            case NodeSaid(node=node, facts=facts, attempts=attempts, ready=ready, is_heard=is_heard):
+            case NodeReported(node=node, facts=facts, attempts=attempts, ready=ready, is_heard=is_heard):
                 self._failed_starts.hear(
                     node, ready if is_heard else frozenset(), event.start_failed if is_heard else {}, now
                 )
@@ -246,7 +251,7 @@ class Leader:
                 assert_never(event)
         if self._state.index < self._log_end:
             return []
-        # What a node has and what it does not take up come before the plan, which may depend on them.
+        # Node changes and recalls go before the plan, which may depend on them.
         first: list[Command] = [
             *self._level_raiser.due(self._state, now),
             *self._node_changes.due(now),
@@ -258,17 +263,17 @@ class Leader:
             *self._device_faults.due(self._state, now),
         ]
         said = [Propose(command=command) for command in first]
-        if isinstance(event, NodeSaid):
-            return said  # often, and no input of a plan before it is committed
+        if isinstance(event, NodeReported):
+            return said  # records are frequent, and affect plans only once committed
         return [*said, *self._plan(now), *self._forget(now)]
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         self._acceptance.check()
         self._node_changes.check()
         if self._plan_in_flight is not None:
-            assert self._state.planned_at < self._plan_in_flight.based_on, "a plan that is through counts as in flight"
-            assert self._planned is not None, "a plan is in flight that was never made"
+            assert self._state.planned_at < self._plan_in_flight.based_on, "a committed plan is still in flight"
+            assert self._planned is not None, "a plan is in flight without inputs"
 
     def _fits_instead(self, job: Job, replicas: Sequence[int]) -> bool:
         return self._planner.fits_instead(self._state, job, replicas, self._placeable())
@@ -306,8 +311,11 @@ class Leader:
         return [Propose(command=self._plan_in_flight, if_there=self._must_be_there(made))]
 
     def _must_be_there(self, made: Plan) -> frozenset[NodeId]:
-        """A host that has gone a moment ago, and is not doubted yet, would cost a batch an attempt that never began;
-        mostly it has no other. What has a lease would wait there until that is certainly over."""
+        """Return the nodes to probe before committing a plan.
+
+        A host may have died too recently to be suspect. That would cost a batch what is usually its only attempt, and
+        make a replica with a lease wait until the lease expires.
+        """
         specs = ((placed.node, self._state.jobs[placed.job].spec) for placed in made.placements)
         return frozenset(node for node, spec in specs if spec.kind == "batch" or spec.stop_after_seconds is not None)
 
@@ -320,7 +328,7 @@ class Leader:
         index = self._planner.index
         index.follow(self._state)
         waiting = tuple((job.id, job.revision, tuple(job.waiting_replicas())) for job in self._planner.queue())
-        if not waiting:  # nothing else matters then, and most of the time nothing waits
+        if not waiting:  # the common case
             return _Inputs(waiting=(), free={}, nodes={})
         jobs = (self._state.jobs[id] for id, _, _ in waiting)
         return _Inputs(
@@ -332,14 +340,15 @@ class Leader:
         )
 
     def _placeable(self) -> Mapping[NodeId, str]:
-        """A node that the log has and whoever looks has not yet seen may have died in its join, and never begin."""
+        """Return why nodes are unschedulable. A registered node that gossip has not seen may have died while
+        joining."""
         told = self._placeable_told
         found = {node: told.get(node, _NOT_SEEN) for node in self._state.nodes} if told else {}
         return {**found, **{node: found.get(node) or _UNANSWERED for node in self._unanswered}}
 
     def _notice_commits(self, now: Instant) -> None:
         if self._plan_in_flight is not None and self._state.planned_at >= self._plan_in_flight.based_on:
-            # What was placed may wait again already, as if nothing had happened: states between are not always told.
+            # States can be skipped, so a placed replica may already be waiting again with the same inputs.
             self._plan_in_flight = self._planned = None
         if self._forget_in_flight is not None and not self._still_has(self._forget_in_flight):
             was_full = _size(self._forget_in_flight) >= FORGET_BATCH
@@ -347,7 +356,7 @@ class Leader:
             if was_full:
                 self._forget_at = now
         if self._forget_at == NEVER and self._keeps_something():
-            self._forget_at = now  # a new leader looks at once; after that every FORGET_INTERVAL
+            self._forget_at = now  # a new leader checks at once, then every FORGET_INTERVAL
 
     def _notice_failure(self, failed: ProposalFailed, now: Instant) -> None:
         command = failed.command
@@ -359,9 +368,9 @@ class Leader:
             else:
                 self._retry_at = Instant(now + RETRY_DELAY)
         elif command == self._forget_in_flight:
-            self._forget_in_flight = None  # tried again with the next interval
+            self._forget_in_flight = None  # retried at the next interval
 
-    # --- what is kept too long ------------------------------------------------------------------------------------
+    # --- garbage collection ---------------------------------------------------------------------------------------
 
     def _forget(self, now: Instant) -> list[Propose]:
         if now < self._forget_at:
@@ -394,7 +403,7 @@ def _size(command: ForgetJobs) -> int:
 
 
 def as_command(made: Plan) -> CommitPlan:
-    """What the log records of a plan."""
+    """Return the log command for a plan."""
     return CommitPlan(
         based_on=made.based_on,
         placements=tuple(
@@ -422,8 +431,8 @@ def _closed(placeable: Mapping[NodeId, str]) -> tuple[Closed, ...]:
 
 
 def overdue(state: ClusterState) -> ForgetJobs:
-    """Ended jobs beyond their keeping time or their number, old answers and join tokens, nodes that are long lost: the
-    oldest first, FORGET_BATCH at most."""
+    """Return up to FORGET_BATCH jobs, idempotency keys, join tokens and lost nodes past their retention, oldest
+    first."""
     ended = sorted((job.ended_at_utc, job.id) for job in state.jobs.values() if job.ended_at_utc is not None)
     surplus = max(0, len(ended) - ENDED_JOBS_MAX)
     jobs = [
@@ -450,8 +459,8 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
 
 def _long_lost(state: ClusterState) -> list[NodeId]:
-    """Nodes that are not expected back any more. One that has a vote still, because nobody is there to take it over, is
-    needed to agree on anything."""
+    """Return the lost nodes past their retention. One that is still a voter is kept, since it counts towards the
+    quorum."""
     old = [
         node.id
         for _, node in sorted(state.nodes.items())

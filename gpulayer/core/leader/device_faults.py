@@ -1,7 +1,6 @@
-"""Which work holds a GPU that has failed, and when something is to be done about it. The leader's, and pure.
+"""Decide when instances must leave a failed GPU. Pure; runs on the leader.
 
-By what is agreed of the nodes' devices. A device that recovers within moments costs nobody anything; what follows for
-the others is cluster's business (core/cluster/eviction.py).
+Works from the devices in the replicated state, and ignores brief faults. core/cluster/eviction.py applies the result.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import Assignment, Reason
 from gpulayer.model.units import NEVER, Duration, Instant
 
-# A driver that is loaded anew, or a GPU that is reset, is there again by then.
-PATIENCE_SECONDS = Duration(10.0)
-LOOKS_SECONDS = Duration(1.0)
+# Long enough for a driver reload or a GPU reset.
+GRACE_SECONDS = Duration(10.0)
+POLL_SECONDS = Duration(1.0)
 
 
 class DeviceFaults:
-    """GPUs that have failed, and since when it is known here."""
+    """Tracks the failed GPUs, and when this leader learned of each."""
 
     def __init__(self) -> None:
         self._since: dict[NodeId, dict[str, Instant]] = {}
@@ -30,7 +29,7 @@ class DeviceFaults:
         return self._look_at
 
     def follow(self, before: ClusterState, after: ClusterState, now: Instant) -> None:
-        """A newer state is applied."""
+        """Process a newer state."""
         if after.nodes is before.nodes:
             return
         for node_id, node in after.nodes.items():
@@ -45,7 +44,7 @@ class DeviceFaults:
             del self._since[node_id]
 
     def due(self, state: ClusterState, now: Instant) -> list[DeviceFailed]:
-        """What is to be committed now; again after a while, should it have come to nothing."""
+        """Return the commands to propose now. They are repeated until they commit."""
         if now < self._look_at:
             return []
         found = []
@@ -60,7 +59,7 @@ class DeviceFaults:
                             found.append(
                                 DeviceFailed(job=job.id, replica=replica.index, attempt=copy.attempt, reason=reason)
                             )
-        self._look_at = Instant(now + LOOKS_SECONDS) if found or self._since else NEVER
+        self._look_at = Instant(now + POLL_SECONDS) if found or self._since else NEVER
         return sorted(found, key=lambda each: (each.job, each.replica, each.attempt))
 
     def _reason_to_leave(self, job: Job, copy: Assignment, state: ClusterState, now: Instant) -> Reason | None:
@@ -69,13 +68,13 @@ class DeviceFaults:
             return None
         held = {share.uuid for share in copy.devices}
         for device in state.nodes[copy.node].capabilities.accelerators:
-            is_due = device.uuid in held and failed.get(device.uuid, NEVER) + PATIENCE_SECONDS <= now
+            is_due = device.uuid in held and failed.get(device.uuid, NEVER) + GRACE_SECONDS <= now
             if is_due and _cannot_stay(job, device):
                 name = state.nodes[copy.node].name
-                return Reason(code="device_lost", text=f"{device.label} of {name} has failed: {device.unhealthy}")
+                return Reason(code="device_lost", text=f"{device.label} on {name} failed: {device.unhealthy}")
         return None
 
 
 def _cannot_stay(job: Job, device: Accelerator) -> bool:
-    """Nobody notices that a service moves; a batch loses what it has done, and may be near its end."""
+    """Return whether a fault evicts the job. A batch would lose its progress, so it leaves only a lost GPU."""
     return device.fault == "lost" or job.spec.kind == "service"

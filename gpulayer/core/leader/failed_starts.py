@@ -1,7 +1,7 @@
-"""Which starts that came to nothing speak against their node, and not against the job. The leader's, and pure.
+"""Decide which failed starts are the node's fault rather than the job's. Pure; runs on the leader.
 
-A program that fails wherever it is started says nothing about a host. One that is ready elsewhere does, and so does a
-host that cannot even execute it. What follows from it is cluster's business (node_blocks.py).
+A program that fails everywhere says nothing about a host. The host is at fault if it cannot execute the program at all,
+or if the same revision is ready elsewhere. core/cluster/node_blocks.py applies the result.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.replica import CAUSES_OF_THE_HOST, Assignment
 from gpulayer.model.units import NEVER, Duration, Instant
 
-# Nothing hangs on a moment, and in a large cluster some service never works anywhere: not with every word of a node.
-LOOKS_SECONDS = Duration(1.0)
+# This is not urgent, and a large cluster always has a failing service, so poll instead of checking every record.
+POLL_SECONDS = Duration(1.0)
 
 
 class FailedStarts:
-    """What nodes say of attempts that were never ready, and of the same jobs elsewhere."""
+    """Tracks the attempts that have never been ready, and the ready attempts on all nodes."""
 
     def __init__(self) -> None:
         self._ready: dict[NodeId, frozenset[AttemptId]] = {}
         self._failed: dict[NodeId, Mapping[AttemptId, str]] = {}
-        """With the code of the reason; only nodes that have some."""
+        """The reason codes, for the nodes that have failed attempts."""
         self._look_at: Instant = NEVER
 
     @property
@@ -32,7 +32,7 @@ class FailedStarts:
         return self._look_at
 
     def hear(self, node: NodeId, ready: frozenset[AttemptId], failed: Mapping[AttemptId, str], now: Instant) -> None:
-        """By its record; a node that is not heard has neither."""
+        """Record a node's ready and failed attempts. Both are empty for a node that is not alive."""
         self._ready[node] = ready
         self._failed.pop(node, None)
         if failed:
@@ -40,10 +40,10 @@ class FailedStarts:
             self._look_at = min(self._look_at, now)
 
     def due(self, state: ClusterState, now: Instant) -> list[CountFailedStart]:
-        """What is to be committed now; again after a while, should it have come to nothing."""
+        """Return the commands to propose now. They are repeated until they commit."""
         if now < self._look_at:
             return []
-        self._look_at = Instant(now + LOOKS_SECONDS) if self._failed else NEVER
+        self._look_at = Instant(now + POLL_SECONDS) if self._failed else NEVER
         found = []
         for _, failed in sorted(self._failed.items()):
             for attempt, code in sorted(failed.items()):
@@ -64,7 +64,7 @@ class FailedStarts:
         return found
 
     def _ready_elsewhere(self, state: ClusterState, failed: Assignment) -> NodeId | None:
-        """Where the same revision of its job is ready."""
+        """Return another node on which the same revision is ready."""
         return next(
             (
                 copy.node

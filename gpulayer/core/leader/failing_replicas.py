@@ -23,6 +23,8 @@ POLL_SECONDS = Duration(1.0)
 
 
 class FailingReplicas:
+    """Tracks the replicas that are due for a check restart or cannot start."""
+
     def __init__(self, *, fits_elsewhere: Callable[[Job, Assignment], bool]) -> None:
         """`fits_elsewhere`: whether a node on which the replica has not failed has room for it now."""
         self._fits_elsewhere = fits_elsewhere
@@ -107,5 +109,5 @@ def _reason_to_move(status: ReplicaStatus) -> Reason | None:
     if _cannot_start(status):
         return Reason(code="start_failures", text=f"{status.streaks.failed_starts} starts in a row failed")
     if status.is_restart_due and status.streaks.unhealthy >= MOVE_AFTER_CHECK_RESTARTS:
-        return Reason(code="unhealthy", text=f"its check failed again after {status.streaks.unhealthy} restarts")
+        return Reason(code="unhealthy", text=f"the health check failed again after {status.streaks.unhealthy} restarts")
     return None

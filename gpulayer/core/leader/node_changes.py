@@ -1,8 +1,7 @@
-"""Nodes as they say they are, against nodes as the log has them: which changes are to be committed, and when. The
-leader's, and pure.
+"""Commit the differences between node records and the registry. Pure; runs on the leader.
 
-Plans are made from committed capabilities only. A node's first change is committed at once, the next ones at most once
-in a while, so that a device that comes and goes does not fill the log.
+Plans use only committed capabilities. A node's first change is committed at once, and later ones are rate-limited so
+that a flapping device does not fill the log.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ OBSERVED_SECONDS = Duration(10.0)
 
 
 class NodeChanges:
-    """Which nodes differ from their entry in the registry."""
+    """Tracks the nodes whose record differs from their registry entry."""
 
     def __init__(self, interval: Duration = OBSERVED_SECONDS) -> None:
         self._interval = interval
         self._facts: dict[NodeId, NodeFacts] = {}
-        """Of nodes that are heard."""
+        """For live nodes only."""
         self._differing: dict[NodeId, Instant] = {}
-        """And when that may be committed."""
+        """When each difference may be proposed."""
         self._proposed: dict[NodeId, Instant] = {}
 
     @property
@@ -32,7 +31,8 @@ class NodeChanges:
         return min(self._differing.values(), default=NEVER)
 
     def follow(self, before: ClusterState, after: ClusterState, now: Instant) -> None:
-        """A newer state is applied. A refusal puts into it what was seen then; when that is over it must not stay."""
+        """Process a newer state. ReplicaRefused also updates devices, which must be corrected once the cause is
+        gone."""
         if after.nodes is before.nodes:
             return
         for node_id, node in after.nodes.items():
@@ -43,7 +43,7 @@ class NodeChanges:
             self._proposed.pop(node_id, None)
 
     def hear(self, node: NodeId, facts: NodeFacts | None, state: ClusterState, now: Instant) -> None:
-        """What a node's record says of it; None: it says nothing now."""
+        """Record a node's facts. None means that they are not available."""
         if facts is None:
             self._facts.pop(node, None)
         else:
@@ -51,7 +51,7 @@ class NodeChanges:
         self._compare(node, state, now)
 
     def due(self, now: Instant) -> list[AdmitNode]:
-        """What is to be committed now. What comes to nothing is given again after the interval."""
+        """Return the commands to propose now. One that does not commit is repeated after the interval."""
         found: list[AdmitNode] = []
         for node, at in sorted(self._differing.items()):
             if at <= now:
@@ -70,15 +70,15 @@ class NodeChanges:
         return found
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
-        assert self._differing.keys() <= self._facts.keys(), "differs, and has said nothing"
+        """Assert the invariants that hold between steps."""
+        assert self._differing.keys() <= self._facts.keys(), "a node without facts differs"
         for node, at in self._differing.items():
-            assert at >= self._proposed.get(node, Instant(-NEVER)) + self._interval, "sooner than is allowed"
+            assert at >= self._proposed.get(node, Instant(-NEVER)) + self._interval, "the rate limit is exceeded"
 
     def _compare(self, node: NodeId, state: ClusterState, now: Instant) -> None:
         known, facts = state.nodes.get(node), self._facts.get(node)
         if known is None or facts is None:
-            self._differing.pop(node, None)  # it joins first
+            self._differing.pop(node, None)  # not joined yet, or no record
         elif (known.name, known.advertise, known.capabilities) == (facts.name, facts.advertise, facts.capabilities):
             self._differing.pop(node, None)
         elif node not in self._differing:

@@ -1,13 +1,15 @@
-"""When a node is lost: evidence before verdict. The leader's, and pure.
+"""Decide when a node is lost, so that its replicas fail over. Pure; runs on the leader.
 
-Gossip says who is doubted. From then on the leader and two other members try its host once a second (TryHost).
-Anything that answers, a refusal too, shows that the host is up: its daemon alone is gone, and its replicas have
-`lost_after` until they are given up. Where gossip calls it dead and nothing has answered anybody, the host is silent:
-services with a port are given up at once, everything else `lost_after_silent` later.
+Once gossip suspects a node, the leader and two other members probe its host every second (TryHost):
+- Any response, even a refused connection, means that only the daemon is down. Its replicas are lost after `lost_after`.
+- If gossip declares the node dead and no probe is answered, the host is silent. Services with a port are lost at once,
+  and everything else after `lost_after_silent`.
 
-Who reaches less than half of the members gives up nobody. Where many go silent together it is the network, or this
-node: nobody is given up for a minute (the brake), and then one at a time. A leader that stood still itself has missed
-what came meanwhile, and begins anew.
+Safeguards against false failovers:
+- A leader that reaches fewer than half of the members declares nothing lost.
+- Many nodes going silent together suggests a partition, so failover pauses for a minute (the brake) and then proceeds
+  one node at a time.
+- A leader that was stalled has missed messages, and discards its evidence.
 """
 
 from __future__ import annotations
@@ -33,17 +35,17 @@ from gpulayer.model.units import NEVER, Duration, Instant, format_duration
 
 TRY_INTERVAL = Duration(1.0)
 HELPERS = 2
-# One connection that is not answered in time may be a packet that was lost.
+# A single unanswered probe may be a lost packet.
 SILENT_ROUNDS = 2
 RETRY_DELAY = Duration(1.0)
-# Later than this after its deadline, a step means that this process stood still.
+# A step this long after its deadline means that this process was stalled.
 LATE_WAKE = Duration(1.0)
-# Then so long nobody is given up: whoever came back meanwhile is heard within a round or two.
+# The failover pause after a stall. A node that returned in the meantime is seen within a round or two.
 AWAKE_FOR = Duration(3.0)
-# Clocks of two hosts may run apart, and a process needs its moment to end.
+# Allow for clock drift between hosts, and for the time that a process needs to exit.
 LEASE_FACTOR = 1.1
 LEASE_MARGIN = Duration(5.0)
-# The brake: more than so many, and than this part of the nodes, silent within the window.
+# The brake engages if more than this number, and this share, of the nodes go silent within the window.
 BRAKE_NODES = 2
 BRAKE_PERCENT = 30
 BRAKE_WINDOW = Duration(60.0)
@@ -52,36 +54,36 @@ BRAKED_INTERVAL = Duration(10.0)
 
 
 def while_away(specs: Collection[JobSpec], *, others: int) -> str:
-    """What becomes of these replicas when the daemon of their node is stopped; `others`: nodes that see it."""
+    """Describe what happens to these replicas while their daemon is stopped. `others` counts the node's peers."""
     if not specs:
         return ""
     if not others:
-        return "they go on, and are taken up as they are when it is back; until then nobody restarts one that ends"
+        return "they keep running and are adopted when the daemon returns; until then, one that exits is not restarted"
     patience = format_duration(min(spec.lost_after_seconds for spec in specs))
     return (
-        f"they go on, and are taken up as they are when it is back; if it is not back within {patience} (--lost-after) "
-        "services are placed elsewhere, and a batch ends as lost unless --retry-max-attempts lets it begin anew"
+        f"they keep running and are adopted when the daemon returns; after {patience} (--lost-after), services "
+        "are rescheduled, and batches end as lost unless --retry-max-attempts allows a retry"
     )
 
 
 class Sight(Struct, frozen=True, kw_only=True):
-    """One node as gossip has it here."""
+    """The local gossip view of one node."""
 
     state: MemberState
     last_word: Instant
-    """Of its daemon, to anybody."""
+    """When any member last heard from its daemon."""
     outcomes: Mapping[AttemptId, Outcome] = {}
-    """Ends that its record tells of. They may not be in the log."""
+    """Outcomes in its record, which may not be committed."""
 
 
 class Looked(Struct, frozen=True, kw_only=True):
-    """Every member but this node, now. A node of the registry that is not among them was never heard here."""
+    """The current view of all other members. A registered node that is missing has never been seen here."""
 
     members: Mapping[NodeId, Sight]
 
 
 class HostTried(Struct, frozen=True, kw_only=True):
-    """`by` has tried the host of a node: did anything answer?"""
+    """The result of a probe of `node`'s host by the member `by`."""
 
     node: NodeId
     by: NodeId
@@ -89,7 +91,7 @@ class HostTried(Struct, frozen=True, kw_only=True):
 
 
 class LeaseAsked(Struct, frozen=True, kw_only=True):
-    """A node wants its replicas with `stop_after` to go on. This one leads, by a majority's word since then."""
+    """A node requests a lease for its replicas with `stop_after`. A quorum has confirmed our leadership since."""
 
     node: NodeId
     serial: int
@@ -99,33 +101,33 @@ LossEvent: TypeAlias = StateAdvanced | Looked | HostTried | LeaseAsked | Proposa
 
 
 class TryHost(Struct, frozen=True, kw_only=True):
-    """`by` shall connect to the node's daemon and to what it lists; HostTried says what came of it."""
+    """Have `by` probe the node's daemon and listed endpoints. Answered by HostTried."""
 
     node: NodeId
     by: NodeId
 
 
 class Braked(Struct, frozen=True, kw_only=True):
-    """Nobody is given up for a while, or that is over: for people."""
+    """Tell users that failover was paused or resumed."""
 
     is_on: bool
     text: str
 
 
 class GiveLease(Struct, frozen=True, kw_only=True):
-    """They may go on, counted from the asking."""
+    """Grant a lease, which counts from when it was requested."""
 
     node: NodeId
     serial: int
 
 
 class HostsJudged(Struct, frozen=True, kw_only=True):
-    """What is known of the hosts of all those that gossip calls dead. Said when it changes."""
+    """The probe results for the nodes that gossip considers dead. Emitted when they change."""
 
     up: frozenset[NodeId] = frozenset()
-    """Something there answers: their daemons alone are gone, or hang."""
+    """The host responds, so only the daemon is down or hung."""
     silent: frozenset[NodeId] = frozenset()
-    """Nothing does any more, whatever it was when their daemons went."""
+    """The host does not respond, even if it did when the daemon went down."""
 
 
 LossEffect: TypeAlias = TryHost | Propose | Braked | GiveLease | HostsJudged
@@ -138,8 +140,7 @@ def sight_of(member: Member, record: NodeRecord) -> Sight:
 
 
 def outcomes_said(replicas: Mapping[AttemptId, ReplicaRecord]) -> dict[AttemptId, Outcome]:
-    """What a node's record tells of attempts that ended by themselves, for good. It may have died before it said so to
-    the log."""
+    """Return the final outcomes in a node's record. The node may have died before it committed them."""
     found = {}
     for attempt, said in replicas.items():
         status, exit = said.status, said.status.last_exit
@@ -156,7 +157,7 @@ def outcomes_said(replicas: Mapping[AttemptId, ReplicaRecord]) -> dict[AttemptId
 def given_up(
     node: Node, copies: Iterable[Assignment], outcomes: Mapping[AttemptId, Outcome], why: Reason
 ) -> tuple[list[ReplicaEnded], MarkLost]:
-    """What is to be committed, in this order, when a node is lost with these: what has ended keeps its outcome."""
+    """Return the commands that declare a node lost, in commit order. Attempts that have ended keep their outcomes."""
     attempts = sorted(copy.id for copy in copies)
     reports = [
         ReplicaEnded(
@@ -171,42 +172,42 @@ def given_up(
 
 
 @dataclass(slots=True, kw_only=True)
-class _Doubt:
-    """What is found out about the host of a node that gossip doubts."""
+class _Suspect:
+    """The probe state of a node that is suspect or dead."""
 
     since: Instant
     try_at: Instant
     asked: frozenset[NodeId] = frozenset()
-    """In this round, which is over when all have said something, when the next one begins, or with an answer."""
+    """The probers of this round. It ends with a response, when all have failed, or when the next round starts."""
     unanswered: set[NodeId] = field(default_factory=set)
     rounds: int = 0
-    """In a row, in which nothing answered anybody."""
+    """Consecutive rounds without a response."""
     silent_since: Instant = NEVER
 
 
 class Losses:
-    """Events in, effects out. A new one for each election: what was found out before counts no more."""
+    """The failover state machine. Created anew for each term, so that earlier evidence is discarded."""
 
     def __init__(self, own: NodeId, now: Instant) -> None:
         self._own, self._began = own, now
         self._woke_at: Instant = Instant(-NEVER)
         self._state = ClusterState()
         self._members: Mapping[NodeId, Sight] = {}
-        self._doubts: dict[NodeId, _Doubt] = {}
+        self._doubts: dict[NodeId, _Suspect] = {}
         self._answering: set[NodeId] = set()
-        """Doubted, or dead, and something on its host has answered since."""
+        """Suspect or dead nodes whose host has responded."""
         self._silent: set[NodeId] = set()
-        """Doubted, or dead, and nothing on its host answers."""
+        """Suspect or dead nodes whose host is silent."""
         self._judged = HostsJudged()
         self._given_up: set[NodeId] = set()
-        """With all that was on them. Nothing new comes to such a node before it is back."""
+        """Lost nodes with no assignments left. They get none until they return."""
         self._leased_at: dict[NodeId, Instant] = {}
         self._in_flight: dict[NodeId, MarkLost] = {}
         self._retry_at: dict[NodeId, Instant] = {}
         self._held: dict[NodeId, list[tuple[Assignment, JobSpec]]] | None = None
-        """By node; None: to be looked up, in a newer state. Nobody asks while nobody is doubted."""
+        """A cache of the assignments by node, built on demand and cleared by a newer state."""
         self._silences: dict[NodeId, Instant] = {}
-        """Who has gone silent within the window, and when."""
+        """When each node went silent, within the brake window."""
         self._braked_until: Instant | None = None
         self._last_loss_at: Instant = Instant(-NEVER)
         self._due_at: Instant = NEVER
@@ -246,15 +247,15 @@ class Losses:
         return [*effects, *self._give_up(now)]
 
     def host_answers(self, node: NodeId) -> bool:
-        """Whether something on its host has, since it is doubted or dead."""
+        """Return whether the node's host has responded since the node became suspect or dead."""
         return node in self._answering
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         for node, doubt in self._doubts.items():
-            assert node != self._own, "a leader that doubts itself"
+            assert node != self._own, "the leader suspects itself"
             assert (doubt.silent_since != NEVER) == (doubt.rounds >= SILENT_ROUNDS), "silent without evidence"
-            assert doubt.unanswered < doubt.asked or not doubt.asked, "a round that is over is open"
+            assert doubt.unanswered < doubt.asked or not doubt.asked, "a finished round is still open"
 
     # --- evidence -------------------------------------------------------------------------------------------------
 
@@ -263,7 +264,7 @@ class Losses:
         return sight.state if sight is not None else "dead"
 
     def _last_word(self, node: NodeId) -> Instant:
-        """Of one that was never heard here, when it was missed: it may have been let in a moment ago."""
+        """Return when a node was last heard. For one never seen, which may be new, return when it was first missed."""
         sight = self._members.get(node)
         return sight.last_word if sight is not None else self._doubts[node].since
 
@@ -277,7 +278,7 @@ class Losses:
             if not is_doubted or (node.id in self._given_up and self._is_settled(node.id)):
                 self._doubts.pop(node.id, None)
             elif node.id not in self._doubts:
-                self._doubts[node.id] = _Doubt(since=now, try_at=now)
+                self._doubts[node.id] = _Suspect(since=now, try_at=now)
         for gone in self._doubts.keys() - self._state.nodes.keys():
             del self._doubts[gone]
         away = {node for node in self._state.nodes if self._state_of(node) in ("suspect", "dead")}
@@ -285,7 +286,7 @@ class Losses:
         self._silent &= away
 
     def _is_settled(self, node: NodeId) -> bool:
-        """Of one that was given up, maybe by another leader: only what people are told of its host hangs on it."""
+        """Return whether a lost node's host status is known. It only affects what users are shown."""
         return node not in self._members or node in self._answering or node in self._silent
 
     def _judge_hosts(self) -> list[LossEffect]:
@@ -304,10 +305,10 @@ class Losses:
             if doubt.try_at > now:
                 continue
             if node not in self._members:
-                doubt.try_at = Instant(now + TRY_INTERVAL)  # nobody knows where it is
+                doubt.try_at = Instant(now + TRY_INTERVAL)  # its address is unknown
                 continue
             if self._own in doubt.unanswered:
-                self._unanswered_round(node, doubt, now)  # a helper that says nothing is no answer
+                self._unanswered_round(node, doubt, now)  # a helper that does not report counts as no response
             helpers = [id for id, seen in sorted(self._members.items()) if seen.state == "alive" and id != node]
             doubt.asked = frozenset({self._own, *helpers[:HELPERS]})
             doubt.unanswered = set()
@@ -330,7 +331,7 @@ class Losses:
             if doubt.unanswered == doubt.asked:
                 self._unanswered_round(tried.node, doubt, now)
 
-    def _unanswered_round(self, node: NodeId, doubt: _Doubt, now: Instant) -> None:
+    def _unanswered_round(self, node: NodeId, doubt: _Suspect, now: Instant) -> None:
         doubt.asked, doubt.unanswered = frozenset(), set()
         doubt.rounds += 1
         if doubt.rounds == SILENT_ROUNDS:
@@ -353,18 +354,20 @@ class Losses:
         if len(self._silences) > most and self._braked_until is None:
             self._braked_until = Instant(now + BRAKE_HOLDS)
             text = (
-                f"{counted(len(self._silences), 'node')} went silent within {format_duration(BRAKE_WINDOW)}: that may "
-                f"be the network, so nothing of them is placed again for {format_duration(BRAKE_HOLDS)}, and then one "
-                f"node in {format_duration(BRAKED_INTERVAL)}"
+                f"failover paused for {format_duration(BRAKE_HOLDS)}: {counted(len(self._silences), 'node')} "
+                f"went silent within {format_duration(BRAKE_WINDOW)}, which may be a network partition; "
+                f"afterwards, one node fails over every {format_duration(BRAKED_INTERVAL)}"
             )
             return [Braked(is_on=True, text=text)]
         if self._braked_until is not None and self._braked_until <= now and not self._doubts:
             self._braked_until = None
-            return [Braked(is_on=False, text="every node is back, or was given up")]
+            return [
+                Braked(is_on=False, text="failover is back to normal: every node has returned or was declared lost")
+            ]
         return []
 
     def _may_from(self) -> Instant:
-        """When the next node may be given up, as far as it is not for its own sake."""
+        """Return when the stall guard and the brake allow the next node to be declared lost."""
         awake_at = Instant(self._woke_at + AWAKE_FOR)
         if self._braked_until is None:
             return awake_at
@@ -399,29 +402,29 @@ class Losses:
             self._last_loss_at = now
         return found
 
-    def _lost_at(self, node: NodeId, doubt: _Doubt, spec: JobSpec | None) -> Instant:
-        """When a replica of this specification is given up there. None: a node with nothing on it."""
+    def _lost_at(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
+        """Return when a replica with this spec is lost on the node. `spec` is None for a node without replicas."""
         lost_at = self._lost_without_lease(node, doubt, spec)
         if spec is None or spec.stop_after_seconds is None:
             return lost_at
-        # It stops by itself when its lease is over. Whoever led before may have given the last one until this election.
-        # And what was begun by current orders has one before its node has asked; since it is doubted it has none.
+        # Wait for the lease to expire. The previous leader may have granted one up to this election. A replica started
+        # from current assignments has an implicit lease, granted no later than when the node became suspect.
         leased_at = max(self._leased_at.get(node, self._began), self._began, doubt.since)
         lasts = spec.stop_after_seconds + spec.stop_grace_seconds
         return max(lost_at, Instant(leased_at + LEASE_FACTOR * lasts + LEASE_MARGIN))
 
-    def _lost_without_lease(self, node: NodeId, doubt: _Doubt, spec: JobSpec | None) -> Instant:
+    def _lost_without_lease(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
         if doubt.silent_since != NEVER:
             return Instant(doubt.silent_since + (spec.patience_with_silence if spec is not None else 0.0))
         return Instant(self._last_word(node) + (spec.lost_after_seconds if spec is not None else LOST_AFTER_SECONDS))
 
-    def _proposals(self, node: NodeId, doubt: _Doubt, due: Iterable[Assignment], now: Instant) -> list[LossEffect]:
-        """What has ended there keeps its outcome; the rest is lost."""
+    def _proposals(self, node: NodeId, doubt: _Suspect, due: Iterable[Assignment], now: Instant) -> list[LossEffect]:
+        """Propose the outcomes in the node's record, and declare the other attempts lost."""
         known, sight = self._state.nodes[node], self._members.get(node)
         outcomes = sight.outcomes if sight is not None else {}
         quiet = format_duration(max(1, round(now - self._last_word(node))))
-        what = "nothing on its host answers" if doubt.silent_since != NEVER else "its daemon is gone"
-        why = Reason(code="node_lost", text=f"{what}, and {known.name} has said nothing for {quiet}")
+        what = "the host is not responding" if doubt.silent_since != NEVER else "the daemon is down"
+        why = Reason(code="node_lost", text=f"{known.name} unreachable for {quiet} ({what})")
         reports, command = given_up(known, due, outcomes, why)
         self._in_flight[node] = command
         return [*(Propose(command=report) for report in reports), Propose(command=command)]
@@ -434,7 +437,7 @@ class Losses:
                 if held.isdisjoint(command.attempts):
                     del self._in_flight[node]
 
-    # --- what is where --------------------------------------------------------------------------------------------
+    # --- assignments ----------------------------------------------------------------------------------------------
 
     def _of(self, node: NodeId) -> list[tuple[Assignment, JobSpec]]:
         if self._held is None:

@@ -1,8 +1,7 @@
-"""Plans of the log, made again by whoever has it: to see whether another leader's is the one that its inputs give, and
-to tell what each node said when a replica was placed.
+"""Recompute committed plans, to verify the leader's and to explain past placements.
 
-A plan that is another costs nothing by itself: apply checks each placement, whoever chose it. But it tells that two
-nodes have made different things of the same log, or that one of them is broken; so it is said, and nothing is stopped.
+A mismatch is harmless in itself, because apply() validates every placement. It shows that two nodes have diverged or
+that one is faulty, so it is reported, but nothing is stopped.
 """
 
 from __future__ import annotations
@@ -24,19 +23,23 @@ def can_be_checked(made: PlanMade) -> bool:
 
 
 def difference(planner: Planner, made: PlanMade, *, placements_max: int) -> str:
-    """What is not as it is found here, in a sentence; empty: nothing. `placements_max`: so many are looked at."""
+    """Describe how a plan differs from the local result, or return an empty string. Checks `placements_max`
+    placements."""
     state, theirs = made.before, made.command
     planner.index.follow(state)
     digest = planner.index.digest()
     if digest != theirs.inputs:
-        return f"what is free and waits at entry {state.index} is {digest} here, and was {theirs.inputs} for the leader"
+        return (
+            f"the planner's input digest at entry {state.index} is {digest} here, but was {theirs.inputs} on the leader"
+        )
     placeable = {node: closed.why for closed in theirs.closed for node in closed.nodes}
     plan = planner.plan(state, placeable, why_of=(), placements_max=placements_max)
     looked_at = theirs.placements if plan.is_complete else theirs.placements[: len(plan.placements)]
     for ours, placed in zip_longest(as_command(plan).placements, looked_at):
         if ours != placed:
             return (
-                f"at entry {state.index} the leader chose {_words(placed, state)}, and {_words(ours, state)} is right"
+                f"at entry {state.index} the leader chose {_describe(placed, state)}, but this node chose "
+                f"{_describe(ours, state)}"
             )
     return ""
 
@@ -49,8 +52,10 @@ def when_placed(
     read: Callable[[bytes], LogEntry],
     replay: Callable[[ClusterState, Sequence[Entry]], ClusterState],
 ) -> tuple[Verdict, ...] | None:
-    """What each node said to it then. None: the log has forgotten its plan, or what that was made from. `bases`: states
-    to begin from, the newest last; `entries`: of the log, in their order."""
+    """Return each node's verdict when the attempt was placed, or None if the log no longer has the plan or its base.
+
+    `bases` are states to replay from, oldest first. `entries` are in log order.
+    """
     found = _plan_with(attempt, entries, read)
     if found is None:
         return None
@@ -67,7 +72,7 @@ def when_placed(
 def _plan_with(
     attempt: AttemptId, entries: Sequence[Entry], read: Callable[[bytes], LogEntry]
 ) -> tuple[CommitPlan, int] | None:
-    """The newest that placed it, and the number of its placement there."""
+    """Return the latest plan that placed the attempt, and the placement's position in it."""
     name, replica = attempt.replica.job.encode(), attempt.replica
     for entry in reversed(entries):
         if entry.kind != "command" or name not in entry.payload:
@@ -80,7 +85,7 @@ def _plan_with(
     return None
 
 
-def _words(placement: Placement | None, state: ClusterState) -> str:
+def _describe(placement: Placement | None, state: ClusterState) -> str:
     if placement is None:
         return "nothing"
     held = "".join(f" {share.uuid}:{share.milli}" for share in placement.devices)

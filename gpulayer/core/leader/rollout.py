@@ -1,9 +1,10 @@
-"""Whose turn it is while a service is updated, and when that has failed. The leader's, and pure.
+"""Drive rolling updates: choose the replicas to replace next, and detect failure. Pure; runs on the leader.
 
-At most `max_unavailable` replicas are replaced at a time, and the next ones only when these have been ready for
-`min_healthy_seconds`. What serves nobody ends at once, whatever else is under way: nobody misses it. Else the new copy
-is ready before the old one ends (duplicate_replicas.py). Where there is no room for both, the old one ends first, if
-another replica serves meanwhile, or there is no other.
+- At most `max_unavailable` replicas are replaced at a time. The next ones follow once these have been ready for
+  `min_healthy_seconds`.
+- A replica that is not serving is replaced immediately, regardless of that limit.
+- Normally the new instance is ready before the old one stops (duplicate_replicas.py). If both do not fit, the old one
+  stops first, provided that another replica is serving or that it is the only one.
 
 An instance of the new revision that exits, cannot be started or fails its health check causes a rollback. So does a
 changed check that fails on an instance which was adopted without a restart.
@@ -23,35 +24,35 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.replica import Assignment, Reason
 from gpulayer.model.units import NEVER, Duration, Instant
 
-# A plan takes milliseconds. What has found no place after this needs the one of the copy that it replaces.
+# Planning takes milliseconds. A replacement that is still unplaced after this needs the old instance's resources.
 ROOM_SECONDS = Duration(3.0)
-# A commit takes milliseconds; what has come to nothing after a second is said again.
-AGAIN_SECONDS = Duration(1.0)
-# Room on a node whose daemon restarts is waited for. What keeps a node closed for longer may last for days.
+# A commit takes milliseconds, so a proposal that has had no effect after a second is repeated.
+RETRY_SECONDS = Duration(1.0)
+# How long to wait for capacity on an unavailable node. This covers a daemon restart; other causes may last days.
 AWAY_SECONDS = Duration(60.0)
-# A daemon that was restarted calls nothing ready before it has looked at it, and a busy host lets that wait.
+# A restarted daemon reports nothing as ready until it has probed it, which can be slow on a busy host.
 UNREADY_SECONDS = Duration(30.0)
 
 
 class Rollouts:
-    """The services that are updated, and how their copies are."""
+    """Tracks the services that are being updated, and the status of their instances."""
 
     def __init__(
         self, *, fits_instead: Callable[[Job, Sequence[int]], bool], fits_beside: Callable[[Job, int], bool]
     ) -> None:
-        """Both as the Planner's, of the newest state."""
+        """Both callbacks are the Planner's methods, applied to the latest state."""
         self._fits_instead, self._fits_beside = fits_instead, fits_beside
         self._updated: frozenset[JobId] = frozenset()
         self._ready: dict[NodeId, dict[AttemptId, Instant]] = {}
-        """Of nodes that are heard, and since when it is known here."""
+        """The ready attempts on live nodes, and when this leader learned of each."""
         self._busy: dict[NodeId, frozenset[AttemptId]] = {}
         self._idle: dict[NodeId, dict[AttemptId, Instant]] = {}
-        """Those that are neither ready nor busy, and from when on they are taken to serve nobody."""
+        """Attempts that are neither ready nor busy, and from when each counts as not serving."""
         self._failed: dict[NodeId, Mapping[AttemptId, Reason]] = {}
-        """Of which a run has ended by itself, or could not begin."""
+        """Attempts with a run that exited or failed to start."""
         self._checks: dict[NodeId, Mapping[AttemptId, CheckStatus]] = {}
         self._without_place: dict[tuple[JobId, int, int], Instant] = {}
-        """By job, revision and replica, since when another copy is wanted and there is none."""
+        """Since when each (job, revision, replica) has been waiting for its replacement to be placed."""
         self._proposed: dict[JobId, tuple[object, Instant]] = {}
         self._due_at: Instant = NEVER
 
@@ -60,7 +61,7 @@ class Rollouts:
         return self._due_at
 
     def follow(self, before: ClusterState, after: ClusterState) -> None:
-        """A newer state is applied."""
+        """Process a newer state."""
         if after.jobs is not before.jobs:
             self._updated = frozenset(id for id, job in after.jobs.items() if job.rollout is not None and job.is_live)
 
@@ -76,7 +77,7 @@ class Rollouts:
         failed: Mapping[AttemptId, Reason],
         checks: Mapping[AttemptId, CheckStatus] = MappingProxyType({}),
     ) -> None:
-        """What its record says."""
+        """Record the attempt statuses of a live node."""
         was_ready, was_idle = self._ready.get(node, {}), self._idle.get(node, {})
         self._ready[node] = {attempt: was_ready.get(attempt, now) for attempt in ready}
         self._idle[node] = {
@@ -86,12 +87,12 @@ class Rollouts:
         self._busy[node], self._failed[node], self._checks[node] = busy, failed, checks
 
     def forget(self, node: NodeId) -> None:
-        """It is not heard any more."""
+        """Discard the statuses of a node that is no longer alive."""
         for known in (self._ready, self._busy, self._idle, self._failed, self._checks):
             known.pop(node, None)
 
     def due(self, state: ClusterState, now: Instant) -> list[ReplaceReplicas | EndRollout]:
-        """What is to be committed now."""
+        """Return the commands to propose now."""
         self._due_at = NEVER
         found: list[ReplaceReplicas | EndRollout] = []
         if not self._updated:
@@ -104,15 +105,15 @@ class Rollouts:
                 continue
             command = self._next(job, now, wanted)
             if command is None:
-                # Whether there is room may change without a word to this one.
-                self._due_at = min(self._due_at, Instant(now + AGAIN_SECONDS))
+                # Capacity can change without an event here, so poll.
+                self._due_at = min(self._due_at, Instant(now + RETRY_SECONDS))
                 continue
             last, at = self._proposed.get(id, (None, now))
-            if last == command and now < at + AGAIN_SECONDS:
-                self._due_at = min(self._due_at, Instant(at + AGAIN_SECONDS))
+            if last == command and now < at + RETRY_SECONDS:
+                self._due_at = min(self._due_at, Instant(at + RETRY_SECONDS))
                 continue
             self._proposed[id] = command, now
-            self._due_at = min(self._due_at, Instant(now + AGAIN_SECONDS))
+            self._due_at = min(self._due_at, Instant(now + RETRY_SECONDS))
             found.append(command)
         self._without_place = {key: since for key, since in self._without_place.items() if key in wanted}
         return found
@@ -124,7 +125,7 @@ class Rollouts:
         if failed is not None:
             return EndRollout(job=job.id, revision=job.revision, failed=failed)
         missed = {each.index for each in job.wanted if each.is_to_move and self._is_missed(job, each.index, now)}
-        # The planner may give them the room that another one makes. That does as well: else each waits for the other.
+        # The planner may give these replicas the room that another one frees. Accept that, or they would deadlock.
         as_planned = _with_staying(job, missed)
         under_way = held = 0
         turn: list[Replica] = []
@@ -134,7 +135,7 @@ class Rollouts:
             if replica.outcome is not None:
                 continue
             if own is None:
-                under_way += 1  # it is placed as the new revision
+                under_way += 1  # it will be placed with the new revision
             elif own.revision == job.revision:
                 under_way += not self._is_settled(job, own, now)
             elif replica.index not in rollout.moving:
@@ -155,15 +156,15 @@ class Rollouts:
             return self._replaced(job, idle, stops_first=True)
         turn.sort(key=lambda replica: not self._is_busy(replica.assignment))
         if turn and self._is_busy(turn[0].assignment):
-            under_way -= held  # they wait for another one to be ready, which this one may never be
+            under_way -= held  # they wait for a ready peer, which this busy one may never become
         serving = [replica.index for replica in turn if replica.index not in idle]
-        # What finds no place may wait for days. Whether another one may end first is asked when there is no room.
+        # An unplaceable replica may wait for days, so it does not count. `_needs_its_place` guards availability.
         waiting = [each.index for each in job.wanted if each.assignment is None and each.outcome is None]
         if serving and waiting and not self._fits_instead(job, waiting[:1]):
             under_way -= len(waiting)
         begin = idle + serving[: max(0, rollout.max_unavailable - under_way - len(idle))]
         if any(job.spec_of(replica.assignment.revision).runs_alone for replica in turn if replica.assignment):
-            # It ends as soon as it is its turn.
+            # Such an instance stops as soon as its turn comes.
             begin = [index for index in begin if not self._is_missed(job, index, now)]
             begin = begin if self._fits_instead(job, begin) else []
         if begin:
@@ -199,14 +200,16 @@ class Rollouts:
         return any(status is not None and status.stage == "healthy" for status in map(self._check_of, copies))
 
     def _check_failure(self, job: Job, copy: Assignment) -> Reason | None:
-        """Also judges the instances of a superseded update, whose check may still be on trial."""
+        """Return a check failure. This includes instances of a superseded update, whose check may still be on trial."""
         check, status = job.spec_of(copy.revision).check, self._check_of(copy)
         if check is None or status is None:
             return None
         is_current = copy.revision == job.revision
         if status.last is not None and status.failures >= check.unready_after:
             if status.stage == "trial":
-                return Reason(code="check_rejected", text=f"the new check fails: {check.label}: {status.last.text}")
+                return Reason(
+                    code="check_rejected", text=f"the new health check fails: {check.label}: {status.last.text}"
+                )
             if is_current and not copy.was_adopted:
                 return Reason(code="check_failed", text=f"{check.label} is failing: {status.last.text}")
         is_new_check = is_current and copy.was_adopted and job.has_changed_check
@@ -215,7 +218,7 @@ class Rollouts:
         return None
 
     def _is_settled(self, job: Job, copy: Assignment, now: Instant) -> bool:
-        """It has been ready for long enough. What was gone back to is not doubted."""
+        """Return whether an instance has been ready for long enough. During a rollback, it always has."""
         assert job.rollout is not None
         if job.rollout.back_to is None:
             return True
@@ -237,7 +240,8 @@ class Rollouts:
     def _needs_its_place(
         self, job: Job, replica: Replica, own: Assignment, now: Instant, wanted: set[tuple[JobId, int, int]]
     ) -> bool:
-        """No other copy of it has found a place; it would if this one ended, and nobody is left without service."""
+        """Return whether the old instance must stop first: only then does its replacement fit, and the service stays
+        up."""
         if not self._serves(own, now):
             return self._fits_instead(job, [replica.index])
         key = job.id, job.revision, replica.index
@@ -251,12 +255,12 @@ class Rollouts:
         return not self._is_missed(job, replica.index, now) and self._fits_instead(job, [replica.index])
 
     def _is_missed(self, job: Job, index: int, now: Instant) -> bool:
-        """Nobody else would serve without it, or too many are missing already."""
+        """Return whether stopping this replica would leave none serving, or too many unavailable."""
         assert job.rollout is not None
         others = [each.assignment for each in job.wanted if each.index != index and each.outcome is None]
         if job.rollout.max_unavailable > len(others) or not self._serves(job.replicas[index].assignment, now):
             return False
-        # What is busy may as well hang: it stands in for its like, and not for one that is ready.
+        # A busy replica may be hung, so it can stand in for another busy one but not for a ready one.
         has_its_like = self._is_busy(job.replicas[index].assignment) and any(map(self._is_busy, others))
         has_stand_in = has_its_like or any(map(self._is_ready, others))
         return others.count(None) >= job.rollout.max_unavailable or not has_stand_in
@@ -268,12 +272,12 @@ class Rollouts:
         return copy is not None and copy.id in self._busy.get(copy.node, ())
 
     def _serves(self, copy: Assignment | None, now: Instant) -> bool:
-        """Unless it is known not to: of a node that is not heard, or has not told of it yet, nothing is."""
+        """Return whether an instance may be serving. Without a current report from its node, assume that it is."""
         return copy is not None and now < self._idle.get(copy.node, {}).get(copy.id, NEVER)
 
 
 def _with_staying(job: Job, indexes: Collection[int]) -> Job:
-    """As if these replicas asked for no other place."""
+    """Return the job as if these replicas did not need replacements."""
     replicas = tuple(
         replace(each, assignment=replace(each.assignment, leaving=False))
         if each.assignment is not None and each.index in indexes

@@ -1,9 +1,9 @@
-"""Who votes and who stands by: which change of the log's members is due, one at a time, and why.
+"""Choose the Raft voters and standbys, one configuration change at a time. Pure; runs on the leader.
 
-Stands on consensus, and knows no more of it than what a configuration is. Gossip's word and the log's are input, the
-committed configuration is the truth: the leader alone asks, and consensus may still say no. Standbys are learners: they
-have the log and do not vote. A vote that is to be replaced is taken over in one step by a standby that has the log
-already, so that a change never needs more nodes than are there (Ongaro's dissertation, §4.2.1 and §4.3).
+The inputs are gossip, replication progress and the committed configuration. Raft may still decline a change.
+
+Standbys are learners: they replicate the log but do not vote. A caught-up standby replaces a voter in one step, so a
+change never needs more nodes than are available (Ongaro's dissertation, §4.2.1 and §4.3).
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ VoterWish: TypeAlias = Literal["yes", "no", "auto"]
 Crowding: TypeAlias = tuple[int, ...]
 
 STANDBYS_MAX = 2
-# What a leader sees of its followers changes with every heartbeat: it is asked this often, at least.
+# Follower progress changes with every heartbeat, so it is polled at least this often.
 LOOK_INTERVAL = Duration(1.0)
 # Ten heartbeats.
 ANSWERS_WITHIN = Duration(1.0)
 CAUGHT_UP_FOR = Duration(2.0)
-# So long a standby that does not answer is waited for, before fewer vote for want of it.
+# How long to wait for an unresponsive standby before reducing the number of voters.
 BUSY_FOR = Duration(5.0)
-# Longer than a daemon takes to start anew, or a switch.
+# Longer than the restart of a daemon or a network switch.
 SILENT_FOR = Duration(60.0)
 DEGRADED_FOR = Duration(60.0)
-# A standby that is still behind may be fetching a snapshot on a slow disk. To begin anew with another is no faster.
+# A lagging standby may be fetching a snapshot onto a slow disk, and starting over with another is no faster.
 BEHIND_FOR = Duration(600.0)
-# What did not answer as a member may be alive to gossip all the same, with a broken disk: others are tried before it.
+# A node that failed as a member may still look alive to gossip, for example with a broken disk. Prefer others.
 AVOIDED_FOR = Duration(600.0)
-# Between two steps that take a vote from somebody: the next one is to see what has become of this one.
+# The minimum time between two voter removals, so that each sees the effect of the previous one.
 REMOVAL_INTERVAL = Duration(30.0)
 REPLACEMENT_INTERVAL = Duration(300.0)
-# So long a node that does not want to vote any more is counted as if it did: two halves of a cluster, each of which
-# takes votes from the other in turn, end without a majority for good.
+# How long a node that switched to `--voter no` still counts. Otherwise, two halves of a cluster that remove each
+# other's votes in turn could lose quorum permanently.
 COUNTED_FOR = Duration(3600.0)
 RETRY_DELAY = Duration(1.0)
 DEGRADING = frozenset({"sluggish", "impaired", "tcp_impaired", "disk_low", "duplicate"})
@@ -56,86 +56,87 @@ class Candidate(Struct, frozen=True, kw_only=True):
     id: NodeId
     name: str = ""
     wish: VoterWish = "auto"
-    """`yes` goes before `auto` where a vote is to be given; it takes none from anybody."""
+    """`yes` is preferred over `auto` for a vacant seat, but never displaces a voter."""
     labels: tuple[tuple[str, str], ...] = ()
-    """`zone`, `rack` and `power` say what it fails together with."""
+    """`zone`, `rack` and `power` define its failure domains."""
     state: MemberState | None = "alive"
-    """By gossip; None: it was not seen yet."""
+    """Its gossip state, or None if it has not been seen."""
     is_lost: bool = False
-    """Its loss is committed, and it has not come back since."""
+    """Its loss is committed, and it has not returned."""
     is_draining: bool = False
     conditions: tuple[str, ...] = ()
 
 
 class Follower(Struct, frozen=True, kw_only=True):
-    """Another member of the log, as its leader sees it."""
+    """The leader's view of another Raft member."""
 
     silent_since: Instant
-    """Its last answer; before the first one, and where that is later: the beginning of its session, the election, the
-    end of the last time that the leader's process stood still."""
+    """The latest of its last response, the start of its session, the election, and the end of the leader's last
+    stall."""
     caught_up_since: Instant | None = None
     lag: int = 0
-    """Committed entries that it lacks; for people."""
+    """How many committed entries it lacks. For display only."""
     is_distrusted: bool = False
-    """Its disk holds less than it has promised to keep: it is not heard, and lives."""
+    """It is alive, but its disk has lost entries that it acknowledged, so its messages are ignored."""
 
 
 class View(Struct, frozen=True, kw_only=True):
-    """All that a leader sees now, in any order."""
+    """The leader's current view of the cluster."""
 
     config: Config
     is_changing: bool = False
-    """`config` is not the committed one, or not to rest on: a change is under way, or the term has only begun."""
+    """`config` is not settled: a change is in progress, or the term has just begun."""
     has_majority: bool
-    """A majority has answered just now. A leader that does not know whether it still is one changes nothing."""
+    """A quorum has responded recently. Without one, the leader changes nothing."""
     nodes: tuple[Candidate, ...]
-    """Whoever is admitted, each once."""
+    """Every admitted node, once, in any order."""
     followers: Mapping[NodeId, Follower]
-    """Of all members but the leader."""
+    """Every member except the leader."""
 
 
 class Looked(Struct, frozen=True, kw_only=True):
-    """Whenever something of it has changed, and at the deadline at the latest."""
+    """A new view. Sent on every change, and no later than the deadline."""
 
     view: View
 
 
 class ChangeCommitted(Struct, frozen=True, kw_only=True):
-    """The last ChangeVoters is the configuration now."""
+    """The last ChangeVoters was committed."""
 
 
 class ChangeDeclined(Struct, frozen=True, kw_only=True):
-    """Nothing was done about the last ChangeVoters."""
+    """The last ChangeVoters was not applied."""
 
 
 VotersEvent: TypeAlias = Looked | ChangeCommitted | ChangeDeclined
 
 
 class ChangeVoters(Struct, frozen=True, kw_only=True):
-    """These shall be the members. Answered by ChangeCommitted or ChangeDeclined; before that there is no other.
+    """Request a new configuration. No other follows until ChangeCommitted or ChangeDeclined.
 
-    grow: standbys become voters. swap: one takes the place of a voter that is dead; replace: of one that lives.
-    shrink: fewer nodes need fewer voters. standbys: the voters stay.
+    `grow` promotes standbys, `swap` replaces a dead voter, `replace` replaces a live one, `shrink` reduces the number
+    of voters, and `standbys` changes only the learners.
     """
 
     kind: Literal["grow", "swap", "replace", "shrink", "standbys"]
     voters: frozenset[NodeId]
     learners: frozenset[NodeId]
     why: str
-    """A sentence for people."""
+    """A user-facing explanation."""
 
 
 def voters_for(nodes: int) -> int:
-    """How many voters so many nodes that may vote should have. Two could not lose any: one is better."""
+    """Return the number of voters for this many eligible nodes. Two voters tolerate no failure, so one is better."""
     if nodes < 3:
         return 1
     return 3 if nodes < 7 else 5
 
 
 def crowding(nodes: Iterable[Candidate]) -> Crowding:
-    """How many pairs of these share a zone, a rack, a power supply; less is better, and the first number counts most.
-    Racks and supplies have their names within a zone. Who has not said where it is, is where the others are that have
-    not."""
+    """Count the pairs of nodes that share a zone, a rack and a power supply. Lower is better, and zones matter most.
+
+    Rack and power names are local to a zone. Nodes without a label all share one domain.
+    """
     domains = [_domains(node) for node in nodes]
     return tuple(sum(math.comb(n, 2) for n in Counter(level).values()) for level in zip(*domains, strict=True))
 
@@ -147,9 +148,9 @@ def _domains(node: Candidate) -> tuple[tuple[str, ...], ...]:
 
 
 class Voters:
-    """Views in, changes out. A new one for each election: it counts from there, and so never too early.
+    """The voter selection state machine. Created anew for each term, so its timers never fire early.
 
-    The deadline asks for another Looked, and not for a Tick: an old view says nothing about who answers now.
+    At its deadline it needs a Looked rather than a Tick, because an old view does not show who responds now.
     """
 
     def __init__(self, own: NodeId, now: Instant) -> None:
@@ -166,7 +167,7 @@ class Voters:
         self._behind_since: dict[NodeId, Instant] = {}
         self._avoided_since: dict[NodeId, Instant] = {}
         self._counted_at: dict[NodeId, Instant] = {}
-        """Of whoever is here: when it last was one that may vote."""
+        """When each present node was last eligible to vote."""
 
     @property
     def deadline(self) -> Instant:
@@ -201,23 +202,22 @@ class Voters:
                 assert_never(event)
 
     def explain(self) -> dict[NodeId, str]:
-        """By the last view: of each node that does not vote, why; of each voter that should not be one, what keeps
-        it."""
-        told = {node: self._told(node) for node in sorted(self._nodes)}
+        """Explain, from the last view, why each non-voter does not vote and why each unfit voter still does."""
+        told = {node: self._remark(node) for node in sorted(self._nodes)}
         return {node: text for node, text in told.items() if text}
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         if self._asked is not None:
-            assert len(self._asked.voters) % 2, f"{sorted(self._asked.voters)} can lose no more than one fewer could"
+            assert len(self._asked.voters) % 2, f"even number of voters: {sorted(self._asked.voters)}"
             assert not self._asked.voters & self._asked.learners, "a node is either a voter or a learner"
         for table in (self._degraded_since, self._counted_at):
-            assert table.keys() <= self._nodes.keys(), "something is remembered of a node that is none"
+            assert table.keys() <= self._nodes.keys(), "state is kept for an unknown node"
 
-    # --- what is seen ---------------------------------------------------------------------------------------------
+    # --- observations ---------------------------------------------------------------------------------------------
 
     def _remember(self, view: View) -> None:
-        assert view.followers.keys() >= view.config.members - {self._own}, "a member is followed by its leader"
+        assert view.followers.keys() >= view.config.members - {self._own}, "the view lacks a member's progress"
         now, is_first, voters = self._now, self._view is None, view.config.voters
         self._view = view
         self._look_at = Instant(now + LOOK_INTERVAL)
@@ -251,7 +251,7 @@ class Voters:
         return 0.0 if node == self._own else self._now - self._view.followers[node].silent_since
 
     def _is_up(self, node: NodeId) -> bool:
-        """Of a member."""
+        """Return whether a Raft member is alive and responding."""
         seen = self._nodes.get(node)
         return node == self._own or (
             seen is not None and seen.state == "alive" and self._silence(node) < ANSWERS_WITHIN
@@ -264,31 +264,31 @@ class Voters:
     def _gone(self, node: NodeId) -> str:
         seen = self._nodes.get(node)
         if seen is None:
-            return "is no node of the cluster any more"
+            return "was removed from the cluster"
         return "has left" if seen.state == "left" else ""
 
     def _dead(self, node: NodeId) -> str:
-        """Why a member is to be given up; empty: it is not. One whose loss is committed and that answers is back."""
+        """Return why a member counts as dead, or an empty string. A lost node that responds has returned."""
         if text := self._gone(node):
             return text
         if self._nodes[node].is_lost and not self._is_up(node):
             return "is lost"
         if self._is_distrusted(node):
-            return "has lost its log, or a part of it"
+            return "has lost all or part of its log"
         silence = self._silence(node)
-        return f"has not answered for {format_duration(silence)}" if silence >= SILENT_FOR else ""
+        return f"has not responded for {format_duration(silence)}" if silence >= SILENT_FOR else ""
 
     def _is_distrusted(self, node: NodeId) -> bool:
         assert self._view is not None
         return node != self._own and self._view.followers[node].is_distrusted
 
     def _broken(self, node: NodeId) -> str:
-        """Why a member that lives should be none; empty: it should."""
+        """Return why a live member should be replaced, or an empty string."""
         seen = self._nodes.get(node)
         if seen is None:
-            return ""  # a leader that was removed lives, and is given up as such
+            return ""  # a removed leader is alive, and `_dead` handles it
         if seen.wish == "no":
-            return "is not to vote (--voter no)"
+            return "has --voter no"
         if seen.is_draining:
             return "is drained"
         lasting = self._now - self._degraded_since.get(node, self._now)
@@ -297,17 +297,17 @@ class Voters:
         return ""
 
     def _unready(self, node: NodeId) -> str:
-        """Why a standby cannot become a voter now; empty: it can."""
+        """Return why a standby cannot be promoted now, or an empty string."""
         assert self._view is not None
         if text := self._gone(node) or _unfit(self._nodes[node]):
             return text
         if node == self._own:
-            return "has given its vote away, and leads until another does"
+            return "is no longer a voter, but leads until a successor is elected"
         follower = self._view.followers[node]
         if not self._is_up(node):
-            return f"has not answered for {format_duration(self._silence(node))}"
+            return f"has not responded for {format_duration(self._silence(node))}"
         if follower.caught_up_since is None:
-            return f"lacks {follower.lag} entries of the log yet"
+            return f"is {follower.lag} log entries behind"
         return "" if self._now - follower.caught_up_since >= CAUGHT_UP_FOR else "has only just caught up"
 
     def _ready(self) -> list[NodeId]:
@@ -316,32 +316,34 @@ class Voters:
     def _down(self) -> list[NodeId]:
         return [node for node in sorted(self._config.voters) if not self._is_up(node)]
 
-    # --- what is due ----------------------------------------------------------------------------------------------
+    # --- changes --------------------------------------------------------------------------------------------------
 
     def _due(self) -> ChangeVoters | None:
-        # Whoever leaves waits for it, and answers still: nothing about that has to be found out.
+        # A leaving voter is still responding and waiting for its removal, so skip the interval.
         is_left = any(self._gone(node) and self._silence(node) < ANSWERS_WITHIN for node in self._config.voters)
         may_remove = is_left or self._now - self._removed_at >= REMOVAL_INTERVAL
         found = (self._shrunk() or self._swapped() or self._reseated()) if may_remove else None
         if found is None and not self._down():
-            # A voter more while one is down would make the majority larger, and not more able (microk8s #2348).
+            # Adding a voter while one is down enlarges the quorum without helping to reach it (microk8s #2348).
             found = self._grown()
             if found is None and may_remove and self._now - self._replaced_at >= REPLACEMENT_INTERVAL:
                 found = self._replaced()
-        return found or self._restocked()
+        return found or self._standby_change()
 
     def _shrunk(self) -> ChangeVoters | None:
-        """The number of voters falls as soon as nodes leave, and an hour after they only do not want to vote."""
+        """Reduce the voters as soon as nodes leave, or an hour after they switch to `--voter no`."""
         voters = sorted(self._config.voters)
         counted = sum(self._now - at < COUNTED_FOR for at in self._counted_at.values())
         size = _odd(min(len(voters), voters_for(counted)))
         if size == len(voters):
             return None
         kept = min(combinations(voters, size), key=self._as_kept)
-        return self._change("shrink", frozenset(kept), f"{counted} nodes that may vote need no more than {size}")
+        return self._change(
+            "shrink", frozenset(kept), f"{counted} eligible nodes need only {size} {'voter' if size == 1 else 'voters'}"
+        )
 
     def _as_kept(self, nodes: tuple[NodeId, ...]) -> tuple[object, ...]:
-        """The least is best to keep."""
+        """Rank a set of voters to keep. Lower is better."""
         return (
             sum(bool(self._dead(node)) for node in nodes),
             sum(not self._is_up(node) for node in nodes),
@@ -357,8 +359,10 @@ class Voters:
         return self._exchanged("swap", pairs, self._dead)
 
     def _reseated(self) -> ChangeVoters | None:
-        """Whoever has lost its log has to give up its vote before it is given the log again, and who leaves before it
-        goes. Where nobody is there to take it, fewer vote until somebody is."""
+        """Temporarily reduce the voters when one must go and no node can replace it.
+
+        A voter that lost its log must be demoted before it gets the log again, and a leaving voter before it leaves.
+        """
         config = self._config
         leaving = frozenset(node for node in config.voters if self._gone(node) and self._silence(node) < ANSWERS_WITHIN)
         lost = leaving | {node for node in config.voters if self._is_distrusted(node)}
@@ -370,14 +374,14 @@ class Voters:
         kept = frozenset(min(combinations(sorted(config.voters - lost), size), key=self._as_kept))
         if not Config(voters=kept).has_majority([node for node in kept if self._is_up(node)]):
             return None
-        why = f"{self._named(lost)} {self._dead(min(lost))}, and nobody else is there to vote"
+        why = f"{self._named(lost)} {self._dead(min(lost))}, and no other node can vote"
         return ChangeVoters(kind="shrink", voters=kept, learners=config.voters - kept - leaving, why=why)
 
     def _voters_wanted(self) -> int:
         return voters_for(sum(node.wish != "no" and node.state != "left" for node in self._nodes.values()))
 
     def _grown(self) -> ChangeVoters | None:
-        """From one to three at once: two voters would be worse than one."""
+        """Promote standbys in pairs, because two voters are worse than one."""
         voters, ready = self._config.voters, self._ready()
         size = _odd(min(self._voters_wanted(), len(voters) + len(ready)))
         if size <= len(voters):
@@ -387,7 +391,7 @@ class Voters:
             return -self._wished(nodes), self._crowding(voters.union(nodes)), nodes
 
         taken = min(combinations(ready, size - len(voters)), key=as_taken)
-        return self._change("grow", voters.union(taken), f"{self._named(taken)} have the log")
+        return self._change("grow", voters.union(taken), f"{self._named(taken)} caught up with the log")
 
     def _replaced(self) -> ChangeVoters | None:
         voters, ready = self._config.voters, self._ready()
@@ -401,7 +405,7 @@ class Voters:
             for into in ready
             if self._crowding(voters - {out} | {into}) < now and self._wished([out]) <= self._wished([into])
         ]
-        return self._exchanged("replace", better, lambda _: "shares a zone, a rack or a power supply with others")
+        return self._exchanged("replace", better, lambda _: "shares a zone, rack or power supply with other voters")
 
     def _exchanged(
         self, kind: Literal["swap", "replace"], pairs: list[tuple[NodeId, NodeId]], why: Callable[[NodeId], str]
@@ -415,22 +419,25 @@ class Voters:
             return -self._wished([into]), self._crowding(voters - {out} | {into}), out == self._own, out, into
 
         out, into = min(pairs, key=as_made)
-        text = f"{self._named([out])} {why(out)}; {self._named([into])} has the log"
+        text = f"{self._named([out])} {why(out)}; replaced by {self._named([into])}"
         return self._change(kind, voters - {out} | {into}, text)
 
     def _change(
         self, kind: Literal["grow", "swap", "replace", "shrink"], voters: frozenset[NodeId], why: str
     ) -> ChangeVoters | None:
-        """Unless too few of these are up to agree on anything."""
+        """Return the change, or None if the new voters would have no quorum."""
         if not Config(voters=voters).has_majority([node for node in voters if self._is_up(node)]):
             return None
         return ChangeVoters(kind=kind, voters=voters, learners=self._config.learners - voters, why=why)
 
     # --- standbys -------------------------------------------------------------------------------------------------
 
-    def _restocked(self) -> ChangeVoters | None:
-        """Two standbys, of those that would make the best voters. The ones there are stay where nothing speaks for
-        another, and one at a time gives way to a better one: a standby without the log is of no use."""
+    def _standby_change(self) -> ChangeVoters | None:
+        """Keep the two best candidates as standbys.
+
+        Existing standbys win ties, and only one is replaced at a time, because a new one is useless until it catches
+        up.
+        """
         config, chosen = self._config, set[NodeId]()
         pool = {node for node in config.learners if not self._gone(node) and self._nodes[node].wish != "no"}
         pool |= {id for id, node in self._nodes.items() if id not in config.members and not _unfit(node)}
@@ -443,14 +450,14 @@ class Voters:
         if chosen == config.learners:
             return None
         added, dropped = chosen - config.learners, config.learners - chosen
-        words = [f"{self._named(added)} shall have the log"] if added else []
-        words += [f"{self._named(dropped)} shall not any more"] if dropped else []
+        words = [f"adding {self._named(added)}"] if added else []
+        words += [f"removing {self._named(dropped)}"] if dropped else []
         return ChangeVoters(
             kind="standbys", voters=config.voters, learners=frozenset(chosen), why="standbys: " + ", ".join(words)
         )
 
     def _as_standby(self, chosen: frozenset[NodeId], *, may_displace: bool) -> Callable[[NodeId], tuple[object, ...]]:
-        """The least is best to add."""
+        """Return a key that ranks standby candidates. Lower is better."""
         learners = self._config.learners
         beside = [_domains(self._nodes[id]) for id in self._config.voters | chosen if id in self._nodes]
         crowds = [Counter(level) for level in zip(*beside, strict=True)]
@@ -466,11 +473,11 @@ class Voters:
         return rank
 
     def _is_failing(self, node: NodeId) -> bool:
-        """Of a member: any other node that is well would make a better standby."""
+        """Return whether any healthy node would be a better standby than this member."""
         behind = self._now - self._behind_since.get(node, self._now)
         return bool(self._dead(node) or self._broken(node)) or behind >= BEHIND_FOR
 
-    # --- words ----------------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------------
 
     def _wished(self, nodes: Iterable[NodeId]) -> int:
         return sum(node in self._nodes and self._nodes[node].wish == "yes" for node in nodes)
@@ -481,26 +488,26 @@ class Voters:
     def _named(self, nodes: Iterable[NodeId]) -> str:
         return ", ".join((self._nodes[node].name if node in self._nodes else "") or node for node in sorted(nodes))
 
-    def _told(self, node: NodeId) -> str:
+    def _remark(self, node: NodeId) -> str:
         config = self._config
         if node in config.voters:
             fault = self._dead(node) or self._broken(node)
-            keeps = "no standby is ready" if not self._ready() else "votes change hands slowly"
-            return f"{fault}; it still votes: {keeps}" if fault else ""
+            keeps = "no standby is ready" if not self._ready() else "voter changes are rate-limited"
+            return f"{fault}; still a voter because {keeps}" if fault else ""
         if node in config.learners and (text := self._unready(node)):
-            return f"stands by, {text}"
+            return f"standby; {text}"
         if node not in config.learners and (text := _unfit(self._nodes[node])):
             return text
         enough = f"{counted(len(config.voters), 'voter')} and {counted(len(config.learners), 'standby')} are enough"
         if len(config.voters) < self._voters_wanted():
-            enough = "voters are added two at a time, once both have had the log for some seconds"
+            enough = "voters are added in pairs, once both have been caught up for a few seconds"
         if down := self._down():
-            enough = f"nobody is made a voter beside others while one is down: {self._named(down)}"
-        return f"stands by, {enough}" if node in config.learners else enough
+            enough = f"no voters are added while one is down: {self._named(down)}"
+        return f"standby; {enough}" if node in config.learners else enough
 
 
 def _odd(number: int) -> int:
-    """An even number of voters can lose no more of them than one fewer."""
+    """Round down to an odd number. An even number of voters tolerates no more failures than one fewer."""
     return max(1, number - (number + 1) % 2)
 
 
@@ -509,13 +516,13 @@ def _degraded(node: Candidate) -> str:
 
 
 def _unfit(node: Candidate) -> str:
-    """Why a node is not taken now; empty: it may be."""
+    """Return why a node is not eligible now, or an empty string."""
     if node.wish == "no":
-        return "is not to vote (--voter no)"
+        return "has --voter no"
     if node.state is None:
-        return "was not seen yet"
+        return "has not been seen yet"
     if node.state != "alive":
-        return {"left": "has left", "dead": "does not answer"}.get(node.state, f"is {node.state}")
+        return {"left": "has left", "dead": "is unreachable"}.get(node.state, f"is {node.state}")
     if node.is_lost:
         return "is lost"
     if node.is_draining:

@@ -1,8 +1,7 @@
-"""Which orders their nodes have not taken up yet, and which of them for too long. The leader's, and pure.
+"""Recall assignments that their node does not acknowledge in time. Pure; runs on the leader.
 
-An order is taken up once its attempt is in its node's record. A node that hears us and says nothing of it has not got
-the order, or cannot do it; the replica should not wait for that. Time counts only while the node is heard itself: what
-becomes of the work on a silent one is decided by the rules for lost nodes.
+A node acknowledges an assignment by listing the attempt in its record. The timeout runs only while the node is alive:
+core/leader/node_loss.py handles nodes that are down.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.replica import Reason
 from gpulayer.model.units import NEVER, Duration, Instant
 
-# An order and the record that answers it take milliseconds each; a node that was paused asks again within one second.
+# An assignment and its acknowledgement take milliseconds, and a stalled node resubscribes within a second.
 ACCEPT_SECONDS = Duration(5.0)
 
 
 class Acceptance:
-    """The orders that wait to be taken up."""
+    """Tracks the unacknowledged assignments."""
 
     def __init__(self) -> None:
         self._said: dict[NodeId, frozenset[AttemptId]] = {}
-        """Of nodes that are heard: the attempts in their record."""
+        """The attempts in each live node's record."""
         self._open: dict[NodeId, set[AttemptId]] = {}
-        """Ordered, and not in the record of their node."""
+        """Assigned attempts that are not in their node's record."""
         self._since: dict[AttemptId, tuple[Instant, NodeId]] = {}
-        """Of those whose time counts; the oldest first, because whatever gets a new time goes to the end."""
+        """The running timers, oldest first. A restarted timer moves to the end."""
 
     @property
     def deadline(self) -> Instant:
@@ -37,7 +36,7 @@ class Acceptance:
         return NEVER
 
     def follow(self, before: ClusterState, after: ClusterState, now: Instant) -> None:
-        """A newer state is applied; the first one follows an empty one."""
+        """Process a newer state. For the first one, `before` is empty."""
         for node, changes in order_changes(before, after).items():
             for attempt in changes.gone:
                 self._close(node, attempt)
@@ -50,7 +49,7 @@ class Acceptance:
                     self._close(node, attempt)
 
     def hear(self, node: NodeId, attempts: frozenset[AttemptId] | None, now: Instant) -> None:
-        """What a node's record says of attempts; None: it is not heard any more."""
+        """Record the attempts in a node's record. None means that the node is not alive."""
         waiting = sorted(self._open.get(node, ()))
         if attempts is None:
             self._said.pop(node, None)
@@ -66,7 +65,7 @@ class Acceptance:
                 self._count(node, attempt, now)
 
     def overdue(self, state: ClusterState, now: Instant) -> list[WithdrawUnaccepted]:
-        """What shall be recalled now. Each is given once; again, should that have come to nothing, as long after."""
+        """Return the recalls to propose now. One that does not commit is repeated after another timeout."""
         found: list[WithdrawUnaccepted] = []
         while self.deadline <= now:
             attempt, (_, node) = next(iter(self._since.items()))
@@ -79,20 +78,20 @@ class Acceptance:
                     attempt=attempt.attempt,
                     reason=Reason(
                         code="not_accepted",
-                        text=f"{name} is alive and has said nothing of this order for {ACCEPT_SECONDS:g} s",
-                        hint=f"look at the daemon's log on {name}",
+                        text=f"{name} is alive, but has not acknowledged the assignment for {ACCEPT_SECONDS:g} s",
+                        hint=f"check the daemon's log on {name}",
                     ),
                 )
             )
         return found
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         times = [since for since, _ in self._since.values()]
-        assert times == sorted(times), "the oldest is not the first"
+        assert times == sorted(times), "timers are out of order"
         for attempt, (_, node) in self._since.items():
-            assert attempt in self._open[node], f"{attempt} is timed and not open"
-            assert node in self._said, f"the time of {attempt} counts although {node} is not heard"
+            assert attempt in self._open[node], f"{attempt} has a timer, but is not open"
+            assert node in self._said, f"{attempt} has a timer, but {node} is not alive"
 
     def _count(self, node: NodeId, attempt: AttemptId, now: Instant) -> None:
         self._since.pop(attempt, None)

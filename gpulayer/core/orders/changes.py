@@ -1,7 +1,6 @@
-"""Orders as a state has them, and what becomes of them between two states: which node has which order, new or gone.
+"""Derive each node's assignments (orders) from a state, and diff them between two states.
 
-Pure functions. A state costs what changed in it: jobs are frozen and shared between states, so one that is the same
-object is the same.
+Jobs are immutable and shared between states, so the diff skips unchanged jobs by identity.
 """
 
 from __future__ import annotations
@@ -12,20 +11,20 @@ from gpulayer.core.replica.messages import Order
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, NodeId
 
-# Names of fields, ids, devices; a plain order has some 400 bytes.
+# An allowance for field names, ids and devices. A plain order encodes to about 400 bytes.
 ORDER_BYTES = 600
 
 
 @dataclass(slots=True)
 class OrderChanges:
-    """Of one node: orders that are new or not as they were, and attempts that have none any more."""
+    """One node's new or changed orders, and the attempts whose order was removed."""
 
     changed: dict[AttemptId, Order] = field(default_factory=dict)
     gone: list[AttemptId] = field(default_factory=list)
 
 
 def orders_of(state: ClusterState, node: NodeId) -> tuple[Order, ...]:
-    """What that node shall run, and release. Looks at every replica there is."""
+    """Return a node's orders. Scans every replica."""
     return tuple(
         order
         for job in state.jobs.values()
@@ -36,7 +35,7 @@ def orders_of(state: ClusterState, node: NodeId) -> tuple[Order, ...]:
 
 
 def all_orders(state: ClusterState) -> dict[NodeId, dict[AttemptId, Order]]:
-    """By node; a node without any is left out."""
+    """Return the orders by node, omitting nodes that have none."""
     found: dict[NodeId, dict[AttemptId, Order]] = {}
     for job in state.jobs.values():
         for replica in job.replicas:
@@ -46,7 +45,7 @@ def all_orders(state: ClusterState) -> dict[NodeId, dict[AttemptId, Order]]:
 
 
 def _orders(job: Job, replica: Replica) -> list[Order]:
-    """One for each copy."""
+    """Return one order for each of the replica's instances."""
     if not job.is_live:
         return []
     known = replica.outcome is not None
@@ -57,7 +56,7 @@ def _orders(job: Job, replica: Replica) -> list[Order]:
 
 
 def bytes_of(order: Order) -> int:
-    """About how much it takes on a link. What a job may have of other words is bounded, and small beside this."""
+    """Estimate an order's encoded size. The spec's other fields are bounded and small."""
     spec = order.spec
     words = sum(len(word.encode()) for word in spec.argv)
     variables = sum(len(key.encode()) + len(value.encode()) for key, value in spec.env)
@@ -65,7 +64,7 @@ def bytes_of(order: Order) -> int:
 
 
 def order_changes(before: ClusterState, after: ClusterState) -> dict[NodeId, OrderChanges]:
-    """By node; a node that nothing changed for is left out. States between the two may be skipped."""
+    """Return the changes by node, omitting unchanged nodes. The states need not be consecutive."""
     found: dict[NodeId, OrderChanges] = {}
     if after.jobs is before.jobs:
         return found

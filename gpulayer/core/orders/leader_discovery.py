@@ -1,7 +1,7 @@
-"""Whom a node asks for its orders: the leader, and who that is while nobody has said so.
+"""Find the leader, from which a node requests its assignments. Pure.
 
-Pure. A member of the log knows it from its own copy. Any other node asks the voters in turn; each of them answers with
-orders, or names the leader, or knows of none just now, for an election takes a second.
+A Raft member knows the leader from its own log. Any other node asks the voters in turn. Each one responds with
+assignments, with the leader's id, or with no leader if an election is in progress.
 """
 
 from __future__ import annotations
@@ -11,35 +11,35 @@ from collections.abc import Collection
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Duration, Instant
 
-# A voter that leads answers within milliseconds.
+# A leader responds within milliseconds.
 ANSWER_SECONDS = Duration(1.0)
-# Between two rounds in which nobody knew: an election is over at some moment of these.
+# The pause between unsuccessful rounds, while an election finishes.
 PAUSE_SECONDS = Duration(0.2)
 
 
 class LeaderSearch:
-    """`look` after everything that it was told, and at the deadline."""
+    """The search for the leader. Call `look` after every other call, and at the deadline."""
 
     def __init__(self, first: NodeId | None, *, own: NodeId | None = None) -> None:
-        """`first`: whom it followed last. `own`: the node that searches."""
+        """`first` is the last known leader, and `own` is the local node."""
         self.asked: NodeId | None = None
         self.leader: NodeId | None = None
-        """Who leads, by the word of itself or of another voter."""
+        """The leader, according to itself or another voter."""
         self.deadline: Instant = NEVER
         self._first, self._own = first, own
         self._agreed: NodeId | None = None
         self._tried: dict[NodeId, Instant] = {}
         self._missed: NodeId | None = None
-        """To whom there was no way, last."""
+        """The node that was most recently unreachable."""
 
     def agreed(self, leader: NodeId | None) -> None:
-        """By the copy of the log that lies here; None: there is none, or it does not know."""
+        """Set the leader according to the local Raft server, or None if there is no server or it knows of no leader."""
         if self._agreed is not None and leader is None and self.leader == self._agreed:
             self.asked = self.leader = None
         self._agreed = leader
 
     def confirmed(self, node: NodeId) -> bool:
-        """It has given orders. Whether that is news; said with each of its words."""
+        """Record a message from a node that acts as leader. Return whether that is new information."""
         if node != self.asked or (self.leader, self.deadline) == (node, NEVER):
             return False
         self.leader, self.deadline = node, NEVER
@@ -47,14 +47,14 @@ class LeaderSearch:
         return True
 
     def denied(self, node: NodeId, leader: NodeId | None) -> None:
-        """It does not lead, and knows who does, or not."""
+        """Record that a node is not the leader, and which node it named instead."""
         if node == self.asked:
-            # Who stands by names the one that led last, also to that one, whose log is lost.
+            # A standby names the last leader it knew, even to that same node after it has lost its log.
             self.leader = leader if leader not in (node, self._own) else None
             self.asked = None
 
     def unreached(self, node: NodeId) -> None:
-        """There is no way to it."""
+        """Record that a node is unreachable."""
         self._missed = node
         if node == self.asked:
             self.asked = None
@@ -62,7 +62,7 @@ class LeaderSearch:
             self.leader = None
 
     def look(self, voters: Collection[NodeId], now: Instant) -> None:
-        """`voters`: those that may be there."""
+        """Choose the node to ask next, among the `voters` that may be alive."""
         if self._agreed is not None:
             self._look_at_agreed(self._agreed, now)
             return
@@ -79,7 +79,7 @@ class LeaderSearch:
             return
 
         def merit(node: NodeId) -> tuple[object, ...]:
-            """The least is best: whoever was named first, then whoever was not asked for longest."""
+            """Rank the named leader first, then the node that was asked least recently."""
             return node != self.leader, node == self._missed, self._tried.get(node, -NEVER), node
 
         chosen = min(fresh, key=merit)
@@ -87,7 +87,7 @@ class LeaderSearch:
         self.asked, self.deadline = chosen, Instant(now + ANSWER_SECONDS)
 
     def _look_at_agreed(self, leader: NodeId, now: Instant) -> None:
-        """A standby holds no election: by its log one leads still whose host refuses every try at once."""
+        """Ask the leader from the local log, with a pause between failures: a standby may keep naming a dead leader."""
         self.leader, self.deadline = leader, NEVER
         if self.asked == leader:
             return

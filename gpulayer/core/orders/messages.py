@@ -1,7 +1,6 @@
-"""How a node learns what it shall run, and knows that it is current: what leader and nodes say to one another.
+"""Define the protocol by which a node receives its assignments (orders) and learns that they are current.
 
-Messages go over the peer link between a node and the leader; they are wire format (wire/peer/messages.py makes bytes of
-them).
+The messages travel over the peer link to the leader, and are a wire format (wire/peer/messages.py).
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from gpulayer.model.ids import AttemptId, NodeId
 
 
 class OrderStamp(Struct, frozen=True, order=True):
-    """Where an order comes from. A node acts on none that is lower than the highest it has heard."""
+    """The log position of a set of orders. A node ignores any stamp below the highest that it has received."""
 
     generation: int
     term: int
@@ -26,7 +25,7 @@ class OrderStamp(Struct, frozen=True, order=True):
 
     @classmethod
     def of(cls, state: ClusterState) -> OrderStamp:
-        """Of the last entry that is applied in it."""
+        """Return the stamp of the state's last applied entry."""
         return cls(state.generation, state.term, state.index)
 
 
@@ -37,15 +36,15 @@ BEFORE_ALL = OrderStamp(0, 0, 0)
 
 
 class OrdersAsked(Struct, frozen=True, kw_only=True):
-    """After connecting, after a change of leader or term, after a gap, and after a pause of one's own above 1 s."""
+    """Request all orders. Sent after connecting, a change of leader or term, a gap, or a local stall of over 1 s."""
 
     serial: int
-    """Of this asking; the answer carries it."""
+    """The response repeats it."""
     heard: OrderStamp
 
 
 class OrdersHeard(Struct, frozen=True, kw_only=True):
-    """These have been made durable here."""
+    """Acknowledge that the orders up to `stamp` are durable on the node."""
 
     stamp: OrderStamp
 
@@ -58,7 +57,7 @@ class Reported(Struct, frozen=True, kw_only=True):
 
 
 class Returned(Struct, frozen=True, kw_only=True):
-    """The answer to ReturnWanted: every attempt that runs here, or has an end that the log may not know."""
+    """The response to ReturnWanted: every attempt that is running, or whose outcome may not be committed."""
 
     generation: int
     found: tuple[AttemptId, ...]
@@ -68,20 +67,22 @@ class Returned(Struct, frozen=True, kw_only=True):
 
 
 class Orders(Struct, frozen=True, kw_only=True):
-    """The answer to OrdersAsked, from a state that was current when the asking arrived: all of them, in as many parts
-    as it takes. A part is nothing to act on without the others."""
+    """The response to OrdersAsked: all orders, from a state that was current when the request arrived.
+
+    It may be split into parts, and the node must not act until it has all of them.
+    """
 
     serial: int
     stamp: OrderStamp
     orders: tuple[Order, ...]
     registry: tuple[NodeId, ...] = ()
-    """In the first part."""
+    """Set only in the first part."""
     part: int = 0
     parts: int = 1
 
 
 class OrdersDelta(Struct, frozen=True, kw_only=True):
-    """What changed between two indexes. A node that is not at `after` asks for all."""
+    """The changes between two stamps. A node that is not at `after` requests all orders."""
 
     after: OrderStamp
     stamp: OrderStamp
@@ -89,24 +90,24 @@ class OrdersDelta(Struct, frozen=True, kw_only=True):
     gone: tuple[AttemptId, ...] = ()
     admitted: tuple[NodeId, ...] = ()
     removed: tuple[NodeId, ...] = ()
-    """Of the registry: what changed and not the whole, for with n nodes joining that would be sent n² times."""
+    """The registry is also sent as a delta. Sending all of it for each of n joins would cost n² messages."""
 
 
 class OrdersConfirmed(Struct, frozen=True, kw_only=True):
-    """I lead still, and nothing changed for you since `stamp`. Said once a second."""
+    """A heartbeat, sent every second: the sender still leads, and the node's orders are unchanged since `stamp`."""
 
     stamp: OrderStamp
 
 
 class OrdersDenied(Struct, frozen=True, kw_only=True):
-    """I do not lead. `leader`: who does, as far as I know."""
+    """The sender is not the leader. `leader` is the one that it knows of."""
 
     serial: int
     leader: NodeId | None = None
 
 
 class ReportAnswered(Struct, frozen=True, kw_only=True):
-    """`code` empty: it is in the log. Else why not; the node says it again later."""
+    """An empty `code` means that the report is committed. Otherwise, the node repeats it later."""
 
     serial: int
     code: str = ""
@@ -114,20 +115,20 @@ class ReportAnswered(Struct, frozen=True, kw_only=True):
 
 
 class ReturnWanted(Struct, frozen=True, kw_only=True):
-    """You were given up for lost: say what you have (Returned). There are no orders before that is in the log."""
+    """The node was declared lost, and gets no orders until its Returned response is committed."""
 
     generation: int
-    """Of the node."""
+    """The node's generation."""
 
 
 class LeaseWanted(Struct, frozen=True, kw_only=True):
-    """May my replicas with `stop_after` go on? Asked once a second, by a node that has some."""
+    """Request a lease for the replicas with `stop_after`. Sent every second while the node has any."""
 
     serial: int
 
 
 class LeaseGiven(Struct, frozen=True, kw_only=True):
-    """They may, counted from when the LeaseWanted of this serial was sent."""
+    """Grant a lease, counted from when the LeaseWanted with this serial was sent."""
 
     serial: int
 
@@ -137,8 +138,10 @@ LeaderToNode: TypeAlias = Orders | OrdersDelta | OrdersConfirmed | OrdersDenied 
 
 
 class HeardOrders(Struct, frozen=True, kw_only=True):
-    """What a node holds of its orders, and keeps over its restarts. `is_whole` False: its copy was damaged, and only
-    the stamp, below which it must believe nobody, is certain."""
+    """The orders that a node persists across restarts.
+
+    If `is_whole` is false, the stored copy was damaged, and only the stamp is reliable.
+    """
 
     stamp: OrderStamp
     orders: tuple[Order, ...] = ()
@@ -146,34 +149,34 @@ class HeardOrders(Struct, frozen=True, kw_only=True):
     is_whole: bool = True
 
 
-# --- the node's machine: events and effects -------------------------------------------------------------------------
+# --- subscriber events and effects ----------------------------------------------------------------------------------
 
 
 class LeaderReached(Struct, frozen=True, kw_only=True):
-    """A link to the leader stands (again)."""
+    """A link to the leader was established."""
 
     node: NodeId
 
 
 class LeaderUnreached(Struct, frozen=True, kw_only=True):
-    """There is no leader, or no link to it any more."""
+    """There is no leader, or the link to it is down."""
 
 
 class FromLeader(Struct, frozen=True, kw_only=True):
-    """One message of it."""
+    """A message from the leader."""
 
     node: NodeId
     message: Orders | OrdersDelta | OrdersConfirmed | OrdersDenied | ReturnWanted
 
 
 class OrdersPersisted(Struct, frozen=True, kw_only=True):
-    """What Persist asked for is durable."""
+    """A Persist effect has completed."""
 
     stamp: OrderStamp
 
 
 class Paused(Struct, frozen=True, kw_only=True):
-    """This process, or its machine, stood still for so long."""
+    """This process or its machine was stalled."""
 
     seconds: float
 
@@ -182,12 +185,14 @@ FollowerEvent: TypeAlias = LeaderReached | LeaderUnreached | FromLeader | Orders
 
 
 class ToLeader(Struct, frozen=True, kw_only=True):
+    """Send a message to the leader."""
+
     node: NodeId
     message: OrdersAsked | OrdersHeard
 
 
 class Persist(Struct, frozen=True, kw_only=True):
-    """Make the stamp and the orders durable; then say OrdersPersisted."""
+    """Make the stamp and the orders durable, then report OrdersPersisted."""
 
     stamp: OrderStamp
     orders: tuple[Order, ...]
@@ -195,16 +200,18 @@ class Persist(Struct, frozen=True, kw_only=True):
 
 
 class FollowOrders(Struct, frozen=True, kw_only=True):
-    """For the agent (OrdersChanged). `is_current` False: look after what runs by its policy, start and stop nothing."""
+    """Pass orders to the agent (OrdersChanged). Unless `is_current`, it only maintains what is already running."""
 
     orders: tuple[Order, ...]
     is_current: bool
 
 
 class RegistryLearned(Struct, frozen=True, kw_only=True):
+    """The registry's node ids, as received from the leader."""
+
     nodes: frozenset[NodeId]
     stamp: OrderStamp
-    """As of when: a copy of the log may know better, or not yet."""
+    """Its log position. A local log may be newer or older."""
 
 
 FollowerEffect: TypeAlias = ToLeader | Persist | FollowOrders | RegistryLearned

@@ -1,7 +1,7 @@
-"""The leader's side of orders: what each node shall run, told when it changes, and confirmed once a second.
+"""Publish each node's assignments from the leader: a delta on every change, and a confirmation every second. Pure.
 
-Pure. Knows which nodes have asked, and what each was told last; a node that it does not know asks again. Where replicas
-go is core/leader/core.py's business, and what became of them the log's.
+The publisher tracks which nodes have subscribed and what each was last sent. A node that it does not know subscribes
+again.
 """
 
 from __future__ import annotations
@@ -34,41 +34,43 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.units import NEVER, Duration, Instant
 
 CONFIRM_SECONDS = Duration(1.0)
-# With a thousand nodes that have all asked at once, others get their turn between two of these (some milliseconds).
+# A batch takes a few milliseconds, so other tasks can run even if a thousand nodes subscribed at once.
 CONFIRM_BATCH = 64
-# Whoever is due so soon after another is told with it, and from then on always: fewer turns of the leader's loop.
+# Confirmations that are due within this window are sent together, which reduces the leader's wakeups.
 CONFIRM_WITH = Duration(0.25)
-# A frame on a link has room for twice as much: one order has 512 KiB at most for its command and its environment.
+# Half of a link frame, which leaves room for one more order: its command and environment are at most 512 KiB.
 MESSAGE_BYTES = 512 * 1024
 NODE_BYTES = 20
 
 
 class Led(Struct, frozen=True, kw_only=True):
-    """This node leads in that term, and its log is applied up to its election."""
+    """This node leads in `term`, and has applied its log up to the election."""
 
     term: int
 
 
 class LeadershipLost(Struct, frozen=True, kw_only=True):
-    """`leader`: who leads now, if that is known."""
+    """This node no longer leads. `leader` is its successor, if known."""
 
     leader: NodeId | None = None
 
 
 class Asked(Struct, frozen=True, kw_only=True):
-    """A node asks over a link that it has shown its certificate on. The newest state was told before this."""
+    """An authenticated node requests its orders. The latest StateAdvanced must precede this event."""
 
     node: NodeId
     message: OrdersAsked
 
 
 class Heard(Struct, frozen=True, kw_only=True):
+    """A node acknowledges that its orders are durable."""
+
     node: NodeId
     message: OrdersHeard
 
 
 class NodeGone(Struct, frozen=True, kw_only=True):
-    """Its link is down: it asks when it has another."""
+    """A node's link is down. The node subscribes again when it reconnects."""
 
     node: NodeId
 
@@ -77,13 +79,15 @@ BookEvent: TypeAlias = Led | LeadershipLost | StateAdvanced | Asked | Heard | No
 
 
 class ToNode(Struct, frozen=True, kw_only=True):
+    """Send a message to a node."""
+
     node: NodeId
     message: LeaderToNode
 
 
 @dataclass(slots=True)
-class _Line:
-    """What one node was told last. `heard`: what it has said is durable there."""
+class _Subscription:
+    """One node's subscription. `stamp` is what it was last sent, and `heard` is what it acknowledged as durable."""
 
     node: NodeId
     serial: int
@@ -93,24 +97,24 @@ class _Line:
 
 
 class OrderBook:
-    """Events in, messages to nodes out."""
+    """The publisher's state machine: events in, messages to nodes out."""
 
     def __init__(self) -> None:
         self._state: ClusterState | None = None
         self._term: int | None = None
         self._leader: NodeId | None = None
         self._orders: dict[NodeId, dict[AttemptId, Order]] = {}
-        """By node, while leading."""
-        self._lines: dict[NodeId, _Line] = {}
-        self._due: deque[_Line] = deque()
-        """Lines in the order of their confirm_at; some may be gone."""
+        """The orders by node; empty unless this node leads."""
+        self._lines: dict[NodeId, _Subscription] = {}
+        self._due: deque[_Subscription] = deque()
+        """Subscriptions sorted by `confirm_at`. Some may have been closed."""
 
     @property
     def deadline(self) -> Instant:
         return self._due[0].confirm_at if self._due else NEVER
 
     def heard(self, node: NodeId) -> OrderStamp | None:
-        """What that node has made durable, as far as it has said; None where it has not asked."""
+        """Return the stamp that a node has acknowledged as durable, or None if it has not subscribed."""
         line = self._lines.get(node)
         return line.heard if line is not None else None
 
@@ -141,18 +145,18 @@ class OrderBook:
                 assert_never(event)
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
-        assert self._term is not None or not (self._lines or self._orders), "only who leads gives orders"
+        """Assert the invariants that hold between steps."""
+        assert self._term is not None or not (self._lines or self._orders), "a non-leader has subscriptions or orders"
         waiting = {id(line) for line in self._due}
         for node, line in self._lines.items():
             assert line.node == node
             assert id(line) in waiting, f"{node} is never confirmed"
-            assert self._stamp() >= line.stamp, f"{node} was told of a state that is not there yet"
+            assert self._stamp() >= line.stamp, f"{node} was sent a stamp from the future"
         assert all(a.confirm_at <= b.confirm_at for a, b in zip(self._due, list(self._due)[1:], strict=False))
         if self._term is not None and self._state is not None:
-            assert self._orders == all_orders(self._state), "the table follows the state"
+            assert self._orders == all_orders(self._state), "the orders differ from the state"
 
-    # --- asked, confirmed -----------------------------------------------------------------------------------------
+    # --- requests and confirmations -------------------------------------------------------------------------------
 
     def _stamp(self) -> OrderStamp:
         assert self._term is not None
@@ -167,7 +171,7 @@ class OrderBook:
         stamp = self._stamp()
         line = self._lines.get(node)
         if line is None:
-            line = _Line(node, asked.serial, stamp, Instant(now + CONFIRM_SECONDS), asked.heard)
+            line = _Subscription(node, asked.serial, stamp, Instant(now + CONFIRM_SECONDS), asked.heard)
             self._lines[node] = line
             self._due.append(line)
         line.serial, line.stamp, line.heard = asked.serial, stamp, asked.heard
@@ -208,7 +212,7 @@ class OrderBook:
         self._orders = {}
         return denied
 
-    # --- what changed ---------------------------------------------------------------------------------------------
+    # --- deltas ---------------------------------------------------------------------------------------------------
 
     def _advanced(self, state: ClusterState) -> list[ToNode]:
         before = self._state
@@ -223,9 +227,9 @@ class OrderBook:
         changes = order_changes(before, state)
         self._take_over(changes)
         admitted, removed = _registry_changes(before, state)
-        # Who was given up is told nothing of what became of its work, or it would end what it may keep.
+        # A lost node gets no delta, or it would stop replicas that reconciliation may let it keep.
         lost = self._lose(before, state)
-        # Who is in the registry concerns every node, an order only its own.
+        # Registry changes go to every node, and order changes only to the affected one.
         concerned = self._lines.keys() if admitted or removed else changes.keys() & self._lines.keys()
         stamp = self._stamp()
         told: list[ToNode] = lost
@@ -240,7 +244,7 @@ class OrderBook:
                 removed=removed,
             )
             line.stamp = stamp
-            # What does not fit a frame is asked for as a whole, in parts.
+            # For an oversized delta, send only the new stamp. The node sees the gap and requests all orders in parts.
             fits = sum(map(bytes_of, delta.changed)) <= MESSAGE_BYTES
             told.append(ToNode(node=node, message=delta if fits else OrdersConfirmed(stamp=stamp)))
         return told
@@ -269,7 +273,7 @@ class OrderBook:
 
 
 def _parts(orders: Iterable[Order], *, taken: int) -> list[tuple[Order, ...]]:
-    """At least one; the first has room for what is `taken` of it."""
+    """Split orders into at least one part. `taken` bytes of the first part are already used."""
     parts: list[list[Order]] = [[]]
     for order in orders:
         size = bytes_of(order)
@@ -282,8 +286,10 @@ def _parts(orders: Iterable[Order], *, taken: int) -> list[tuple[Order, ...]]:
 
 
 def whose_report(state: ClusterState, report: Reported) -> NodeId | None:
-    """The only node that may say so: the one that the assignment names, or, once it is released, had named. None:
-    nobody, for it is about an attempt that is over, and maybe of a daemon that was given up for dead."""
+    """Return the only node that may send this report: the attempt's current or last assignee.
+
+    Return None for an obsolete attempt, such as one on a node that was declared lost.
+    """
     said = report.report
     job = state.jobs.get(said.job)
     if job is None or not 0 <= said.replica < len(job.replicas):
@@ -296,7 +302,7 @@ def whose_report(state: ClusterState, report: Reported) -> NodeId | None:
 
 
 def _lost_generation(state: ClusterState, node: NodeId) -> int | None:
-    """None: it is not given up."""
+    """Return a lost node's generation, or None if the node is not lost."""
     known = state.nodes.get(node)
     return known.generation if known is not None and known.lost_at_utc is not None else None
 

@@ -1,4 +1,4 @@
-"""What a node's agent has to tell the log, in the log's own words."""
+"""Convert the agent's reports to log commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LogReport: TypeAlias = ReplicaEnded | ReplicaReleased | ReplicaRefused | Replica
 
 
 def report_of(effect: AttemptEffect) -> LogReport | None:
-    """None: it is no report."""
+    """Return the command for an effect, or None if the effect is not a report."""
     job, replica, attempt = effect.attempt.replica.job, effect.attempt.replica.index, effect.attempt.attempt
     match effect.effect:
         case Report(outcome=outcome, released=released):

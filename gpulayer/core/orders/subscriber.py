@@ -1,15 +1,15 @@
-"""A node's side of its orders: asks the leader for them, keeps up with changes, and knows whether they are current.
+"""Subscribe to this node's assignments (orders), apply deltas, and track whether they are current.
 
-Pure. The agent does what the orders say; runtime/storage/order_store.py makes them durable; node/worker/orders.py feeds
-this.
+Pure. node/worker/orders.py drives it, runtime/storage/order_store.py persists the orders, and the agent executes them.
 
-    ask ── Orders with the serial of the asking ──> answered ── OrdersConfirmed, OrdersDelta ──> …
-     ^                                                 │
-     └── a gap, a pause, a new link, OrdersDenied, three seconds of silence
+    ask ── Orders with the request's serial ──> answered ── OrdersConfirmed, OrdersDelta ──> …
+     ^                                             │
+     └── a gap, a stall, a new link, OrdersDenied, three seconds of silence
 
-What holds (P4): nothing is acted on before it is durable, and nothing that comes from below the highest stamp heard is
-taken, also after a restart. While an asking is open only its answer counts: a confirmation that waited in a buffer
-while this node or its link stood still says nothing about now.
+Invariants (P4):
+- Orders are durable before they are acted on.
+- No stamp below the highest one received is accepted, even after a restart.
+- While a request is pending, only its response counts. A confirmation that was buffered during a stall proves nothing.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Duration, Instant
 
-# Three confirmations: one may be lost with a slow moment, and the next be late.
+# Three confirmation intervals, so that one may be lost and the next be late.
 CURRENT_SECONDS = Duration(3.0)
 ASK_AGAIN_SECONDS = Duration(1.0)
-# Below it a pause is the ordinary lateness of a busy host; the confirmations in the buffers are hardly older.
+# Shorter stalls are normal on a busy host, and leave buffered confirmations fresh enough.
 PAUSE_SECONDS_MAX = Duration(1.0)
 HISTORY_MAX = 200
 
@@ -59,24 +59,24 @@ _LONG_AGO = Instant(-NEVER)
 
 
 class Follower:
-    """Events in, effects out. The first Tick, which is due at once, tells what is known from before."""
+    """The subscriber's state machine. Its first Tick is due at once, and emits the stored orders."""
 
     def __init__(self, kept: HeardOrders | None = None) -> None:
-        """`kept`: what the store holds; None where nothing was ever heard."""
+        """`kept` is the stored orders, or None if the node has never received any."""
         self._durable = kept or NOTHING_HEARD
         self._heard = self._durable
-        """The newest; the same object as what is durable once it is."""
+        """The latest orders. Once they are persisted, this is the same object as `_durable`."""
         self._writing: HeardOrders | None = None
         self._leader: NodeId | None = None
         self._serial = 0
         self._ask_at = NEVER
         self._is_answered = False
         self._answer: HeardOrders | None = None
-        """The newest answer, until it is durable: what is older is not current, however lately we heard."""
+        """The latest response, until it is durable. Older orders are not current in the meantime."""
         self._current_until = _LONG_AGO
         self._told: FollowOrders | None = None
         self._parts: list[Orders] = []
-        """Of an answer that is not all here."""
+        """The parts of an incomplete response."""
         self._refused = ""
         self._history: deque[tuple[Instant, str]] = deque(maxlen=HISTORY_MAX)
 
@@ -88,17 +88,18 @@ class Follower:
 
     @property
     def stamp(self) -> OrderStamp:
-        """The highest heard."""
+        """The highest stamp received."""
         return self._heard.stamp
 
     @property
     def is_current(self) -> bool:
-        """As it was told last."""
+        """Whether the orders last passed to the agent were current."""
         return self._told is not None and self._told.is_current
 
     @property
     def refused(self) -> str:
-        """Why the newest answer was not taken; empty when it was. For people: it does not go away by itself."""
+        """Why the latest response was rejected, or an empty string. Shown to users, since it does not resolve
+        itself."""
         return self._refused
 
     def history(self) -> tuple[tuple[Instant, str], ...]:
@@ -109,18 +110,18 @@ class Follower:
         match event:
             case LeaderReached(node=node):
                 self._leader = node
-                self._ask(now, f"the leader {node} is reached")
+                self._ask(now, f"connected to leader {node}")
             case LeaderUnreached():
                 self._leader, self._is_answered, self._ask_at = None, False, NEVER
-                self._note(now, "no leader is reached")
+                self._note(now, "no leader is reachable")
             case FromLeader(node=node, message=message):
-                if node == self._leader:  # else a last word over a link that is gone
+                if node == self._leader:  # otherwise a late message from an old link
                     effects += self._from_leader(message, now)
             case OrdersPersisted(stamp=stamp):
                 effects += self._persisted(stamp)
             case Paused(seconds=seconds):
                 if seconds > PAUSE_SECONDS_MAX:
-                    self._distrust(now, f"stood still for {seconds:.1f} s")
+                    self._distrust(now, f"stalled for {seconds:.1f} s")
             case Tick():
                 pass
             case _:
@@ -128,29 +129,29 @@ class Follower:
         return [*effects, *self._proceed(now)]
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
-        assert self._durable.stamp <= self._heard.stamp, "what is durable was heard"
+        """Assert the invariants that hold between steps."""
+        assert self._durable.stamp <= self._heard.stamp, "the durable stamp is ahead of the received one"
         if self._writing is None:
-            assert self._durable is self._heard, "heard, and not on its way to the disk"
+            assert self._durable is self._heard, "received orders are not being persisted"
         else:
             assert self._durable.stamp <= self._writing.stamp <= self._heard.stamp
         if self._told is not None:
-            assert self._told.orders is self._durable.orders, "what is acted on is durable"
-            assert not self._told.is_current or self._answer is None, "acts on what is older than the answer"
-        assert self._leader is not None or self._ask_at == NEVER, "nobody to ask"
-        assert not (self._is_answered and self._ask_at != NEVER), "answered, and asking"
+            assert self._told.orders is self._durable.orders, "the agent has orders that are not durable"
+            assert not self._told.is_current or self._answer is None, "orders older than the response count as current"
+        assert self._leader is not None or self._ask_at == NEVER, "a request is scheduled without a leader"
+        assert not (self._is_answered and self._ask_at != NEVER), "a request is scheduled after its response"
 
-    # --- asking ---------------------------------------------------------------------------------------------------
+    # --- requests -------------------------------------------------------------------------------------------------
 
     def _ask(self, now: Instant, why: str) -> None:
         self._is_answered = False
         self._serial += 1
         self._parts = []
         self._ask_at = now if self._leader is not None else NEVER
-        self._note(now, f"asks for orders: {why}")
+        self._note(now, f"requesting assignments: {why}")
 
     def _distrust(self, now: Instant, why: str) -> None:
-        """What is held may be old: not current before the answer to a new asking."""
+        """Mark the orders as stale until a new request is answered."""
         self._current_until = _LONG_AGO
         self._ask(now, why)
 
@@ -161,7 +162,7 @@ class Follower:
     def _proceed(self, now: Instant) -> list[FollowerEffect]:
         effects: list[FollowerEffect] = []
         if self._is_answered and self._current_until <= now:
-            self._ask(now, f"nothing was confirmed for {CURRENT_SECONDS:g} s")
+            self._ask(now, f"no confirmation for {CURRENT_SECONDS:g} s")
         if self._ask_at <= now:
             assert self._leader is not None
             self._ask_at = Instant(now + ASK_AGAIN_SECONDS)
@@ -175,10 +176,12 @@ class Follower:
             self._told = FollowOrders(orders=self._durable.orders, is_current=is_current)
             effects.append(self._told)
             if told is not None and told.is_current != is_current:
-                self._note(now, f"orders of {_text(self._durable.stamp)} are {'' if is_current else 'not '}current")
+                self._note(
+                    now, f"assignments at {_text(self._durable.stamp)} are {'' if is_current else 'not '}current"
+                )
         return effects
 
-    # --- answers --------------------------------------------------------------------------------------------------
+    # --- responses ------------------------------------------------------------------------------------------------
 
     def _from_leader(
         self, message: Orders | OrdersDelta | OrdersConfirmed | OrdersDenied | ReturnWanted, now: Instant
@@ -187,30 +190,31 @@ class Follower:
             case Orders():
                 return self._part(message, now) if message.serial == self._serial else []
             case OrdersDelta():
-                # Before the answer it may be one from before the asking; the answer holds all that it could say.
+                # A delta that precedes the response may predate the request, and the response includes it anyway.
                 return self._changed(message, now) if self._is_answered else []
             case OrdersConfirmed(stamp=stamp):
                 if self._is_answered and stamp == self.stamp:
                     self._current_until = Instant(now + CURRENT_SECONDS)
                 elif self._is_answered and stamp > self.stamp:
-                    self._distrust(now, f"{_text(stamp)} is confirmed, {_text(self.stamp)} is what came")
+                    self._distrust(now, f"{_text(stamp)} was confirmed, but only {_text(self.stamp)} was received")
                 return []
             case OrdersDenied(leader=leader):
                 if self._is_answered:
-                    self._distrust(now, "who led does not lead any more")
+                    self._distrust(now, "the leader stepped down")
                 self._ask_at = Instant(now + ASK_AGAIN_SECONDS)
-                self._note(now, f"denied; {leader or 'nobody that it knows'} leads")
+                self._note(now, f"request denied; the leader is {leader or 'unknown'}")
                 return []
             case ReturnWanted(generation=generation):
                 if self._is_answered:
-                    self._distrust(now, f"this node was given up for lost, for the {generation}. time")
+                    self._distrust(now, f"this node was declared lost (generation {generation})")
                 self._ask_at = Instant(now + ASK_AGAIN_SECONDS)
                 return []
             case _:
                 assert_never(message)
 
     def _part(self, part: Orders, now: Instant) -> list[FollowerEffect]:
-        """The answer once its last part is here. Parts come in their order; what does not follow is of a lost one."""
+        """Collect one part of a response. Parts arrive in order, so one that does not fit belongs to a lost
+        response."""
         if part.part == 0:
             self._parts = []
         elif part.part != len(self._parts) or self._parts[0].stamp != part.stamp or self._parts[0].parts != part.parts:
@@ -218,7 +222,7 @@ class Follower:
         self._parts.append(part)
         if len(self._parts) < part.parts:
             if not self._is_answered:
-                self._ask_at = Instant(now + ASK_AGAIN_SECONDS)  # it is on its way
+                self._ask_at = Instant(now + ASK_AGAIN_SECONDS)  # more parts are coming
             return []
         first, orders = self._parts[0], tuple(order for each in self._parts for order in each.orders)
         self._parts = []
@@ -227,26 +231,27 @@ class Follower:
     def _answered(self, answer: Orders, now: Instant) -> list[FollowerEffect]:
         if answer.stamp < self.stamp:
             text = (
-                f"orders of {_text(answer.stamp)} from {self._leader} are not followed: {_text(self.stamp)} was heard"
+                f"ignoring assignments at {_text(answer.stamp)} from {self._leader}: already received "
+                f"{_text(self.stamp)}"
             )
             if text != self._refused:
                 self._note(now, text)
             self._refused = text
-            return []  # asked again, until somebody answers who knows what we know
+            return []  # keep asking until a leader is at least as up to date
         self._refused = ""
         self._is_answered, self._ask_at = True, NEVER
         self._current_until = Instant(now + CURRENT_SECONDS)
         before = self._heard
         self._hear(HeardOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
         self._answer = self._heard if self._heard is not self._durable else None
-        # The same registry is news, too: a node may have come and gone meanwhile.
+        # Report even an unchanged registry, because a node may have joined and left in between.
         return _learned(self._heard) if self._heard is not before else []
 
     def _changed(self, delta: OrdersDelta, now: Instant) -> list[FollowerEffect]:
         if delta.stamp <= self.stamp:
-            return []  # heard already
+            return []  # duplicate
         if delta.after != self.stamp:
-            self._distrust(now, f"{_text(delta.after)} was missed")
+            self._distrust(now, f"missed {_text(delta.after)}")
             return []
         self._current_until = Instant(now + CURRENT_SECONDS)
         orders = {order.assignment.id: order for order in self._heard.orders}
@@ -262,18 +267,18 @@ class Follower:
     def _hear(self, heard: HeardOrders, now: Instant) -> None:
         before = self._heard
         if _same(heard.orders, before.orders):
-            # The same object for equal ones: a new stamp is no news for the agent, and without one, none for the disk.
+            # Reuse the object, so that the agent sees no change. If the stamp is the same too, skip the disk write.
             heard = replace(heard, orders=before.orders)
             if heard == before:
                 return
         self._heard = heard
-        self._note(now, f"heard {_text(heard.stamp)}: {len(heard.orders)} orders")
+        self._note(now, f"received {len(heard.orders)} assignments at {_text(heard.stamp)}")
 
     def _persisted(self, stamp: OrderStamp) -> list[FollowerEffect]:
         if self._writing is None or self._writing.stamp != stamp:
             return []
         self._durable, self._writing = self._writing, None
-        # What was on its way to the disk before the answer came may be durable now, and the answer not yet.
+        # The write that completed may predate the response.
         if self._answer is not None and (self._durable is self._answer or stamp > self._answer.stamp):
             self._answer = None
         if self._leader is None:
@@ -285,7 +290,7 @@ class Follower:
 
 
 def _learned(heard: HeardOrders) -> list[FollowerEffect]:
-    """Who may exist is no order, and is told again if it is forgotten: it does not wait for the disk."""
+    """Report the registry without waiting for the disk. If it is lost, the leader sends it again."""
     return [RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)] if heard.registry else []
 
 

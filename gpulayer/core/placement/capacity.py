@@ -1,7 +1,6 @@
-"""What each node has, and how much of it is free: one account, from the log where it is, else from the nodes' records.
+"""Report each node's total and free capacity, from the replicated state if available, otherwise from node records.
 
-The log knows what is held before a node has said so; a record says what its node has been told, and may be as old as
-the node has been away. Pure.
+The replicated state knows of an assignment before its node does. A record may be as old as the node's outage.
 """
 
 from __future__ import annotations
@@ -21,28 +20,28 @@ _NOTHING = Capabilities(cpus_milli=0, memory_mib=0)
 
 
 class Holder(Struct, frozen=True, kw_only=True):
-    """A replica that holds a part of a node."""
+    """A replica that holds resources on a node."""
 
     job_name: str
     assignment: Assignment
 
 
 class NodeStock(Struct, frozen=True, kw_only=True):
-    """One node: how it is seen, what it has, and who holds what of it."""
+    """One node's liveness, resources and holders."""
 
     seen: NodeSeen
     node: Node
-    """With no capabilities while nobody knows them."""
+    """Its capabilities are empty while they are unknown."""
     free: Free
     holders: tuple[Holder, ...]
     idle_milli: Mapping[str, int]
-    """Per device how much of it a replica could get now: nothing where `is_open` is false."""
+    """The share of each device that a replica could get now; zero unless `is_open`."""
     is_open: bool
-    """Whether its parts can be had now: a suspected node gets nothing new, nor does one that is cordoned or unwell."""
+    """Whether the node accepts new replicas: it is alive, healthy and not cordoned."""
 
     @property
     def is_here(self) -> bool:
-        """Whether it counts as a part of the cluster now."""
+        """Whether the node counts towards the cluster's current capacity."""
         return self.seen.state == "alive"
 
     @property
@@ -67,8 +66,10 @@ class NodeStock(Struct, frozen=True, kw_only=True):
 
 
 def stock_of(table: Table, state: ClusterState | None) -> list[NodeStock]:
-    """Every node that is seen or known, by name. `state`: with the nodes as they are seen now; None where the log is
-    not here, and the records say what is held."""
+    """Return the capacity of every known node, sorted by name.
+
+    `state` must have the nodes' current capabilities. Without it, the node records are used.
+    """
     if state is None:
         found = [make_stock(seen, _node_of_record(seen), _holders_of_record(seen)) for seen in table.nodes.values()]
     else:
@@ -92,7 +93,7 @@ def make_stock(seen: NodeSeen, node: Node, holders: Iterable[Holder]) -> NodeSto
 
 
 def _holders_of_log(state: ClusterState) -> dict[NodeId, list[Holder]]:
-    """An assignment holds its part until it is released, also when its outcome is known already."""
+    """Return the holders by node. An assignment counts until it is released, even if its outcome is known."""
     found: dict[NodeId, list[Holder]] = {}
     for job in state.jobs.values():
         if not job.is_live:
@@ -136,12 +137,12 @@ def _node_of_record(seen: NodeSeen) -> Node:
 
 
 def _not_seen(node: Node) -> NodeSeen:
-    """Let in a moment ago."""
+    """Return a placeholder for a node that was just admitted."""
     return NodeSeen(
         id=node.id,
         name=node.name,
         state="silent",
-        reason="nothing of it has been heard yet",
+        reason="not seen yet",
         age_seconds=0.0,
         facts=None,
     )

@@ -1,7 +1,7 @@
-"""What the cluster is usually asked for: the yardstick by which score.py tells how useful what is left would be.
+"""Sample the cluster's typical demand, which score.py uses to value free capacity.
 
-Taken from the jobs that the log has, ended ones too, so every node that has the log finds the same (P6). Looked at anew
-only now and then: each look means that every node is judged afresh.
+The sample comes from the live and ended jobs in the replicated state, so all nodes compute the same one (P6). It is
+refreshed rarely, because every refresh rescores every node.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from gpulayer.model.cluster import ClusterState
 from gpulayer.model.job import Requirements
 from gpulayer.model.units import MILLI
 
-# Entries of the log between two looks.
-LOOK_EVERY = 1000
-# Four rows of forty jobs each: with more the same nodes are chosen, with fewer chance has a say (decision 0022).
+# Log entries between two refreshes.
+REFRESH_EVERY = 1000
+# A larger sample chooses the same nodes, and a smaller one adds noise (decision 0022).
 ROWS = 4
 ROW_LENGTH = 40
-# Before there is a history, and a small part of it for ever: a kind of job that nobody has sent yet may come tomorrow.
+# A prior for a cluster without history. It always stays in the mix, since a new kind of job may arrive at any time.
 _ASSUMED = Counter({Requirements(gpus_milli=milli): 1 for milli in (250, 500, MILLI, 2 * MILLI, 4 * MILLI, 8 * MILLI)})
-# 2^32 divided by the golden ratio: multiples of it, modulo 2^32, are spread evenly however many are taken.
+# 2^32 divided by the golden ratio. Any number of its multiples, modulo 2^32, are spread evenly.
 _STRIDE = 2654435769
 
 
 def seen_until(state: ClusterState) -> int:
-    """The index of the last look: jobs that were submitted before it count."""
-    return state.index // LOOK_EVERY * LOOK_EVERY
+    """Return the log index of the last refresh. Only jobs submitted before it count."""
+    return state.index // REFRESH_EVERY * REFRESH_EVERY
 
 
-def usual_work(state: ClusterState) -> Counter[Requirements]:
-    """How many replicas asked for what, of those that asked for a GPU."""
+def typical_demand(state: ClusterState) -> Counter[Requirements]:
+    """Count the GPU replicas by their requirements."""
     usual = Counter(_ASSUMED)
     until = seen_until(state)
     for job in state.jobs.values():
@@ -42,7 +42,7 @@ def usual_work(state: ClusterState) -> Counter[Requirements]:
 
 
 def sample(usual: Mapping[Requirements, int]) -> tuple[Requirements, ...]:
-    """ROWS x ROW_LENGTH of them, each as often as it is asked for, in an order without a pattern."""
+    """Return ROWS x ROW_LENGTH requirements, in proportion to demand and in quasi-random order."""
     kinds = sorted(usual, key=_order)
     ends = list(accumulate(usual[kind] for kind in kinds))
     positions = (number * _STRIDE % 2**32 * ends[-1] >> 32 for number in range(1, ROWS * ROW_LENGTH + 1))
@@ -50,5 +50,5 @@ def sample(usual: Mapping[Requirements, int]) -> tuple[Requirements, ...]:
 
 
 def _order(needs: Requirements) -> tuple[int, int, int, str]:
-    """By CPUs first: neighbours are alike then, so that a few drawn evenly stand for all."""
+    """Sort by CPUs first, so that neighbours are similar and an even sample is representative."""
     return needs.cpus_milli, needs.memory_mib, needs.gpus_milli, repr(needs)

@@ -1,7 +1,6 @@
-"""What is free, and whether one replica fits a node: the devices it would get there, or why not.
+"""Compute a node's free resources, and choose the devices for one replica or explain why it does not fit.
 
-Knows capacities and rules, not queues (plan.py) and not processes. All numbers are what the log says: the node's own
-ledger has the last word when it starts something (P3).
+All numbers come from the replicated state. The node's own ledger makes the final check when it starts a replica (P3).
 """
 
 from __future__ import annotations
@@ -46,17 +45,17 @@ from gpulayer.model.versions import accepts
 
 
 class Free(Struct, frozen=True, kw_only=True):
-    """What assignments leave of one node. Below zero where the node shrank under its work."""
+    """A node's unassigned resources. Negative if the node has shrunk below its assignments."""
 
     gpu_milli: Mapping[str, int]
     cpus_milli: int
     memory_mib: int
     disk_mib: int = 0
     replicas: Mapping[JobId, tuple[int, ...]] = {}
-    """Who is there, by job; sorted."""
+    """The sorted replica indexes on the node, by job."""
 
     def without(self, assignment: Assignment) -> Free:
-        """With the assignment's part taken."""
+        """Return what is free after adding the assignment."""
         return self._changed(assignment, -1)
 
     def given_back(self, assignment: Assignment) -> Free:
@@ -65,7 +64,7 @@ class Free(Struct, frozen=True, kw_only=True):
     def _changed(self, assignment: Assignment, sign: int) -> Free:
         gpu_milli = dict(self.gpu_milli)
         for share in assignment.devices:
-            if share.uuid in gpu_milli:  # a device that vanished gives nothing back
+            if share.uuid in gpu_milli:  # the device may have vanished
                 gpu_milli[share.uuid] += sign * share.milli
         job, index = assignment.replica.job, assignment.replica.index
         there = {*self.replicas.get(job, ())} - {index} | ({index} if sign < 0 else set())
@@ -82,7 +81,7 @@ class Free(Struct, frozen=True, kw_only=True):
 
 
 def free_of(state: ClusterState) -> dict[NodeId, Free]:
-    """Per node. An assignment holds its part until it is released, also when its outcome is known already."""
+    """Return each node's free resources. An assignment counts until it is released, even if its outcome is known."""
     held: dict[NodeId, list[Assignment]] = {node: [] for node in state.nodes}
     for job in state.jobs.values():
         if not job.is_live:
@@ -95,7 +94,7 @@ def free_of(state: ClusterState) -> dict[NodeId, Free]:
 
 
 def left_of(node: Node, assignments: Iterable[Assignment] = ()) -> Free:
-    """What these leave of a node."""
+    """Return what the assignments leave free on a node."""
     gpu_milli = {device.uuid: MILLI - device.foreign_milli for device in gpus_of(node)}
     has = node.capabilities
     cpus_milli, memory_mib, disk_mib = has.cpus_milli, has.memory_mib, has.disk_usable_mib
@@ -113,8 +112,10 @@ def left_of(node: Node, assignments: Iterable[Assignment] = ()) -> Free:
 
 
 def idle_milli_of(node: Node, free: Free) -> dict[str, int]:
-    """How much of each device a replica could get: nothing of one that is unhealthy or blocked, or of a MIG
-    instance and its GPU beside one another."""
+    """Return how much of each device a new replica could get.
+
+    That is zero for an unhealthy or blocked device, for a GPU with a MIG instance in use, and for the reverse.
+    """
     devices = node.capabilities.accelerators
     left = {device.uuid: max(0, free.gpu_milli.get(device.uuid, 0)) for device in devices}
     held = {device.uuid for device in devices if left[device.uuid] < MILLI - device.foreign_milli}
@@ -126,15 +127,15 @@ def idle_milli_of(node: Node, free: Free) -> dict[str, int]:
 
 
 class Choice(Struct, frozen=True, kw_only=True):
-    """It fits, with these devices."""
+    """The devices that a replica would get on a node where it fits."""
 
     devices: tuple[DeviceShare, ...]
 
 
 def fit(needs: Requirements, node: Node, free: Free) -> Choice | Refusal:
-    """The best devices of the node for one replica, or the first reason against it.
+    """Return the node's best devices for one replica, or the first refusal.
 
-    Reasons that would hold on the empty node too come first: they are what the user can act on.
+    Permanent refusals come first, because the user can act on them.
     """
     place = _place_refusal(needs, node)
     devices = _gpus(needs, node, free)
@@ -147,7 +148,7 @@ def fit(needs: Requirements, node: Node, free: Free) -> Choice | Refusal:
 
 
 def _place_refusal(needs: Requirements, node: Node) -> Refusal | None:
-    """Labels and volumes."""
+    """Check labels and volumes."""
     there = dict(node.capabilities.labels) if needs.labels else {}
     for key, value in needs.labels:
         if there.get(key) != value:
@@ -183,7 +184,7 @@ def _gpus(needs: Requirements, node: Node, free: Free) -> tuple[DeviceShare, ...
     matching = _matching(needs, node)
     if not isinstance(matching, list):
         return matching
-    # One replica gets devices of one kind only: no program uses two vendors' runtimes at once.
+    # A replica gets devices of one kind, because programs do not mix vendors' runtimes.
     by_kind: dict[str, list[Accelerator]] = {}
     for device in matching:
         by_kind.setdefault(device.kind, []).append(device)
@@ -193,11 +194,11 @@ def _gpus(needs: Requirements, node: Node, free: Free) -> tuple[DeviceShare, ...
         memory = {device.uuid: device.memory_mib for device in matching}
         return min(choices, key=lambda shares: sum(memory[share.uuid] for share in shares))
     refusals = [found for found in results if not isinstance(found, tuple)]
-    return min(refusals, key=is_permanent)  # one that may pass says more than one that cannot
+    return min(refusals, key=is_permanent)  # prefer a temporary refusal
 
 
 class DeviceKind(NamedTuple):
-    """What requirements can ask of a device: alike in this, two are as good as one another."""
+    """The device properties that requirements can select. Devices of the same kind are interchangeable."""
 
     kind: str
     vendor: str
@@ -211,7 +212,7 @@ def kind_of(device: Accelerator) -> DeviceKind:
 
 
 def could_use(needs: Requirements, device: DeviceKind) -> bool:
-    """Whether a replica could run on such a device, if it is free. Drivers are the node's business."""
+    """Return whether a replica could run on a free device of this kind. Driver versions are checked per node."""
     return (
         needs.accelerator in (None, device.kind)
         and (needs.vendor is None or needs.vendor.casefold() == device.vendor.casefold())
@@ -228,12 +229,12 @@ def _is_named(model: str, patterns: Iterable[str]) -> bool:
 
 
 def _has_memory(needs: Requirements, memory_mib: int) -> bool:
-    """A share tests share x total, in integers."""
+    """Return whether the requested share of a device has enough memory, in integer arithmetic."""
     return memory_mib * min(needs.gpus_milli, MILLI) >= needs.gpu_memory_mib * MILLI
 
 
 def _version(what: str, device: Accelerator, drivers: Mapping[str, str]) -> str:
-    """Of what Requirements.versions names; empty where that is not known, or not for such a device."""
+    """Return one of the versions in Requirements.versions, or an empty string if it is unknown or not applicable."""
     match what:
         case "compute-capability":
             return device.compute_capability
@@ -248,7 +249,8 @@ def gpus_of(node: Node) -> list[Accelerator]:
 
 
 def _matching(needs: Requirements, node: Node) -> list[Accelerator] | Refusal:
-    """Devices that could do, free or not, well or not; else the first test that none passes."""
+    """Return the devices that match, whether or not they are free and healthy, or the first test that all of them
+    fail."""
     devices = gpus_of(node)
     if not devices:
         has = node.capabilities
@@ -261,19 +263,19 @@ def _matching(needs: Requirements, node: Node) -> list[Accelerator] | Refusal:
             return WrongAcceleratorKind(node=node.name, needed=needs.accelerator, there=there)
     if needs.vendor is not None:
         vendors = Counter(device.vendor for device in devices)
-        there = tuple(f"{vendor}'s ({number})" for vendor, number in sorted(vendors.items()))
+        there = tuple(f"{vendor} ({number})" for vendor, number in sorted(vendors.items()))
         devices = [device for device in devices if device.vendor.casefold() == needs.vendor.casefold()]
         if not devices:
             return WrongVendor(node=node.name, needed=needs.vendor, there=there)
     if needs.gpu_models:
-        there = counted(device.model for device in devices)
+        there = tuple(sorted(device.model for device in devices))
         devices = [device for device in devices if _is_named(device.model, needs.gpu_models)]
         if not devices:
             return WrongModel(node=node.name, needed=needs.gpu_models, there=there)
     for what, wanted in needs.versions:
         drivers = dict(node.capabilities.drivers)
         versions = {device.uuid: _version(what, device, drivers) for device in devices}
-        # Of a device whose driver does not answer nothing is known, and that passes.
+        # An unresponsive driver reports no version. Let the device match, since that may be temporary.
         found = [
             device
             for device in devices
@@ -305,7 +307,7 @@ def _of_one_kind(
     milli = MILLI if whole else needs.gpus_milli
     healthy = [device for device in devices if not device.unhealthy]
     unblocked = [device for device in healthy if not node.blocked(device)] if node.blocks else healthy
-    # By what is free, so a shared GPU is never given whole and a whole one never shared.
+    # Select by free share, so that a shared GPU is never assigned whole, nor a whole one shared.
     is_divided = any(device.parent for device in node.capabilities.accelerators)
     undivided = [device for device in unblocked if _is_undivided(device, node, free)] if is_divided else unblocked
     with_room = [device for device in undivided if free.gpu_milli.get(device.uuid, 0) >= milli]
@@ -319,9 +321,11 @@ def _of_one_kind(
         if device.foreign and device not in with_room and _without_others(device, free) >= milli
     ]
     others = NotFree(
-        in_use=_told_together((device, f"in use: {device.foreign}") for device in would_be_open),
-        unhealthy=_told_together((device, f"unhealthy: {device.unhealthy}") for device in devices if device.unhealthy),
-        blocked=_told_together((device, text) for device in healthy if (text := node.blocked(device))),
+        in_use=_grouped_by_text((device, f"in use: {device.foreign}") for device in would_be_open),
+        unhealthy=_grouped_by_text(
+            (device, f"unhealthy: {device.unhealthy}") for device in devices if device.unhealthy
+        ),
+        blocked=_grouped_by_text((device, text) for device in healthy if (text := node.blocked(device))),
         held=len(unblocked) - len(with_room) - len(would_be_open),
     )
     if len(healthy) < number <= len(devices):
@@ -352,7 +356,7 @@ def _of_one_kind(
 
 
 def _is_undivided(device: Accelerator, node: Node, free: Free) -> bool:
-    """Nothing is held of what cannot be used beside it (MIG)."""
+    """Return whether no conflicting MIG instance or parent GPU is in use."""
     if not device.parent and not any(each.parent == device.uuid for each in node.capabilities.accelerators):
         return True
     by_uuid = {each.uuid: each for each in node.capabilities.accelerators}
@@ -363,7 +367,7 @@ def _is_undivided(device: Accelerator, node: Node, free: Free) -> bool:
 
 
 def _side_by_side(devices: Sequence[Accelerator]) -> list[Accelerator]:
-    """Those that one replica may have together: of a GPU and its MIG instances not both, the smaller ones first."""
+    """Return devices that can be used together, smallest first: never both a GPU and its MIG instances."""
     chosen: list[Accelerator] = []
     for device in sorted(devices, key=lambda device: (device.memory_mib, device.uuid)):
         if not excluded_by(device.uuid, [*chosen, device]):
@@ -372,16 +376,16 @@ def _side_by_side(devices: Sequence[Accelerator]) -> list[Accelerator]:
 
 
 def _without_others(device: Accelerator, free: Free) -> int:
-    """What would be free of it if gpulayer had it for itself."""
+    """Return the device's free share, ignoring use by unmanaged processes."""
     return free.gpu_milli.get(device.uuid, 0) + device.foreign_milli
 
 
-# Of devices of one kind: the smallest first.
+# Sorts devices of one kind, smallest first.
 _in_order = attrgetter("memory_mib", "model", "vendor", "compute_capability", "uuid")
 
 
 def _smallest(devices: Sequence[Accelerator], number: int) -> list[Accelerator]:
-    """Whole GPUs: of one model if one has enough free, the smallest memory that does, of these the best connected."""
+    """Choose whole GPUs: one model if possible, then the least memory, then the best connected."""
     of_model = Counter((device.memory_mib, device.model) for device in devices)
     enough = sorted(key for key, count in of_model.items() if count >= number)
     ordered = sorted(devices, key=_in_order)
@@ -391,9 +395,10 @@ def _smallest(devices: Sequence[Accelerator], number: int) -> list[Accelerator]:
 
 
 def _connected(devices: Sequence[Accelerator], number: int) -> list[Accelerator]:
-    """Of devices that are alike those with the most NVLinks among them, then on the fewest NUMA nodes, then the first.
+    """Choose identical devices with the most NVLinks between them, then on the fewest NUMA nodes.
 
-    Grown from each of them by the nearest one: not always the best set there is, but found at once."""
+    The search is greedy from each starting device, so it is fast but not always optimal.
+    """
     if number in (1, len(devices)) or not any(d.nvlink_peers or d.numa_node is not None for d in devices):
         return list(devices[:number])
     sets = []
@@ -414,12 +419,12 @@ def _distance(devices: Sequence[Accelerator]) -> tuple[int, int]:
 
 
 def _fullest(devices: Sequence[Accelerator], free: Free) -> Accelerator:
-    """A share: the GPU that is most used already and still has room, so that whole ones stay free."""
+    """Choose the fullest GPU that has room for a share, so that whole GPUs stay free."""
     return min(devices, key=lambda device: (free.gpu_milli[device.uuid], _in_order(device)))
 
 
-def _told_together(told: Iterable[tuple[Accelerator, str]]) -> tuple[str, ...]:
-    """What is the same of several is said once: `GPU 0 (GPU-ecdd1234) unhealthy: hot`, `2 unhealthy: hot`."""
+def _grouped_by_text(told: Iterable[tuple[Accelerator, str]]) -> tuple[str, ...]:
+    """Group devices with the same text: `GPU 0 (GPU-ecdd1234) unhealthy: hot`, or `2 unhealthy: hot`."""
     labels: dict[str, list[str]] = {}
     for device, text in sorted(told, key=lambda each: (each[0].index is None, each[0].index or 0, each[0].uuid)):
         labels.setdefault(text, []).append(device.label)

@@ -1,7 +1,7 @@
-"""What is free, kept from one plan to the next, with nodes that are alike judged once: what makes plans cheap.
+"""Cache free capacity between plans, and group equivalent nodes so that each group is scored once.
 
-Two nodes are alike if no requirement can tell them apart: a replica fits both or neither, and costs the others as much
-on either. follow() takes in what a newer state changed. The answers are those of an index made from that state alone.
+Two nodes are equivalent if no requirement can distinguish them: a replica fits both or neither, with the same score.
+follow() applies the changes in a newer state. The results always equal those of an index built from that state alone.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from itertools import chain, compress, repeat
 from operator import is_not, xor
 from typing import TypeAlias, TypeVar
 
-from gpulayer.core.placement.demand import sample, seen_until, usual_work
+from gpulayer.core.placement.demand import sample, seen_until, typical_demand
 from gpulayer.core.placement.fit import Choice, DeviceKind, Free, fit, gpus_of, idle_milli_of, kind_of, left_of
 from gpulayer.core.placement.refusal import Refusal
-from gpulayer.core.placement.score import Score, Worth, together_milli
+from gpulayer.core.placement.score import CapacityValue, Score, together_milli
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import Requirements
@@ -28,45 +28,45 @@ from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.units import MILLI
 
-# What is remembered of answers and of their order; all of it is dropped when there is more.
+# The caches of verdicts and rankings are cleared when they exceed these sizes.
 ANSWERS_MAX = 1_000_000
 RANKED_MAX = 500_000
 
-Likeness: TypeAlias = tuple[object, ...]
+GroupKey: TypeAlias = tuple[object, ...]
 Answer: TypeAlias = Score | Refusal
 Key = TypeVar("Key")
 Value = TypeVar("Value")
 
 
 @dataclass(slots=True)
-class _Known:
-    """A node with what of it does not change with what is held."""
+class _IndexedNode:
+    """A node, with derived data that does not depend on its assignments."""
 
     node: Node
     host: int
-    """A number for all that requirements and refusals can tell of it beside its devices."""
+    """An interned id for the non-device properties that requirements and refusals can distinguish."""
     devices: tuple[tuple[str, int], ...]
-    """In order of uuid, each with such a number."""
+    """The devices sorted by UUID, each with an interned id for its properties."""
     kinds: frozenset[DeviceKind]
     is_divided: bool
-    """It has MIG instances: which of its devices are free matters then, not only how many."""
-    make: Likeness
-    """The same for nodes that would be alike if they were empty."""
-    likeness: Likeness = ()
+    """The node has MIG instances, so it matters which devices are free, not only how many."""
+    make: GroupKey
+    """Equal for nodes that would be equivalent if they were empty."""
+    group_key: GroupKey = ()
 
 
 @dataclass(slots=True)
-class _Alike:
-    """Nodes that are alike, by name, and what is free on each, as one of them had it (it may have left since)."""
+class _Group:
+    """A group of equivalent nodes, sorted by name. `known` and `free` come from one that may have left the group."""
 
-    known: _Known
+    known: _IndexedNode
     free: Free
     largest_milli: int
     whole_milli: int
     names: list[tuple[str, NodeId]] = field(default_factory=list)
 
     def may_take(self, needs: Requirements) -> bool:
-        """Rules out most of those that are full, far quicker than fit() finds out why."""
+        """Rule out most full nodes, much faster than fit()."""
         milli = needs.gpus_milli
         free = self.free
         if needs.cpus_milli > max(0, free.cpus_milli) or needs.memory_mib > max(0, free.memory_mib):
@@ -78,48 +78,48 @@ class _Alike:
 
 @dataclass(slots=True)
 class _Ranking:
-    """Groups that could take a replica, the best first. Some may have no node any more, some be there twice."""
+    """A heap of the groups that could take a replica. It may contain empty and duplicate groups."""
 
-    heap: list[tuple[Score, int, Likeness]]
+    heap: list[tuple[Score, int, GroupKey]]
     changes_seen: int
 
 
 class Index:
-    """Nodes by what is free of them, and the jobs that wait."""
+    """The nodes grouped by free capacity, and the waiting jobs."""
 
     def __init__(self) -> None:
         self.state = ClusterState()
         self.free: dict[NodeId, Free] = {}
         self.waiting: dict[JobId, Job] = {}
-        """Live jobs with a replica that waits."""
+        """Live jobs that have a waiting replica."""
         self.marked: dict[NodeId, str] = {}
-        """Nodes that take nothing new, and why."""
+        """Nodes that are closed to new replicas, with the reason."""
         self.lost: set[NodeId] = set()
-        """Given up, and not back."""
-        self.makes: dict[Likeness, dict[NodeId, Node]] = {}
-        """Nodes that would be alike if they were empty."""
-        self._nodes: dict[NodeId, _Known] = {}
+        """Nodes that were declared lost and have not returned."""
+        self.makes: dict[GroupKey, dict[NodeId, Node]] = {}
+        """Groups of nodes that would be equivalent if they were empty."""
+        self._nodes: dict[NodeId, _IndexedNode] = {}
         self._held: dict[NodeId, dict[AttemptId, Assignment]] = {}
         self._numbers: dict[object, int] = {}
         self._device_counts: Counter[DeviceKind] = Counter()
-        self._worth = Worth((), {})
+        self._worth = CapacityValue((), {})
         self._usual_until = -1
         self._hidden: set[NodeId] = set()
         self._digests: dict[NodeId, int] = {}
         self._changed_since_digest: set[NodeId] = set()
-        self._groups: dict[Likeness, _Alike] = {}
-        """Of the nodes that are not hidden; each has one at least."""
-        self._answers: dict[Requirements, dict[Likeness, Answer]] = {}
+        self._groups: dict[GroupKey, _Group] = {}
+        """The non-empty groups of visible nodes."""
+        self._answers: dict[Requirements, dict[GroupKey, Answer]] = {}
         self._answers_count = 0
         self._rankings: dict[Requirements, _Ranking] = {}
         self._ranked_count = 0
-        self._changes: list[Likeness] = []
-        """Groups that came to be since the rankings were dropped."""
+        self._changes: list[GroupKey] = []
+        """Groups created since the rankings were cleared."""
 
-    # --- what changed -------------------------------------------------------------------------------------------------
+    # --- updates ------------------------------------------------------------------------------------------------------
 
     def follow(self, state: ClusterState) -> None:
-        """Take in a state: most of the time a few entries newer, and then cheap."""
+        """Update the index to a state. This is cheap if the state is only a few entries newer."""
         before, self.state = self.state, state
         touched = set()
         for old_node, new_node in _changes(before.nodes, state.nodes):
@@ -136,16 +136,16 @@ class Index:
                 is_other_work |= old is None or new is None or old.spec is not new.spec
         if is_other_work:
             self._usual_until = seen_until(state)
-        usual = sample(usual_work(state)) if is_other_work else self._worth.sample
+        usual = sample(typical_demand(state)) if is_other_work else self._worth.sample
         if usual != self._worth.sample or self._device_counts != self._worth.devices:
-            self._worth = Worth(usual, Counter(self._device_counts))
+            self._worth = CapacityValue(usual, Counter(self._device_counts))
             self._answers, self._answers_count = {}, 0
             self._drop_rankings()
         for node_id in touched & self._nodes.keys():
             self.put(node_id, left_of(self._nodes[node_id].node, self._held.get(node_id, {}).values()))
 
     def _follow_job(self, old: Job | None, new: Job | None) -> set[NodeId]:
-        """An assignment holds its part until it is released, also when its outcome is known already."""
+        """Apply a job's change and return the affected nodes. An assignment counts until it is released."""
         touched = set()
         for job in (old, new):
             if job is None or not job.is_live:
@@ -179,7 +179,7 @@ class Index:
             has.undetected,
         )
         kinds = [kind_of(device) for device in devices]
-        # Refusals name the devices that are not well or in use, so these are like no others.
+        # Refusals name unhealthy and foreign-used devices, so each of those is unique.
         alike = [
             (
                 kind,
@@ -194,7 +194,7 @@ class Index:
         number, numbers = self._number_of(host), [self._number_of(what) for what in alike]
         make = (number, *(numbers if is_divided else sorted(numbers)))
         self.makes.setdefault(make, {})[node.id] = node
-        self._nodes[node.id] = _Known(
+        self._nodes[node.id] = _IndexedNode(
             node=node,
             host=number,
             devices=tuple((device.uuid, what) for device, what in zip(devices, numbers, strict=True)),
@@ -226,12 +226,15 @@ class Index:
         return self._numbers.setdefault(value, len(self._numbers))
 
     def digest(self) -> str:
-        """Of what is free, who is where, and who waits: the same on every node that has applied the same entries."""
+        """Return a digest of capacity, placements and the queue, equal on all nodes that applied the same entries.
+
+        It must not cover message texts, whose wording depends on the version that applied an entry.
+        """
         for node_id in self._changed_since_digest:
             free = self.free[node_id]
             gpus, replicas = sorted(free.gpu_milli.items()), sorted(free.replicas.items())
             self._digests[node_id] = _digest(
-                node_id, free.cpus_milli, free.memory_mib, free.disk_mib, gpus, replicas, self.marked.get(node_id)
+                node_id, free.cpus_milli, free.memory_mib, free.disk_mib, gpus, replicas, node_id in self.marked
             )
         self._changed_since_digest = set()
         waiting = [(job.id, job.revision, job.waiting_replicas()) for _, job in sorted(self.waiting.items())]
@@ -240,7 +243,7 @@ class Index:
     # --- groups -------------------------------------------------------------------------------------------------------
 
     def put(self, node_id: NodeId, free: Free) -> None:
-        """So much is free on it now."""
+        """Set a node's free resources."""
         self._take_out(node_id)
         known = self._nodes[node_id]
         self.free[node_id] = free
@@ -249,11 +252,11 @@ class Index:
         if not known.is_divided:
             held.sort()
         replicas = sum(map(len, free.replicas.values()))
-        known.likeness = (known.host, free.cpus_milli, free.memory_mib, free.disk_mib, replicas, *held)
+        known.group_key = (known.host, free.cpus_milli, free.memory_mib, free.disk_mib, replicas, *held)
         self._put_in(node_id)
 
     def hide(self, node_id: NodeId) -> bool:
-        """Keep it from being found by best(). Whether it could be found before."""
+        """Hide a node from best(). Return whether it was visible."""
         if node_id in self._hidden:
             return False
         self._take_out(node_id)
@@ -266,51 +269,51 @@ class Index:
 
     def _take_out(self, node_id: NodeId) -> None:
         known = self._nodes.get(node_id)
-        if known is None or not known.likeness or node_id in self._hidden:
+        if known is None or not known.group_key or node_id in self._hidden:
             return
-        group = self._groups[known.likeness]
+        group = self._groups[known.group_key]
         del group.names[bisect_left(group.names, (known.node.name, node_id))]
         if not group.names:
-            del self._groups[known.likeness]
+            del self._groups[known.group_key]
 
     def _put_in(self, node_id: NodeId) -> None:
         known = self._nodes.get(node_id)
         if known is None or node_id in self._hidden:
             return
-        group = self._groups.get(known.likeness)
+        group = self._groups.get(known.group_key)
         if group is None:
-            group = self._groups[known.likeness] = _alike(known, self.free[node_id])
-            self._changes.append(known.likeness)
+            group = self._groups[known.group_key] = _new_group(known, self.free[node_id])
+            self._changes.append(known.group_key)
         insort(group.names, (known.node.name, node_id))
 
     def groups(self, needs: Requirements) -> Iterator[tuple[Answer, tuple[str, NodeId]]]:
-        """What each group of nodes that can be found answers, and its first node by name."""
+        """Yield each visible group's verdict, with its first node by name."""
         answers = self._answers.setdefault(needs, {})
-        for likeness, group in self._groups.items():
-            found = answers.get(likeness)
-            yield found or self._judge(needs, likeness, group, answers), group.names[0]
+        for group_key, group in self._groups.items():
+            found = answers.get(group_key)
+            yield found or self._evaluate(needs, group_key, group, answers), group.names[0]
 
-    # --- answers ------------------------------------------------------------------------------------------------------
+    # --- verdicts -----------------------------------------------------------------------------------------------------
 
     def answer(self, needs: Requirements, node_id: NodeId) -> Answer:
-        """What a node says, hidden or not. A refusal may name another one that is alike."""
+        """Return a node's verdict, even if it is hidden. A refusal may name an equivalent node."""
         known = self._nodes[node_id]
         answers = self._answers.setdefault(needs, {})
-        return answers.get(known.likeness) or self._judge(
-            needs, known.likeness, _alike(known, self.free[node_id]), answers
+        return answers.get(known.group_key) or self._evaluate(
+            needs, known.group_key, _new_group(known, self.free[node_id]), answers
         )
 
     def offer(self, needs: Requirements, node_id: NodeId) -> Score | None:
-        """The same where only a place is of interest."""
-        if not _alike(self._nodes[node_id], self.free[node_id]).may_take(needs):
+        """Return a node's score, or None if the replica does not fit."""
+        if not _new_group(self._nodes[node_id], self.free[node_id]).may_take(needs):
             return None
         found = self.answer(needs, node_id)
         return found if isinstance(found, Score) else None
 
     def best(self, needs: Requirements, number: int) -> list[tuple[Score, NodeId]]:
-        """So many places of those that can be found, the best first."""
+        """Return up to `number` visible nodes that fit, best first."""
         heap = self._ranked(needs)
-        taken: dict[Likeness, tuple[Score, int, Likeness]] = {}
+        taken: dict[GroupKey, tuple[Score, int, GroupKey]] = {}
         found: list[tuple[Score, NodeId]] = []
         while heap and len(found) < number:
             score, left, named = heap[0][0], number - len(found), list[tuple[str, NodeId]]()
@@ -325,7 +328,7 @@ class Index:
             heappush(heap, entry)
         return found
 
-    def _ranked(self, needs: Requirements) -> list[tuple[Score, int, Likeness]]:
+    def _ranked(self, needs: Requirements) -> list[tuple[Score, int, GroupKey]]:
         ranking = self._rankings.get(needs)
         if ranking is None or self._ranked_count > RANKED_MAX:
             if self._ranked_count > RANKED_MAX:
@@ -336,21 +339,21 @@ class Index:
             new = self._changes[ranking.changes_seen :]
             ranking.changes_seen = len(self._changes)
         answers = self._answers.setdefault(needs, {})
-        for number, likeness in enumerate(new, ranking.changes_seen):
-            group = self._groups.get(likeness)
+        for number, group_key in enumerate(new, ranking.changes_seen):
+            group = self._groups.get(group_key)
             if group is None or not group.may_take(needs):
                 continue
-            found = answers.get(likeness) or self._judge(needs, likeness, group, answers)
+            found = answers.get(group_key) or self._evaluate(needs, group_key, group, answers)
             if isinstance(found, Score):
-                heappush(ranking.heap, (found, number, likeness))
+                heappush(ranking.heap, (found, number, group_key))
         self._ranked_count += len(new)
         return ranking.heap
 
     def _drop_rankings(self) -> None:
         self._rankings, self._changes, self._ranked_count = {}, [], 0
 
-    def _score(self, needs: Requirements, devices: Sequence[DeviceShare], known: _Known, free: Free) -> Score:
-        """Without `own_replicas`, which is the job's, not the node's."""
+    def _score(self, needs: Requirements, devices: Sequence[DeviceShare], known: _IndexedNode, free: Free) -> Score:
+        """Return the score without `own_replicas`, which depends on the job."""
         taken = {share.uuid: share.milli for share in devices}
         before = idle_milli_of(known.node, free)
         after = [milli - taken.get(uuid, 0) for uuid, milli in before.items()]
@@ -375,10 +378,12 @@ class Index:
             sought_milli=sought,
         )
 
-    def _judge(self, needs: Requirements, likeness: Likeness, group: _Alike, answers: dict[Likeness, Answer]) -> Answer:
+    def _evaluate(
+        self, needs: Requirements, group_key: GroupKey, group: _Group, answers: dict[GroupKey, Answer]
+    ) -> Answer:
         found = fit(needs, group.known.node, group.free)
         answer = self._score(needs, found.devices, group.known, group.free) if isinstance(found, Choice) else found
-        answers[likeness] = answer
+        answers[group_key] = answer
         self._answers_count += 1
         if self._answers_count > ANSWERS_MAX:
             self._answers, self._answers_count = {}, 0
@@ -386,21 +391,22 @@ class Index:
 
 
 def _digest(*values: object) -> int:
-    """Of what has one way only to be written."""
+    """Hash values that have a canonical repr."""
     return int.from_bytes(blake2b(repr(values).encode(), digest_size=8).digest(), "big")
 
 
-def _alike(known: _Known, free: Free) -> _Alike:
+def _new_group(known: _IndexedNode, free: Free) -> _Group:
     there = free.gpu_milli.values()
-    return _Alike(known, free, max(there, default=0), sum(milli == MILLI for milli in there) * MILLI)
+    return _Group(known, free, max(there, default=0), sum(milli == MILLI for milli in there) * MILLI)
 
 
 def _changes(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> list[tuple[Value | None, Value | None]]:
-    """What is not the same value any more, as it was and as it is; None where it was not or is not there."""
+    """Return (old, new) for each value whose identity changed, with None for a missing side."""
     if before is after:
         return []
     get = before.get
-    # apply keeps their order, so most stand beside themselves; this is all that a plan costs where little has changed.
+    # apply() preserves order, so most values match by position. This scan is the only cost of a plan when little
+    # changed.
     moved = compress(after.items(), map(is_not, after.values(), chain(before.values(), repeat(None))))
     found: list[tuple[Value | None, Value | None]] = [
         (old, value) for key, value in moved if (old := get(key)) is not value

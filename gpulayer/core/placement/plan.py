@@ -1,13 +1,12 @@
-"""Which waiting replica goes where now, and for the others why not. Knows capacities and rules, not processes.
+"""Assign waiting replicas to nodes, and record why the others cannot be placed.
 
-plan() is a pure function of the state and the facts given with it; two leaders with the same state make the same plan,
-so a plan proposed twice after an election does no harm. It runs when something changed, not by a timer
+A plan is a pure function of the state and the given node restrictions. Two leaders with the same state make the same
+plan, so proposing it twice after an election is harmless. Planning runs on changes, not on a timer
 (core/leader/core.py).
 
-The queue is by priority, then by time of submission. A job that does not fit lets those behind it pass, within two
-bounds. On one node, the one nearest to having room for it, what it lacks there (GPUs, CPUs, memory or disk) is kept
-from jobs of a lower priority at once, and from those of its own after PASSED_OVER_MAX of them have passed. What it does
-not lack, and all other nodes, are for everybody.
+The queue is ordered by priority, then by submission. Later jobs may backfill around a job that does not fit, except on
+one reserved node: the one closest to having room for it. There, the resource that it lacks (GPUs, CPUs, memory or disk)
+is withheld from lower priorities at once, and from its own priority after PASSED_OVER_MAX replicas have overtaken it.
 """
 
 from __future__ import annotations
@@ -48,23 +47,23 @@ from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, DeviceShare, Reason
 from gpulayer.model.units import MILLI
 
-# Each placement is an event with a place in its entry (1,000 at most) and the whole is one entry of the log (1 MiB).
+# A plan is one log entry, which is limited to 1 MiB and 1,000 events (one per placement).
 PLACEMENTS_MAX = TOGETHER_MAX
-# Replicas of later jobs of the same priority that may start while one waits. Enough for short work to fill the gaps,
-# few enough that a job for a whole node gets one while who submitted it still cares.
+# How many replicas of later jobs with the same priority may overtake a waiting job. Enough to backfill short work, and
+# few enough that a whole-node job does not starve.
 PASSED_OVER_MAX = 20
-# Places that a replica could have had as well: so many are written down with the one that it got.
+# How many runner-up nodes are recorded with each placement.
 NEXT_BEST = 5
-# Another number for each change that lets one state give another plan: nodes of two versions may work together.
-RULES = 4
-# Jobs that have a node kept for them at once: the first ones in the queue. More would idle what others could use now.
+# The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
+RULES = 5
+# Only the first jobs in the queue get a reserved node. More reservations would idle usable capacity.
 HOLDS_MAX = 16
 
 ReplicaKey: TypeAlias = tuple[JobId, int]
 
 
 class Placed(Struct, frozen=True, kw_only=True):
-    """One choice, with what decided it. What the log records of it is cluster.commands.Placement."""
+    """One placement with its score. The log records it as cluster.commands.Placement."""
 
     job: JobId
     revision: int
@@ -74,28 +73,30 @@ class Placed(Struct, frozen=True, kw_only=True):
     devices: tuple[DeviceShare, ...]
     score: Score
     next_best: tuple[tuple[NodeId, int], ...]
-    """Other places, the best first, with what others would have lost there."""
+    """The runner-up nodes, best first, each with its `loss_milli`."""
 
 
 class Plan(Struct, frozen=True, kw_only=True):
+    """The result of one planning pass over the state at index `based_on`."""
+
     based_on: int
     placements: tuple[Placed, ...]
     refusals: Mapping[ReplicaKey, tuple[Refusal, ...]]
-    """For every waiting replica that was not placed: one per node, by the node's name."""
+    """For each replica that was not placed, one refusal per node, sorted by node name."""
     together: tuple[JobId, ...] = ()
-    """Of these all placements hold, or none."""
+    """Jobs whose placements must commit all or nothing."""
     is_complete: bool = True
-    """False: PLACEMENTS_MAX was reached, and what comes behind it in the queue has neither place nor refusal yet."""
+    """False if PLACEMENTS_MAX was reached, so that the rest of the queue was not considered."""
 
 
 def plan(state: ClusterState, placeable: Mapping[NodeId, str]) -> Plan:
-    """`placeable` says why nothing may be placed on a node now; a node with an empty text, or none, is open."""
+    """Return a plan. `placeable` maps closed nodes to the reason; nodes that are absent or have an empty text are
+    open."""
     return Planner().plan(state, placeable)
 
 
 class Planner:
-    """Makes one plan after another, and explains them. What it keeps between them only saves time: another one, new or
-    not, says the same."""
+    """Makes and explains plans. Its state is only a cache: a new Planner gives the same results."""
 
     def __init__(self) -> None:
         self.index = Index()
@@ -108,8 +109,10 @@ class Planner:
         why_of: Collection[JobId] | None = None,
         placements_max: int = PLACEMENTS_MAX,
     ) -> Plan:
-        """`why_of`: the jobs whose refusals are wanted, which take longer than the plan; None: all. With a lower
-        `placements_max` it is the beginning of the same plan."""
+        """Return a plan. A lower `placements_max` yields a prefix of the same plan.
+
+        Refusals cost more than the plan itself, so `why_of` can limit them to some jobs (None: all).
+        """
         self.index.follow(state)
         with _Draft(self.index, placeable, why_of, placements_max) as draft:
             queue = self.queue()
@@ -129,28 +132,29 @@ class Planner:
         )
 
     def queue(self) -> list[Job]:
-        """Live jobs with a replica that waits, the first to be served first."""
+        """Return the live jobs that have a waiting replica, in queue order."""
         return sorted(self.index.waiting.values(), key=lambda job: (-job.spec.priority, job.submitted_at_index, job.id))
 
     def waiting_reasons(self, state: ClusterState, placeable: Mapping[NodeId, str]) -> dict[ReplicaKey, Reason]:
-        """Why each waiting replica waits, as people read it."""
+        """Return the user-facing reason of each waiting replica."""
         made = self.plan(state, placeable)
         known: dict[int, Reason] = {}
         reasons: dict[ReplicaKey, Reason] = {}
         for key, refusals in made.refusals.items():
-            # Equal refusals of a long queue are one and the same tuple, which `made` keeps alive.
+            # Equal refusals share one tuple, which `made` keeps alive.
             if id(refusals) not in known:
                 known[id(refusals)] = waiting_reason(refusals)
             reasons[key] = known[id(refusals)]
         for placed in made.placements:
-            text = f"is about to be placed on {state.nodes[placed.node].name}"
+            text = f"about to be placed on {state.nodes[placed.node].name}"
             reasons[placed.job, placed.replica] = Reason(code="queued", text=text)
         return reasons
 
     def obstacle(self, state: ClusterState, spec: JobSpec) -> Reason | None:
-        """What will keep a replica of a new job waiting until a person does something, however empty the nodes get;
-        None where time alone may help. Whoever submits waits for it: of nodes that are alike one is asked, and of what
-        has changed since the last look only the nodes matter."""
+        """Return why a new job could not be placed even on an empty cluster, or None if it could.
+
+        Submission waits for this, so it checks one node of each kind and updates only the nodes in the index.
+        """
         self.index.follow(replace(self.index.state, nodes=state.nodes))
         refused: list[tuple[Refusal, Iterable[Node]]] = []
         able = 0
@@ -167,15 +171,17 @@ class Planner:
             on = "1 node" if able == 1 else f"{able} nodes"
             return Reason(
                 code="no_capacity",
-                text=f"{spec.replicas} replicas need as many nodes (spread=node), and {on} can run one",
-                hint="add a node, or submit with --spread any so that replicas may share one",
+                text=(
+                    f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but only {on} can run this job"
+                ),
+                hint="add a node, or use --spread any to let replicas share a node",
             )
         return None
 
     def fits_instead(
         self, state: ClusterState, job: Job, replicas: Collection[int], placeable: Mapping[NodeId, str]
     ) -> bool:
-        """Whether new copies of these replicas would all find a place, had the ones that they have ended."""
+        """Return whether new instances of these replicas would all fit if their current ones were stopped."""
         freed = tuple(
             replace(replica, assignment=None if replica.index in replicas else replica.assignment, others=())
             for replica in job.replicas
@@ -188,7 +194,7 @@ class Planner:
         return {placed.replica for placed in draft.placements}.issuperset(replicas)
 
     def fits_beside(self, state: ClusterState, job: Job, replica: int) -> bool:
-        """Whether the new copy that this replica waits for would find a place, were all nodes there and well."""
+        """Return whether the replica's new instance would fit beside the old one if every node were available."""
         self.index.follow(state)
         with _Draft(self.index, {}, why_of=()) as draft:
             draft.add(job, is_last=True)
@@ -202,10 +208,10 @@ class Planner:
             return bool(draft.best_except(job, own_replicas(job, state), excluded))
 
     def explain(self, state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> tuple[ReplicaExplained, ...]:
-        """Per replica that has not ended: why it is where it is, or why it waits. For the waiting ones a plan is made,
-        so that who comes before them in the queue counts.
+        """Explain the placement of each replica that has not ended.
 
-        Works for a job that is not in the state too, as if it had just been submitted (`submit --dry-run`).
+        Waiting replicas are explained by making a plan, so that earlier jobs in the queue count. A job that is not in
+        the state is treated as just submitted (`submit --dry-run`).
         """
         if job.id not in state.jobs:
             state = replace(state, jobs={**state.jobs, job.id: job})
@@ -235,7 +241,8 @@ class Planner:
     def said_to(
         self, job: JobId, state: ClusterState, placeable: Mapping[NodeId, str], *, placed_before: int
     ) -> tuple[Verdict, ...]:
-        """What each node said when a plan of this state came to its placement number `placed_before`, of this job."""
+        """Replay the plan for `state` up to placement number `placed_before`, and return each node's verdict on
+        `job`."""
         self.index.follow(state)
         with _Draft(self.index, placeable, why_of=()) as draft:
             queue = self.queue()
@@ -248,13 +255,13 @@ class Planner:
         return ()
 
 
-class _Hold(Struct, frozen=True, kw_only=True):
-    """What is kept on one node for a job at the head of the queue."""
+class _Reservation(Struct, frozen=True, kw_only=True):
+    """A reservation of one resource on one node for a job at the head of the queue."""
 
     job: str
     priority: int
     is_firm: bool
-    """Passed over too often: kept from its own priority too."""
+    """The job was overtaken too often, so the reservation also applies to its own priority."""
     lacks: str
 
     def keeps_from(self, job: Job) -> bool:
@@ -262,8 +269,10 @@ class _Hold(Struct, frozen=True, kw_only=True):
 
 
 class _Draft:
-    """A plan in the making, on an index that is put back as it was at the end. Nodes that not everybody can have are
-    hidden there: closed ones, those kept for a job, and while a job is served those that it is on."""
+    """A plan under construction. It modifies the index and restores it on exit.
+
+    Closed nodes, reserved nodes and the nodes of the job being placed are hidden in the index.
+    """
 
     def __init__(
         self,
@@ -276,22 +285,22 @@ class _Draft:
         self.refusals: dict[ReplicaKey, tuple[Refusal, ...]] = {}
         self.together: list[JobId] = []
         self._taken: list[tuple[NodeId, Free]] = []
-        """For each placement its node, and what was free there before."""
+        """For each placement, its node and what was free there before."""
         self._index = index
         self._why_of = why_of
         self._placements_max = placements_max
         self._closed = {
-            **dict.fromkeys(index.lost, "it was given up for lost, and is not back"),
+            **dict.fromkeys(index.lost, "declared lost"),
             **{node: why for node, why in placeable.items() if why},
             **index.marked,
         }
-        self._held: dict[NodeId, _Hold] = {}
+        self._held: dict[NodeId, _Reservation] = {}
         self._free_before: dict[NodeId, Free] = {}
-        self._passed: _PassedOver | None = None
-        # Refused to a job that has nothing placed: holds for all later ones, since a plan only takes. What they are
-        # told has the numbers of their place in the queue, and is the same until something is placed or kept.
+        self._passed: _Overtakes | None = None
+        # A plan only consumes capacity, so requirements that were refused to an unplaced job stay refused. The cached
+        # refusals are valid until the next placement or reservation.
         self._refused: set[Requirements] = set()
-        self._told: dict[Requirements, tuple[Refusal, ...]] = {}
+        self._refusal_cache: dict[Requirements, tuple[Refusal, ...]] = {}
 
     @cached_property
     def _by_name(self) -> list[Node]:
@@ -309,8 +318,11 @@ class _Draft:
             self._index.put(node, free)
 
     def add(self, job: Job, *, is_last: bool) -> None:
-        """Place what can be placed of it, and keep a node for the rest if somebody comes after it. Of replicas that
-        start together that is all or nothing; those that move run already, and go first, each by itself."""
+        """Place as many of the job's replicas as fit, and reserve a node for the rest unless the job is last in the
+        queue.
+
+        Replicas that start together are placed all or nothing. Replicas that are moving go first, individually.
+        """
         own = own_replicas(job, self._index.state)
         hidden = [node for node in own if self._index.hide(node)]
         waiting = job.waiting_replicas()
@@ -342,7 +354,7 @@ class _Draft:
                 placed -= given_back
                 own = own_replicas(job, self._index.state)
                 own.update(moving.node for moving in self.placements[len(self.placements) - placed :])
-            # Replicas of a job are alike: what refuses one refuses those after it.
+            # A job's replicas are identical, so the remaining ones get the same refusals.
             if self._why_of is None or job.id in self._why_of:
                 refusals = self._refusals(job, own, given_back)
                 self.refusals.update({(job.id, replica): refusals for replica in waiting[placed:]})
@@ -357,13 +369,13 @@ class _Draft:
         self._placements_max = placements_max
 
     def verdicts(self, job: Job) -> dict[NodeId, Score | Refusal]:
-        """Per node, in order of name. What this draft has placed counts."""
+        """Return each node's verdict, sorted by name and including this draft's placements."""
         there = {node: free.replicas.get(job.id, ()) for node, free in self._index.free.items()}
         own = Counter({node: len(indexes) for node, indexes in there.items() if indexes})
         return {node.id: self._verdict(job, node, own) for node in self._by_name}
 
     def verdict_without(self, job: Job, assignment: Assignment) -> Score | Refusal:
-        """Of the node of this assignment, as if it had given back its part."""
+        """Return the verdict of the assignment's node, as if the assignment were released."""
         node = self._index.state.nodes[assignment.node]
         free = self._index.free[node.id]
         self._index.put(node.id, free.given_back(assignment))
@@ -375,7 +387,7 @@ class _Draft:
             self._index.put(node.id, free)
 
     def _best(self, job: Job, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
-        """Where none of it is yet: the best place, and some that are next to it."""
+        """Return the best node and the runners-up among the nodes that have no replica of the job."""
         needs = job.spec.requirements
         found = self._index.best(needs, 1 + NEXT_BEST)
         kept = [
@@ -396,7 +408,7 @@ class _Draft:
         return sorted(places, key=lambda place: place[0])[: 1 + NEXT_BEST]
 
     def _place_beside(self, job: Job, waiting: list[int], own: Mapping[NodeId, int]) -> int:
-        """Replicas that find no node without others of their job, where that is allowed. How many found a place."""
+        """Place replicas on nodes that already have one of the same job (spread=any). Return how many were placed."""
         needs = job.spec.requirements
         places: list[tuple[Score, str, NodeId, int]] = []
 
@@ -413,7 +425,7 @@ class _Draft:
             if not places:
                 return number
             score, _, node, there = heappop(places)
-            # The next ones of a heap are among its first 2^NEXT_BEST.
+            # A heap's NEXT_BEST smallest items are among its first 2^NEXT_BEST.
             others = [(place[0], place[2]) for place in nsmallest(NEXT_BEST, places[: 2**NEXT_BEST])]
             self._take(job, replica, score, node, others)
             offer(node, there + 1)
@@ -423,7 +435,7 @@ class _Draft:
         needs = job.spec.requirements
         free = self._index.free[node]
         found = fit(needs, self._index.state.nodes[node], free)
-        assert isinstance(found, Choice), f"{node} takes {job.id} in the index and not itself"
+        assert isinstance(found, Choice), f"the index says that {job.id} fits {node}, but it does not"
         placed = Placed(
             job=job.id,
             revision=job.revision,
@@ -452,19 +464,19 @@ class _Draft:
                 )
             ),
         )
-        self._told = {}
+        self._refusal_cache = {}
 
     def _give_back(self, number: int) -> None:
-        """The last so many placements are none."""
+        """Undo the last `number` placements."""
         for _ in range(number):
             self.placements.pop()
             self._index.put(*self._taken.pop())
-        self._told = {}
+        self._refusal_cache = {}
 
     def _refusals(self, job: Job, own: Mapping[NodeId, int], given_back: int) -> tuple[Refusal, ...]:
-        """`given_back`: so many had a place, which is none without the others."""
+        """Return each node's refusal. `given_back` counts placements that were undone because the rest did not fit."""
         needs = job.spec.requirements
-        known = self._told.get(needs) if not own and not given_back else None
+        known = self._refusal_cache.get(needs) if not own and not given_back else None
         if known is None:
             verdicts = [(node, self._verdict(job, node, own)) for node in self._by_name]
             needed = len(_starting_together(job))
@@ -474,12 +486,12 @@ class _Draft:
                 if given_back or not isinstance(found, Score)
             )
             if not own and not given_back:
-                self._told[needs] = known
+                self._refusal_cache[needs] = known
         return known
 
     def _verdict(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
         if node.id in self._closed:
-            # What it could not take when it is open either is said first, as `obstacle` does.
+            # Report a permanent refusal first, as `obstacle` does.
             never = self._index.answer(job.spec.requirements, node.id)
             if not isinstance(never, Score) and is_permanent(never):
                 return replace(never, node=node.name)
@@ -497,15 +509,17 @@ class _Draft:
         return replace(found, node=node.name)
 
     def _hold_for(self, job: Job) -> None:
-        """Keep one node for a job that has to wait: of those where it could run if they were empty, the one that is
-        nearest to having room. It only gets emptier, so the choice settles. A firm hold takes the place of one that
-        is not, since the job behind that has not waited as long."""
+        """Reserve the node that is closest to having room for a waiting job, among those where it could ever run.
+
+        A reserved node only gets emptier, so the choice is stable. A firm reservation displaces a loose one, whose job
+        has not waited as long.
+        """
         loose = [node for node, hold in self._held.items() if not hold.is_firm]
         is_full = len(self._held) >= HOLDS_MAX
         if is_full and not loose:
             return
         if self._passed is None:
-            self._passed = _PassedOver(self._index.state)
+            self._passed = _Overtakes(self._index.state)
         is_firm = self._passed.too_often(job)
         if is_full and not is_firm:
             return
@@ -521,8 +535,8 @@ class _Draft:
         for _, (_, node), lacks in sorted(lacking):
             if self._fits_empty(needs, self._index.state.nodes[node]):
                 self._index.hide(node)
-                self._held[node] = _Hold(job=job.name, priority=job.spec.priority, is_firm=is_firm, lacks=lacks)
-                self._told = {}
+                self._held[node] = _Reservation(job=job.name, priority=job.spec.priority, is_firm=is_firm, lacks=lacks)
+                self._refusal_cache = {}
                 return
 
     def _named(self, node: NodeId) -> tuple[str, NodeId]:
@@ -533,26 +547,26 @@ class _Draft:
 
 
 def _starting_together(job: Job) -> frozenset[int]:
-    """Those that wait for a place, of a service whose replicas start together."""
+    """Return the unplaced replicas of a service whose replicas start together."""
     if not job.starts_together:
         return frozenset()
     return frozenset(index for index in job.waiting_replicas() if job.replicas[index].assignment is None)
 
 
 def own_replicas(job: Job, state: ClusterState) -> Counter[NodeId]:
-    """How many of the job are on each node, and stay there."""
+    """Count the job's instances on each node, except those that are leaving."""
     copies = [copy for replica in job.replicas for copy in replica.copies]
     return Counter(copy.node for copy in copies if copy.node in state.nodes and not copy.leaving)
 
 
 def _ends_on(node: NodeId, replica: Replica) -> bool:
-    """Whether all that the log has of it there is told to stop."""
+    """Return whether all of the replica's instances on the node are stopping."""
     there = [copy for copy in replica.copies if copy.node == node]
     return bool(there) and all(copy.withdrawn is not None or replica.outcome is not None for copy in there)
 
 
 def _lacks(refusal: Refusal) -> str:
-    """What of a node it waits for, if that is something that others may give back."""
+    """Return the resource that is lacking, if other jobs could release it."""
     if is_permanent(refusal):
         return ""
     match refusal:
@@ -579,7 +593,7 @@ def _asks_for(needs: Requirements, what: str) -> bool:
 
 
 def _missing(refusal: Refusal) -> int:
-    """GPUs that have to become free; other shortages count as one."""
+    """Return how many GPUs must become free. Any other shortage counts as one."""
     match refusal:
         case NotEnoughGpusFree(needed=needed, free=free):
             return needed - free
@@ -589,10 +603,12 @@ def _missing(refusal: Refusal) -> int:
             return 1
 
 
-class _PassedOver:
-    """How many replicas of later jobs, of the same or a lower priority, were placed while a job waited. From the state
-    alone: every attempt of a job that was submitted later began later.
-    Jobs that were forgotten do not count."""
+class _Overtakes:
+    """Counts the replicas of later jobs, of the same or a lower priority, that overtook a waiting job.
+
+    This needs no history, because every attempt of a later job started later. Jobs that were garbage-collected do not
+    count.
+    """
 
     def __init__(self, state: ClusterState) -> None:
         by_priority: dict[int, list[tuple[int, int]]] = {}
@@ -622,11 +638,11 @@ def obstacle(state: ClusterState, spec: JobSpec) -> Reason | None:
     return Planner().obstacle(state, spec)
 
 
-# --- explained ----------------------------------------------------------------------------------------------------
+# --- explanations -------------------------------------------------------------------------------------------------
 
 
 class Verdict(Struct, frozen=True, kw_only=True):
-    """What one node says to one replica: a score where it would fit, else a refusal."""
+    """One node's result for one replica: a score if it fits, otherwise a refusal."""
 
     node: NodeId
     node_name: str
@@ -635,9 +651,9 @@ class Verdict(Struct, frozen=True, kw_only=True):
 
 
 class ReplicaExplained(Struct, frozen=True, kw_only=True):
-    """Where a replica is, or would go now (`node`, None: nowhere), and what each node says.
+    """A replica's current or proposed node (None if it fits nowhere), with each node's verdict.
 
-    For a placed one the verdicts are as of now, with its own part given back, not as of when it was placed.
+    For a placed replica, the verdicts reflect the current state with its own resources released.
     """
 
     replica: int

@@ -1,6 +1,6 @@
-"""Why a node was passed over: one value per reason, with its numbers, and the sentences that people read.
+"""Define the reasons why a node cannot take a replica, and format them for users.
 
-Refusals are values, not errors: any node that is asked can compute them again from the same state (P6, P9).
+Refusals are values, not exceptions: any node can recompute them from the same state (P6, P9).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from gpulayer.model.replica import Reason
 from gpulayer.model.units import MILLI, format_gpus, format_size
 from gpulayer.model.wire_names import wire_name
 
-# What fits a line of a terminal; the rest is a matter for `job explain`.
+# Limits that keep a summary to about one line. `job explain` shows the rest.
 GROUPS_SHOWN = 4
 NAMES_SHOWN = 3
 MODELS_SHOWN = 8
@@ -28,30 +28,30 @@ VERSION_NAMES = {"compute-capability": "compute capability", "driver": "driver",
 
 
 class NotPlaceable(Struct, frozen=True, kw_only=True):
-    """Nothing new goes there now: a mark, or what was observed (`reason`)."""
+    """The node is closed to new replicas, because of a restriction or its observed state."""
 
     node: str
     reason: str
 
 
 class SameJobAlreadyThere(Struct, frozen=True, kw_only=True):
-    """The job spreads over nodes (spread=node)."""
+    """The node already has a replica of this job, which has spread=node."""
 
     node: str
     replica: int
     is_ending: bool = False
-    """Only until nothing of it is left there."""
+    """That replica is stopping, so the refusal is temporary."""
 
 
 class HeldForEarlier(Struct, frozen=True, kw_only=True):
-    """What is free there is kept for a job before it in the queue (plan.py says when)."""
+    """The free resources are reserved for a job earlier in the queue (see plan.py)."""
 
     node: str
     job: str
 
 
 class NotAllAtOnce(Struct, frozen=True, kw_only=True):
-    """One would fit there, but the replicas of this job start together or not at all (on_worker_loss=service)."""
+    """One replica fits, but the job's replicas must all start together (on_worker_loss=service)."""
 
     node: str
     needed: int
@@ -72,7 +72,7 @@ class MissingVolume(Struct, frozen=True, kw_only=True):
 
 
 class NoAccelerators(Struct, frozen=True, kw_only=True):
-    """`undetected`: there may be some, but they could not be found out about, for these reasons."""
+    """The node has no GPUs. `undetected` lists detection errors, which mean that it may have some."""
 
     node: str
     needed_milli: int
@@ -93,13 +93,15 @@ class WrongVendor(Struct, frozen=True, kw_only=True):
 
 
 class WrongModel(Struct, frozen=True, kw_only=True):
+    """No GPU matches a pattern in `needed`. `there` has the model of each GPU."""
+
     node: str
     needed: tuple[str, ...]
     there: tuple[str, ...]
 
 
 class WrongVersion(Struct, frozen=True, kw_only=True):
-    """`what`: compute-capability, driver, cuda or rocm; `there`: those of its GPUs, none where none is known."""
+    """`what` is compute-capability, driver, cuda or rocm. `there` lists the known versions of the node's GPUs."""
 
     node: str
     what: str
@@ -108,7 +110,7 @@ class WrongVersion(Struct, frozen=True, kw_only=True):
 
 
 class TooLittleGpuMemory(Struct, frozen=True, kw_only=True):
-    """`largest_mib` is what the largest GPU would give: all of its memory, or the share's part of it."""
+    """`largest_mib` is the memory of the largest GPU, scaled to the requested share."""
 
     node: str
     needed_mib: int
@@ -117,18 +119,18 @@ class TooLittleGpuMemory(Struct, frozen=True, kw_only=True):
 
 
 class NotFree(Struct, frozen=True, kw_only=True):
-    """What keeps the GPUs that match and are not free, in words; equal ones together."""
+    """Why matching GPUs are unavailable. GPUs with the same cause share one text."""
 
     in_use: tuple[str, ...] = ()
-    """By others: processes that gpulayer did not start, another daemon of the host, a local run."""
+    """Used by unmanaged processes, another daemon on the host, or a local run."""
     unhealthy: tuple[str, ...] = ()
     blocked: tuple[str, ...] = ()
     held: int = 0
-    """By replicas of this cluster."""
+    """Held by this cluster's replicas."""
 
 
 class UnhealthyDevices(Struct, frozen=True, kw_only=True):
-    """Enough GPUs that match, but too few that are well."""
+    """Enough GPUs match, but too few are healthy."""
 
     node: str
     needed_milli: int
@@ -138,7 +140,7 @@ class UnhealthyDevices(Struct, frozen=True, kw_only=True):
 
 
 class BlockedDevices(Struct, frozen=True, kw_only=True):
-    """Enough GPUs that match and are well, but too few on which something new may be placed now."""
+    """Enough healthy GPUs match, but too many are blocked."""
 
     node: str
     needed_milli: int
@@ -148,7 +150,7 @@ class BlockedDevices(Struct, frozen=True, kw_only=True):
 
 
 class DevicesInUse(Struct, frozen=True, kw_only=True):
-    """Enough GPUs that match and are well, but others hold some. `free` and `all` count those that match."""
+    """Enough healthy GPUs match, but unmanaged processes use some. `free` and `all` count matching GPUs."""
 
     node: str
     needed_milli: int
@@ -158,7 +160,8 @@ class DevicesInUse(Struct, frozen=True, kw_only=True):
 
 
 class NotEnoughGpusFree(Struct, frozen=True, kw_only=True):
-    """Whole GPUs: `free` and `all` count those that match; `excluded` are more that the configuration takes out."""
+    """Too few whole GPUs are free. `free` and `all` count matching GPUs; `excluded` counts those disabled in the
+    config."""
 
     node: str
     needed: int
@@ -222,7 +225,7 @@ Refusal: TypeAlias = (
 
 
 def code_of(refusal: Refusal) -> str:
-    """A stable word for programs: the class's wire name, as in `not_enough_gpus_free`."""
+    """Return the refusal's stable code, such as `not_enough_gpus_free`."""
     kind: type = type(refusal)
     return code_of_type(kind)
 
@@ -234,12 +237,12 @@ def code_of_type(kind: type) -> str:
 
 @cache
 def _numbers_of(kind: type[Struct]) -> Callable[[Refusal], object]:
-    """What a refusal says beside its node; thousands are compared at a time."""
+    """Return a fast getter for all fields except the node, to group thousands of refusals."""
     return attrgetter("__class__", *(name for name in kind.__struct_fields__ if name != "node"))
 
 
 def is_permanent(refusal: Refusal) -> bool:
-    """It could not run there even if the node were empty: only another node, or less asked for, helps."""
+    """Return whether the refusal would hold even if the node were empty."""
     match refusal:
         case NotEnoughGpusFree(needed=needed, all=all_gpus):
             return needed > all_gpus
@@ -250,7 +253,7 @@ def is_permanent(refusal: Refusal) -> bool:
         case MissingLabel() | MissingVolume() | WrongAcceleratorKind() | WrongVendor() | WrongModel() | WrongVersion():
             return True
         case NoAccelerators(undetected=why):
-            return not why  # a driver that fails may answer in a moment
+            return not why  # a failing driver may recover
         case TooLittleGpuMemory():
             return True
         case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce():
@@ -262,52 +265,51 @@ def is_permanent(refusal: Refusal) -> bool:
 
 
 def explain(refusal: Refusal) -> str:
-    """One sentence: `0 of 1 GPU free on n1`."""
+    """Return the refusal as a sentence, such as `0 of 1 GPU free on n1`."""
     return _sentence(refusal, refusal.node)
 
 
 def _sentence(refusal: Refusal, where: str) -> str:
     match refusal:
         case NotPlaceable(reason=reason):
-            return f"nothing is placed on {where}: {reason}"
+            return f"{where} not schedulable: {reason}"
         case SameJobAlreadyThere(replica=replica, is_ending=True):
-            return f"replica {replica} of this job is being stopped on {where}"
+            return f"replica {replica} of this job is still stopping on {where}"
         case SameJobAlreadyThere(replica=replica):
-            return f"replica {replica} of this job is on {where} already (spread=node)"
+            return f"replica {replica} of this job is already on {where} (spread=node)"
         case HeldForEarlier(job=job):
-            return f"{where} is kept for job {job}, which is before it in the queue"
+            return f"{where} reserved for job {job}, which is earlier in the queue"
         case NotAllAtOnce(needed=needed, found=found):
-            have = "has" if found == 1 else "have"
-            return f"it fits on {where}, but its {needed} replicas start together, and {found} {have} a place now"
+            fit = "fits" if found == 1 else "fit"
+            return f"all {needed} replicas must start together, but only {found} {fit} now (one on {where})"
         case MissingLabel(key=key, needed=needed, there=None):
-            return f"label {key}={needed} is not on {where}"
+            return f"label {key}={needed} missing on {where}"
         case MissingLabel(key=key, needed=needed, there=there):
             return f"label {key} is {there} on {where}, {needed} needed"
         case MissingVolume(needed=needed):
-            return f"volume {needed} is not on {where}"
+            return f"volume {needed} missing on {where}"
         case NoAccelerators(needed_milli=needed, undetected=(), excluded=excluded):
             return f"no GPU on {where}{_excluded(excluded)}, {format_gpus(needed)} needed"
         case NoAccelerators(needed_milli=needed, undetected=why):
-            return f"no GPU was detected on {where} ({_listed(why)}), {format_gpus(needed)} needed"
+            return f"no GPU detected on {where} ({_listed(why)}), {format_gpus(needed)} needed"
         case WrongAcceleratorKind(needed=needed, there=kinds):
             return f"GPUs on {where} are {_listed(kinds)}, {needed} needed"
         case WrongVendor(needed=needed, there=vendors):
             return f"GPUs on {where} are {_listed(vendors)}, {needed} needed"
         case WrongModel(needed=patterns, there=models):
-            return (
-                f"GPUs on {where} are {_listed(models)}, {' or '.join(each or repr(each) for each in patterns)} needed"
-            )
+            wanted = " or ".join(each or repr(each) for each in patterns)
+            return f"GPUs on {where} are {_listed(counted(models))}, {wanted} needed"
         case WrongVersion(what=what, needed=needed, there=versions):
             name = VERSION_NAMES[what]
-            return f"{name} on {where} is {_listed(versions) if versions else 'not known'}, {needed} needed"
+            return f"{name} on {where} is {_listed(versions) if versions else 'unknown'}, {needed} needed"
         case TooLittleGpuMemory(needed_mib=needed_mib, largest_mib=largest_mib, needed_milli=milli):
             part = f"{format_gpus(milli)} of the " if milli < MILLI else ""
-            largest, needed = _told_apart(largest_mib, needed_mib)
+            largest, needed = _distinct_sizes(largest_mib, needed_mib)
             return f"{part}largest GPU on {where} has {largest}, {needed} needed"
         case UnhealthyDevices() | BlockedDevices() | DevicesInUse():
             return _too_few(where, refusal.free, refusal.all, refusal.needed_milli, refusal.others)
         case NotEnoughGpusFree(needed=needed, all=all_gpus, excluded=excluded) if is_permanent(refusal):
-            such = f"{all_gpus} such GPU{'' if all_gpus == 1 else 's'}"
+            such = f"only {all_gpus} matching GPU{'' if all_gpus == 1 else 's'}"
             return f"{such} on {where}{_excluded(excluded, ' more')}, {needed} needed"
         case NotEnoughGpusFree(needed=needed, free=free, all=all_gpus, others=others):
             return _too_few(where, free, all_gpus, needed * MILLI, others)
@@ -315,35 +317,35 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return _too_few(where, 0, all_gpus, needed, others)
         case NoShareFree(needed_milli=needed, largest_free_milli=free, others=others):
             most = f"at most {format_gpus(free)} of one GPU"
-            return f"{most} free on {where}, {format_gpus(needed)} needed{_whose(others)}"
+            return f"{most} free on {where}, {format_gpus(needed)} needed{_unavailable(others)}"
         case TooFewCpus(needed_milli=needed, all_milli=all_milli) if is_permanent(refusal):
-            return f"{_cpus(all_milli)} CPUs on {where}, {_cpus(needed)} needed"
+            return f"only {_cpus(all_milli)} CPUs on {where}, {_cpus(needed)} needed"
         case TooFewCpus(needed_milli=needed, free_milli=free, all_milli=all_milli):
             return f"{_cpus(free)} of {_cpus(all_milli)} CPUs free on {where}, {_cpus(needed)} needed"
         case TooLittleMemory(needed_mib=needed_mib, all_mib=all_mib) if is_permanent(refusal):
-            there, needed = _told_apart(all_mib, needed_mib)
-            return f"{there} memory on {where}, {needed} needed"
+            there, needed = _distinct_sizes(all_mib, needed_mib)
+            return f"only {there} memory on {where}, {needed} needed"
         case TooLittleMemory(needed_mib=needed_mib, free_mib=free_mib, all_mib=all_mib):
-            there, needed = _told_apart(max(0, free_mib), needed_mib)
+            there, needed = _distinct_sizes(max(0, free_mib), needed_mib)
             return f"{there} of {format_size(all_mib)} memory free on {where}, {needed} needed"
         case TooLittleDisk(needed_mib=needed_mib, all_mib=all_mib) if is_permanent(refusal):
-            there, needed = _told_apart(all_mib, needed_mib)
-            return f"{there} of disk for jobs on {where}, {needed} needed"
+            there, needed = _distinct_sizes(all_mib, needed_mib)
+            return f"only {there} disk for jobs on {where}, {needed} needed"
         case TooLittleDisk(needed_mib=needed_mib, free_mib=free_mib, all_mib=all_mib):
-            there, needed = _told_apart(max(0, free_mib), needed_mib)
+            there, needed = _distinct_sizes(max(0, free_mib), needed_mib)
             return f"{there} of {format_size(all_mib)} disk free on {where}, {needed} needed"
         case _:
             assert_never(refusal)
 
 
 def _too_few(where: str, free: int, all_gpus: int, needed_milli: int, others: NotFree) -> str:
-    # What is needed goes without saying where one whole GPU would do.
+    # Omit the requirement in the common case of one whole GPU.
     more = "" if needed_milli == MILLI else f", {format_gpus(needed_milli)} needed"
-    return f"{free} of {_gpus(all_gpus)} free on {where}{more}{_whose(others)}"
+    return f"{free} of {_gpus(all_gpus)} free on {where}{more}{_unavailable(others)}"
 
 
-def _whose(others: NotFree) -> str:
-    """Nothing where all are held by replicas, as is the rule."""
+def _unavailable(others: NotFree) -> str:
+    """List why GPUs are unavailable, unless all of them are simply held by replicas."""
     named = [*others.in_use, *others.unhealthy, *others.blocked]
     if not named:
         return ""
@@ -357,68 +359,67 @@ def _excluded(number: int, more: str = "") -> str:
     return f" ({number}{more} {'is' if number == 1 else 'are'} excluded by the configuration)" if number else ""
 
 
-def _told_apart(there_mib: int, needed_mib: int) -> tuple[str, str]:
-    """Both sizes, to the MiB where they would look the same."""
+def _distinct_sizes(there_mib: int, needed_mib: int) -> tuple[str, str]:
+    """Format both sizes, in MiB if they would otherwise look equal."""
     there, needed = format_size(there_mib), format_size(needed_mib)
     return (there, needed) if there != needed else (f"{there_mib}MiB", f"{needed_mib}MiB")
 
 
 def summary(refusals: Iterable[Refusal]) -> str:
-    """All of them in one line, equal ones together, the most frequent first: `1 node: 0 of 1 GPU free on n1`."""
+    """Summarize refusals in one line, with equal ones grouped and the most frequent first."""
     refusals = sorted(set(refusals), key=lambda refusal: (refusal.node, code_of(refusal)))
     if not refusals:
-        return "no node is known yet"
+        return "the cluster has no nodes yet"
     grouped: dict[object, list[Refusal]] = {}
     for refusal in refusals:
         kind: type = type(refusal)
         grouped.setdefault(_numbers_of(kind)(refusal), []).append(refusal)
-    # Not every number is told, as how many GPUs are free where there are too few in all.
-    told_alike: dict[str, list[Refusal]] = {}
+    # Different refusals can yield the same sentence, which omits some numbers.
+    by_sentence: dict[str, list[Refusal]] = {}
     for alike in grouped.values():
-        told_alike.setdefault(_sentence(alike[0], ""), []).extend(alike)
+        by_sentence.setdefault(_sentence(alike[0], ""), []).extend(alike)
     told = sorted(
         (-len(alike), _sentence(alike[0], _listed(sorted(refusal.node for refusal in alike))))
-        for alike in told_alike.values()
+        for alike in by_sentence.values()
     )
     sentences = [sentence for _, sentence in told[:GROUPS_SHOWN]]
     if len(told) > GROUPS_SHOWN:
         others = -sum(count for count, _ in told[GROUPS_SHOWN:])
-        sentences.append(f"other reasons on {others} more")
-    nodes = len({refusal.node for refusal in refusals})
-    text = f"{nodes} node{'' if nodes == 1 else 's'}: " + "; ".join(sentences)
+        sentences.append(f"other reasons on {others} more node{'' if others == 1 else 's'}")
+    text = "; ".join(sentences)
     never = all(is_permanent(alike[0]) for alike in grouped.values())
-    return f"cannot ever run here: {text}" if never else text
+    return f"no node can run this job: {text}" if never else text
 
 
 def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
-    """What a waiting replica says of itself: `never_fits` where only a person can help, else `no_capacity`."""
+    """Return a waiting replica's reason: `never_fits` if every refusal is permanent, otherwise `no_capacity`."""
     refusals = tuple(refusals)
     may_pass = [refusal for refusal in refusals if not is_permanent(refusal)]
     if refusals and not may_pass:
-        return Reason(code="never_fits", text=summary(refusals), hint=_what_there_is(refusals))
+        return Reason(code="never_fits", text=summary(refusals), hint=_never_fits_hint(refusals))
     if not refusals:
-        hint = "it is placed as soon as a node has joined"
+        hint = "join a node to the cluster"
     elif any(isinstance(refusal, NoAccelerators) and refusal.undetected for refusal in refusals):
-        hint = "see `gpulayer resources detect` on that node; it starts by itself when its driver answers"
+        hint = "run `gpulayer resources detect` on that node; the replica starts when the driver responds"
     elif any(isinstance(refusal, SameJobAlreadyThere) and refusal.is_ending for refusal in may_pass):
-        hint = "it starts by itself as soon as nothing of that is left"
+        hint = "wait for the old replica to stop"
     elif all(isinstance(refusal, SameJobAlreadyThere) for refusal in may_pass):
-        hint = "add a node, or submit with --spread any so that replicas may share one"
+        hint = "add a node, or use --spread any to let replicas share a node"
     elif all(isinstance(refusal, UnhealthyDevices) for refusal in may_pass):
-        hint = "its GPUs are not well; `gpulayer resources detect` on that node says what to do"
+        hint = "run `gpulayer resources detect` on that node to diagnose its GPUs"
     elif all(isinstance(refusal, BlockedDevices) for refusal in may_pass):
-        hint = "it starts by itself when the block ends; `gpulayer node unblock NODE` ends it now"
-    elif any(map(_is_for_others, may_pass)):
+        hint = "wait for the block to expire; `gpulayer node unblock NODE` lifts it now"
+    elif any(map(_has_foreign_users, may_pass)):
         hint = (
-            "it starts by itself when those have ended; "
-            'foreign_processes = "allow" lets it share a GPU with programs that were not submitted'
+            'wait for those processes to exit, or set foreign_processes = "allow" to share GPUs with unmanaged '
+            "processes"
         )
     else:
-        hint = "it starts by itself as soon as there is room; `gpulayer job explain JOB` has every node"
+        hint = "the replica starts when capacity is free; `gpulayer status` shows which jobs hold it"
     return Reason(code="no_capacity", text=summary(refusals), hint=hint)
 
 
-def _is_for_others(refusal: Refusal) -> bool:
+def _has_foreign_users(refusal: Refusal) -> bool:
     match refusal:
         case DevicesInUse(others=others) | NotEnoughGpusFree(others=others) | NoShareFree(others=others):
             return bool(others.in_use)
@@ -426,14 +427,14 @@ def _is_for_others(refusal: Refusal) -> bool:
             return False
 
 
-def _what_there_is(refusals: Iterable[Refusal]) -> str:
-    """Over all nodes: what was meant, or what could be asked for instead."""
+def _never_fits_hint(refusals: Iterable[Refusal]) -> str:
+    """Return a hint that suggests a correction, or a request that some node could satisfy."""
     refusals = tuple(refusals)
     if all(isinstance(refusal, NoAccelerators) for refusal in refusals):
-        return "leave out --gpus; `gpulayer resources detect` on that node says why there is none"
+        return "omit --gpus; `gpulayer resources detect` on that node shows why it has no GPU"
     wrong_models = [refusal for refusal in refusals if isinstance(refusal, WrongModel)]
     too_small = [refusal for refusal in refusals if isinstance(refusal, TooLittleGpuMemory)]
-    otherwise = ", or add a node that has it; `gpulayer job explain JOB` has every node"
+    otherwise = ", or add a suitable node; see `gpulayer resources`"
     if len({refusal.node for refusal in refusals}) == 1:
         otherwise = "; see `gpulayer resources`"
     volumes = sorted({refusal.needed for refusal in refusals if isinstance(refusal, MissingVolume)})
@@ -441,26 +442,27 @@ def _what_there_is(refusals: Iterable[Refusal]) -> str:
         known = sorted({name for refusal in refusals if isinstance(refusal, MissingVolume) for name in refusal.there})
         if alike := difflib.get_close_matches(volumes[0], known, n=1):
             return f"did you mean --volume {alike[0]}?"
-        return f'name the directory below [volumes] in the configuration of a node that has it: {volumes[0]} = "/…"'
+        return f'add the directory under [volumes] in the configuration of a node that has it: {volumes[0]} = "/…"'
     if wrong_models:
-        models = sorted({re.sub(r"^\d+ x ", "", model) for refusal in wrong_models for model in refusal.there})
+        models = sorted({model for refusal in wrong_models for model in refusal.there})
         near = _nearest(wrong_models[0].needed, models)
         if near:
-            return f"did you mean --gpu-model {shlex.quote(near)}? A pattern is compared with the whole name"
+            return f"did you mean --gpu-model {shlex.quote(near)}? A pattern must match the whole name"
         more = f" and {len(models) - MODELS_SHOWN} more" if len(models) > MODELS_SHOWN else ""
-        return f"ask for one of {', '.join(models[:MODELS_SHOWN])}{more}{otherwise}"
+        return f"request one of {', '.join(models[:MODELS_SHOWN])}{more}{otherwise}"
     if too_small:
         largest = max(too_small, key=lambda refusal: (refusal.largest_mib, refusal.node))
-        return f"ask for {format_size(largest.largest_mib)} at most{otherwise}"
-    return f"ask for what there is{otherwise}"
+        return f"request at most {format_size(largest.largest_mib)}{otherwise}"
+    return f"change the job's requirements{otherwise}"
 
 
 def _nearest(patterns: Iterable[str], models: Sequence[str]) -> str:
-    """The model that was meant: one that holds the pattern's letters and digits, else one with a name much alike."""
+    """Return a model that contains a pattern's letters and digits, or else one with a similar name."""
     plain = {_plain(model): model for model in models}
     for pattern in map(_plain, patterns):
         holding = [model for name, model in plain.items() if pattern and pattern in name]
-        # Few people type a name as a whole. Other letters are a slip, other digits another model; nor is H100 A100.
+        # Users rarely type the whole name. Different letters may be a typo, but different digits mean another model,
+        # and H100 must not suggest A100.
         words = {_plain(word): model for model in models for word in [model, *re.split(r"[\s-]+", model)]}
         near = [word for word in words if re.sub(r"\D", "", word) == re.sub(r"\D", "", pattern)]
         alike = difflib.get_close_matches(pattern, near, n=1, cutoff=0.8)
@@ -488,5 +490,5 @@ def _cpus(milli: int) -> str:
 
 
 def counted(words: Iterable[str]) -> tuple[str, ...]:
-    """Models and the like, each once, in order of name, with how often where that is more than once."""
+    """Return the distinct words in sorted order, with a count for repeated ones: `2 x A100`."""
     return tuple(word if number == 1 else f"{number} x {word}" for word, number in sorted(Counter(words).items()))

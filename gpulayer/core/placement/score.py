@@ -1,8 +1,7 @@
-"""Which of several places that fit is best: the one that leaves the rest of the cluster most useful.
+"""Score the nodes that fit a replica. The best node leaves the rest of the cluster most useful.
 
-Integers compared field by field, so that the same state gives the same choice on every node (P6), and `job explain` can
-show what decided. What is equal in all of them is decided by name. docs/placement.md explains it to users, and
-decision 0022 has what it was compared with.
+A score is a tuple of integers, so every node makes the same choice from the same state (P6) and `job explain` can show
+what decided it. Ties are broken by node name. See docs/placement.md, and decision 0022 for the alternatives.
 """
 
 from __future__ import annotations
@@ -18,75 +17,77 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.job import Requirements
 from gpulayer.model.units import MILLI, format_gpus
 
-# So much of a GPU is it worth, in thousandths, not to take one that is asked for by name as often as there are such ...
+# The cost, in milli-GPUs, of taking a GPU whose model is requested in proportion to its supply.
 _SOUGHT_MILLI = 700
-# ... or that has 80 GiB of memory more than another.
+# The cost of taking a GPU with 80 GiB more memory.
 _MEMORY_MILLI, _MEMORY_MIB = 300, 80 * 1024
-# A node with eight whole GPUs is worth one GPU more than one without any, one with four a quarter of that.
+# Eight whole free GPUs on one node are worth one extra GPU, and four are worth a quarter of that.
 _TOGETHER = 64
-# Values that are remembered; all are dropped when there are more.
+# The cache is cleared when it reaches this size.
 _KNOWN_MAX = 200_000
 
 
-class Score(NamedTuple):  # a tuple: thousands are compared for each replica
+class Score(NamedTuple):  # a tuple, for speed: thousands are compared per replica
     """Lower is better; the first field that differs decides."""
 
     own_replicas: int
-    """Replicas of the same job there: one node down should take as little of it along as possible."""
+    """Replicas of the same job on the node. Spreading limits the effect of a node failure."""
     loss_milli: int
-    """What the others lose by it, in thousandths of a GPU: the sum of the last three."""
+    """The cost to other jobs in milli-GPUs: the sum of the last three fields."""
     gpus_left_milli: int
-    """Free on the node afterwards: nodes in use are filled up, and work without a GPU goes where none is waiting."""
+    """GPUs free on the node afterwards. This packs busy nodes, and keeps CPU-only work away from free GPUs."""
     replicas_there: int
-    """Of any job: CPUs and memory that nobody asked for are shared evenly."""
+    """Replicas of any job on the node. This spreads the use of unrequested CPUs and memory."""
     stranded_milli: int
-    """So much more than it takes itself could the usual jobs no longer fill. Below zero: it takes what they could not
-    have filled anyhow."""
+    """Capacity that typical jobs could no longer use, beyond what the replica takes. Negative if it fills an unusable
+    gap."""
     parted_milli: int
-    """Whole GPUs that are free together, for jobs that need several: the more, the dearer is the first one taken."""
+    """The cost of breaking up a node's whole free GPUs, which multi-GPU jobs need. It grows with their number."""
     sought_milli: int
-    """Such GPUs are asked for by name, or have much memory."""
+    """The cost of taking scarce GPUs: models that jobs request by name, or with much memory."""
 
 
 def written(score: Score, next_best: Iterable[tuple[NodeId, int]]) -> str:
-    """What was weighed for a replica, kept for whoever asks after the log has forgotten its plan: `0,315,… n-2:410`. A
-    text, since every replica has one, and all of them are written with each snapshot."""
+    """Encode a score and its runners-up as `0,315,… n-2:410`, for `job explain` after the log is compacted.
+
+    A string is compact, which matters because every snapshot stores one per replica.
+    """
     others = "".join(f" {node}:{loss_milli}" for node, loss_milli in next_best)
     return ",".join(map(str, score)) + others
 
 
 def read(text: str) -> tuple[Score, list[tuple[NodeId, int]]]:
-    """The score, and the next best nodes with what others would have lost there, in thousandths of a GPU."""
+    """Decode `written`: return the score, and the runner-up nodes with their `loss_milli`."""
     terms, *others = text.split(" ")
     pairs = [other.rpartition(":") for other in others]
     return Score(*map(int, terms.split(","))), [(NodeId(node), int(loss_milli)) for node, _, loss_milli in pairs]
 
 
 def told(score: Score) -> str:
-    """What decided, in words: `costs other jobs 0.3 GPU (0.3 for GPUs that others look for) and leaves 2 free`."""
-    gaps = "for taking what few could use" if score.stranded_milli < 0 else "left that few can use"
+    """Describe a score, such as `score 0.662 (fragmentation 0.062, scarcity 0.6); lower is better; GPUs left free:
+    2`."""
     parts = [
-        f"{milli / MILLI:g} {what}"
+        f"{what} {milli / MILLI:g}"
         for milli, what in (
-            (score.stranded_milli, gaps),
-            (score.parted_milli, "for parting free GPUs"),
-            (score.sought_milli, "for GPUs that others look for"),
+            (score.stranded_milli, "stranded capacity"),
+            (score.parted_milli, "fragmentation"),
+            (score.sought_milli, "scarcity"),
         )
         if milli
     ]
     why = f" ({', '.join(parts)})" if parts else ""
-    own = f", beside {score.own_replicas} of its own replicas" if score.own_replicas else ""
+    own = f"; replicas of this job on the node: {score.own_replicas}" if score.own_replicas else ""
     left = format_gpus(score.gpus_left_milli)
-    return f"costs other jobs {score.loss_milli / MILLI:g} GPU{why} and leaves {left} free{own}"
+    return f"score {score.loss_milli / MILLI:g}{why}; lower is better; GPUs left free: {left}{own}"
 
 
 Job: TypeAlias = tuple[int, int, int, int]
-"""Of a row: CPUs, memory, number of whole GPUs, or the share of one."""
+"""A sampled job: CPUs, memory, number of whole GPUs, and share of one GPU."""
 
 
-class Worth:
-    """How useful a node with so much free is, in thousandths of a GPU: made for one mix of jobs and one set of devices,
-    and remembers what it has found."""
+class CapacityValue:
+    """Estimates how useful a node's free resources are, in milli-GPUs, for one job mix and device inventory. Caches
+    results."""
 
     def __init__(self, sample: Sequence[Requirements], devices: Mapping[DeviceKind, int]) -> None:
         self.sample, self.devices = sample, devices
@@ -95,15 +96,15 @@ class Worth:
         self._known: dict[tuple[object, ...], int] = {}
 
     def price(self, kind: DeviceKind) -> int:
-        """Of a whole one, because of who else asks for it."""
+        """Return the scarcity cost of one whole device of this kind."""
         return self._price.get(kind, 0)
 
     def of(self, kinds: frozenset[DeviceKind], cpus_milli: int, memory_mib: int, gpus_milli: Iterable[int]) -> int:
-        """So much of these GPUs would be used if the usual jobs came, one after another, until none fits any more."""
+        """Return how much of these GPUs typical jobs would use if they arrived until none fits."""
         free = tuple(sorted(milli for milli in gpus_milli if milli > 0))
         if not free:
             return 0
-        # Rounded down: a tenth of a CPU makes no difference but for what can be remembered.
+        # Round down to improve the cache's hit rate.
         key = (kinds, cpus_milli // 100, memory_mib // 256, free)
         found = self._known.get(key)
         if found is None:
@@ -117,7 +118,7 @@ class Worth:
         return found
 
     def _rows_for(self, kinds: frozenset[DeviceKind]) -> list[list[Job]]:
-        """The sample without what could not run on any of these devices."""
+        """Return the sample in rows, without the jobs that cannot run on any of these devices."""
         accepted = {needs: any(could_use(needs, kind) for kind in kinds) for needs in set(self.sample)}
         return [
             [
@@ -130,13 +131,13 @@ class Worth:
 
 
 def together_milli(gpus_milli: Iterable[int]) -> int:
-    """What it is worth that whole GPUs are free on one node."""
+    """Return the extra value of having whole GPUs free on the same node."""
     whole = sum(milli == MILLI for milli in gpus_milli)
     return whole * whole * MILLI // _TOGETHER
 
 
 def _filled(row: Sequence[Job], cpus_milli: int, memory_mib: int, free: tuple[int, ...]) -> int:
-    """How much of these GPUs the jobs of a row take, each on the fullest that has room, in their order."""
+    """Return how much of these GPUs a row of jobs uses, placing each in turn on the fullest GPU with room."""
     first_whole = bisect_left(free, MILLI)
     parts, whole = list(free[:first_whole]), len(free) - first_whole
     for cpus, memory, number, share in row:
@@ -163,7 +164,7 @@ def _filled(row: Sequence[Job], cpus_milli: int, memory_mib: int, free: tuple[in
 
 
 def _prices(sample: Sequence[Requirements], devices: Mapping[DeviceKind, int]) -> dict[DeviceKind, int]:
-    """Per kind of device. Jobs that take any device make none dearer."""
+    """Return the scarcity cost of each device kind. Jobs that accept any device add no cost."""
     total = sum(devices.values())
     asked_milli = sum(needs.gpus_milli for needs in sample)
     prices = {kind: kind.memory_mib * _MEMORY_MILLI // _MEMORY_MIB for kind in devices}

@@ -1,9 +1,9 @@
-"""What users of services trip over when they write a command, and what to write instead. docs/services.md has the list.
+"""Detect common mistakes in a job's command, and suggest fixes. docs/services.md lists them.
 
-Pure: from the words of a command, how its run ended, or which of its processes are alive, to a sentence for the place
-where the user looks: a note at submit (cli/commands/submit.py), the hint of a reason (reasons.py), what a check of the
-port found (runtime/checks/listening_port.py). Refuses nothing. A trap is named only where the words leave little doubt:
-a false alarm costs more than a missing hint, since people stop reading.
+Pure. The inputs are the command, how its run ended, or its live processes. Findings appear as notes at submission
+(cli/commands/submit.py), as hints (reasons.py) and in port probe results (runtime/checks/listening_port.py).
+
+Nothing is rejected. Rules fire only when there is little doubt, because false alarms teach users to ignore the hints.
 """
 
 from __future__ import annotations
@@ -18,26 +18,30 @@ from gpulayer.core.replica.shell_line import SHELLS, Line, Step, base_name, is_a
 from gpulayer.model.job import JobSpec
 
 if TYPE_CHECKING:
-    # The command line, which starts for every submit, does not wait for its import.
+    # Not imported at run time, to keep the CLI's startup fast.
     from gpulayer.model.replica import Exit
 
 
-# Tuples, as in shell_line.py: a dataclass takes half a millisecond to make, and every submit would wait for four.
-class Trap(NamedTuple):
+# NamedTuples, as in shell_line.py: defining a dataclass would add half a millisecond to every submit.
+class Finding(NamedTuple):
+    """One lint finding."""
+
     what: str
-    """What happens, or has happened."""
+    """The problem."""
     instead: str
-    """What to write instead."""
+    """The suggested fix."""
 
     def __str__(self) -> str:
         return f"{self.what}; {self.instead}"
 
 
 class _Case(NamedTuple):
+    """The input of a lint rule."""
+
     spec: JobSpec
     line: Line
     code: int = 0
-    """The exit code, after the end of a run."""
+    """The exit code, if the run has ended."""
 
     @property
     def argv(self) -> tuple[str, ...]:
@@ -52,65 +56,65 @@ class _Case(NamedTuple):
         return self.is_service and self.spec.port
 
 
-_Row = Callable[[_Case], Trap | None]
+_Rule = Callable[[_Case], Finding | None]
 
 
-def at_submit(spec: JobSpec) -> tuple[Trap, ...]:
-    """What can be said of a command before it runs, by its words alone."""
+def at_submit(spec: JobSpec) -> tuple[Finding, ...]:
+    """Return the findings for a command that has not run yet."""
     return tuple(_found(_AT_SUBMIT, spec, 0))
 
 
-def after_exit(spec: JobSpec, exit: Exit) -> Trap | None:
-    """What most likely made a run end as it did. Not of a run that gpulayer ended, or a signal."""
+def after_exit(spec: JobSpec, exit: Exit) -> Finding | None:
+    """Return the most likely cause of an exit, unless a signal or gpulayer ended the run."""
     if exit.ended_by != "itself" or exit.code is None:
         return None
     if exit.code:
         return next(_found(_AFTER_FAILURE, spec, exit.code), None) or _NOT_FOUND.get(exit.code)
-    # A batch may well start something elsewhere, and end; one that left processes behind may not.
+    # A batch may legitimately start something elsewhere and exit, unless it left processes behind.
     is_odd = spec.kind == "service" or exit.left_background > 0
     return next(_found(_AFTER_SUCCESS, spec, 0), None) if is_odd else None
 
 
-def _found(rows: Iterable[_Row], spec: JobSpec, code: int) -> Iterator[Trap]:
+def _found(rows: Iterable[_Rule], spec: JobSpec, code: int) -> Iterator[Finding]:
     case = _Case(spec=spec, line=read(spec.argv), code=code)
     return (trap for row in rows if (trap := row(case)) is not None)
 
 
-# --- words that no shell reads ------------------------------------------------------------------------------------
+# --- shell syntax without a shell ---------------------------------------------------------------------------------
 
-# Patterns are text here: `re` keeps what it has compiled, and a submit waits only for those that it needs.
+# Patterns are strings, so that a submit compiles only those that it needs. `re` caches them.
 _VARIABLE = r"\$\{?(PORT|HOST|HOME|PWD|USER|CUDA_VISIBLE_DEVICES|GPULAYER_[A-Z_]+)\b\}?"
-# A word of a program's own language (awk, perl, python -c) has blanks, quotes or brackets.
+# Excludes inline programs (awk, perl, python -c), which contain spaces, quotes or brackets.
 _PLAIN_WORD = r"[-\w./:=@,+{}$~%]*"
 _OPERATORS = frozenset(("&&", "||", "|", "&", "<", ">", ">>", "2>", "2>&1", "&>", "1>", ">/dev/null", "2>/dev/null"))
-# Their own words may look like a shell's, or are for a shell elsewhere.
+# Programs whose arguments may look like shell syntax, or are meant for a remote shell.
 _WITH_PATTERNS = frozenset(("grep", "egrep", "fgrep", "rg", "sed", "awk"))
 _WITH_OPERATORS = _WITH_PATTERNS | {"expr", "test", "[", "find", "ssh", "tmux", "jq"}
 _WITH_VARIABLES = _WITH_PATTERNS | {"envsubst", "ssh", "make"}
 _BUILTINS = frozenset(("cd", "source", ".", "export", "set", "unset", "alias", "ulimit", "umask", "eval", "trap"))
-_NO_SHELL = "no shell reads the command, so"
+_NO_SHELL = "the command does not run in a shell, so"
 
 
-def _no_program(case: _Case) -> Trap | None:
+def _no_program(case: _Case) -> Finding | None:
     word = case.argv[0]
     if any(map(str.isspace, word)) and "/" not in [*word.split(), ""][0]:
-        return Trap(
-            what=f"{word!r} is one word, and no program is called so",
-            instead="write the words without quotes around them all, or sh -c '…' to have a shell read them",
+        return Finding(
+            what=f"{word!r} is a single argument, and no program has that name",
+            instead="remove the quotes around the command, or use sh -c '…'",
         )
     if is_assignment(word):
-        return Trap(
-            what=f"{word} is no program: {_NO_SHELL} nothing sets a variable",
-            instead=f"write --env {word} before the --",
+        return Finding(
+            what=f"{word} is not a program: {_NO_SHELL} it cannot set variables",
+            instead=f"put --env {word} before the --",
         )
     if word in _BUILTINS:
-        instead = "write --workdir DIR" if word == "cd" else "write sh -c '…'"
-        return Trap(what=f"`{word}` is a word of the shell and no program", instead=f"{instead} instead")
+        instead = "use --workdir DIR" if word == "cd" else "use sh -c '…'"
+        return Finding(what=f"`{word}` is a shell builtin, not a program", instead=f"{instead} instead")
     return None
 
 
-def _not_expanded(case: _Case) -> Trap | None:
-    """`$PORT`, `&&` and the like given to a program as they are."""
+def _not_expanded(case: _Case) -> Finding | None:
+    """Detect `$PORT`, `&&` and similar syntax that is passed literally to a program."""
     if case.line.shell or any(base_name(word) in SHELLS for word in case.argv):
         return None
     program = base_name(case.argv[0])
@@ -118,13 +122,15 @@ def _not_expanded(case: _Case) -> Trap | None:
         is_plain = "$" in word and program not in _WITH_VARIABLES and re.fullmatch(_PLAIN_WORD, word)
         variable = re.search(_VARIABLE, word) if is_plain else None
         if variable is not None:
-            return Trap(what=f"{_NO_SHELL} {program} gets {variable[0]} as it is written", instead=_in_a_shell(case))
+            return Finding(what=f"{_NO_SHELL} {program} gets a literal {variable[0]}", instead=_in_a_shell(case))
         if word in _OPERATORS and program not in _WITH_OPERATORS:
-            # In a shell it would be the next trap.
-            instead = "leave it out" if word == "&" else _in_a_shell(case)
-            return Trap(what=f"{_NO_SHELL} {program} gets {word} as an argument", instead=instead)
+            # Do not suggest a shell for `&`, which would trigger another rule.
+            instead = "remove it" if word == "&" else _in_a_shell(case)
+            return Finding(what=f"{_NO_SHELL} {program} gets {word} as an argument", instead=instead)
         if word.startswith("~/") or "=~/" in word:
-            return Trap(what=f"{_NO_SHELL} {program} gets the ~ of {word} as it is", instead="write the whole path")
+            return Finding(
+                what=f"{_NO_SHELL} the ~ in {word} is not expanded for {program}", instead="use an absolute path"
+            )
     return None
 
 
@@ -132,14 +138,14 @@ def _in_a_shell(case: _Case) -> str:
     is_plain = all(word in _OPERATORS or re.fullmatch(_PLAIN_WORD, word) for word in case.argv)
     is_one = _OPERATORS.isdisjoint(case.argv)
     line = ("exec " if is_one else "") + " ".join(case.argv)
-    return f"write sh -c '{line}'" if is_plain and len(line) <= 100 else "write sh -c '…' around it, in single quotes"
+    return f"use sh -c '{line}'" if is_plain and len(line) <= 100 else "wrap it in sh -c '…', with single quotes"
 
 
 _PORT_OPTION = r"--?(?!no-|auto-|random-)(?:[\w-]+[.-])?port"
 
 
-def _emptied(case: _Case) -> Trap | None:
-    """`--port $PORT` without quotes, or in double ones: the shell that submits has no $PORT, and put in nothing."""
+def _emptied(case: _Case) -> Finding | None:
+    """Detect a `--port $PORT` that the submitting shell expanded to nothing, because it lacked single quotes."""
     if not case.wants_port:
         return None
     for step in case.line.steps:
@@ -148,8 +154,8 @@ def _emptied(case: _Case) -> Trap | None:
             if value or not name.endswith("port") or not re.fullmatch(_PORT_OPTION, name):
                 continue
             if separator or not following or following.startswith("-"):
-                return Trap(
-                    what=f"nothing stands behind {word}: your own shell has put its $PORT there, which is empty",
+                return Finding(
+                    what=f"{word} has no value: your shell expanded $PORT, which is empty there",
                     instead="use single quotes, as in sh -c 'exec … --port $PORT'",
                 )
     return None
@@ -161,21 +167,19 @@ _CONDAS = frozenset(("conda", "mamba", "micromamba"))
 _PREPARED = r"conda\.sh|\bshell\S{0,40} hook"
 
 
-def _conda_activate(case: _Case) -> Trap | None:
+def _conda_activate(case: _Case) -> Finding | None:
     step = _activation(case)
     if step is None:
         return None
     name = step.words[2] if len(step.words) > 2 else "NAME"
-    return Trap(
-        what=f"`{' '.join(step.words[:2])}` works only in a shell that `conda init` has prepared, and none is",
-        instead=f"name the environment's own program by its path (…/envs/{name}/bin/python), or write "
-        f"`conda run --no-capture-output -n {name} …`",
+    return Finding(
+        what=f"`{' '.join(step.words[:2])}` needs a shell set up by `conda init`, which a job does not have",
+        instead=f"use a full path (…/envs/{name}/bin/python), or `conda run --no-capture-output -n {name} …`",
     )
 
 
-def _conda_activate_at_submit(case: _Case) -> Trap | None:
-    """A login shell may be prepared by /etc/profile.d, and `source activate` finds its file in the PATH: both work on
-    many hosts."""
+def _conda_activate_at_submit(case: _Case) -> Finding | None:
+    """Allow login shells (set up by /etc/profile.d) and `source activate` (found in PATH), which work on many hosts."""
     step = _activation(case)
     is_open = case.line.is_login or (step is not None and step.program not in _CONDAS)
     return None if is_open else _conda_activate(case)
@@ -191,57 +195,57 @@ def _activation(case: _Case) -> Step | None:
     )
 
 
-def _conda_run(case: _Case) -> Trap | None:
+def _conda_run(case: _Case) -> Finding | None:
     for step in case.line.steps:
         shows_at_once = {"--no-capture-output", "--live-stream", "-s"} & {*step.words}
         if step.program == "conda" and step.words[1:2] == ("run",) and not shows_at_once:
-            return Trap(
-                what="`conda run` keeps the output to itself until the end",
-                instead="write `conda run --no-capture-output …`, or name the environment's program by its path",
+            return Finding(
+                what="`conda run` buffers all output until the program exits",
+                instead="use `conda run --no-capture-output …`, or the program's full path",
             )
     return None
 
 
-def _source_in_sh(case: _Case) -> Trap | None:
+def _source_in_sh(case: _Case) -> Finding | None:
     if (
         case.code == 127
         and case.line.shell in ("sh", "dash")
         and any(step.program == "source" for step in case.line.steps)
     ):
-        return Trap(
-            what="`source` is a word of bash, which sh may not know",
-            instead="write bash -c, or `.` for it, or name the environment's program by its path",
+        return Finding(
+            what="`source` is a bash builtin that sh may not have",
+            instead="use bash -c, replace `source` with `.`, or use the program's full path",
         )
     return None
 
 
-def _sudo(case: _Case) -> Trap | None:
+def _sudo(case: _Case) -> Finding | None:
     for step in case.line.steps:
         keeps = any(re.fullmatch(r"-[^\WE]*E\w*|--preserve-env.*", word) for word in step.words)
         if step.program == "sudo" and not keeps:
-            return Trap(
-                what="sudo takes $PORT, CUDA_VISIBLE_DEVICES and the like away, and may ask for a password",
-                instead="leave it out: the job runs as the daemon's user",
+            return Finding(
+                what="sudo drops $PORT, CUDA_VISIBLE_DEVICES and other variables, and may ask for a password",
+                instead="remove sudo: the job runs as the daemon's user",
             )
     return None
 
 
-def _own_devices(case: _Case) -> Trap | None:
+def _own_devices(case: _Case) -> Finding | None:
     name = "CUDA_VISIBLE_DEVICES"
     in_words = (word.partition("=") for word in case.line.words if word.startswith(f"{name}="))
     for _, _, value in (*in_words, *((key, "=", value) for key, value in case.spec.env if key == name)):
         if value and "$" not in value:
-            return Trap(
-                what=f"{name}={value} takes the place of the devices that the replica holds, and may be another job's",
-                instead="leave it out: gpulayer sets it, and the first device that a program sees is 0",
+            return Finding(
+                what=f"{name}={value} overrides the replica's assigned GPUs, and may select another job's",
+                instead="remove it: gpulayer sets it, and the program sees its first GPU as device 0",
             )
     return None
 
 
-def _launcher_devices(case: _Case) -> Trap | None:
+def _launcher_devices(case: _Case) -> Finding | None:
     for each in recognise(case.argv):
         if option := each.gpu_option:
-            return Trap(
+            return Finding(
                 what=f"{each.program.name} ignores CUDA_VISIBLE_DEVICES when given {option}, and may use another "
                 "job's GPUs",
                 instead=f"remove {option}: the launcher then uses exactly the GPUs that --gpus reserves",
@@ -249,25 +253,25 @@ def _launcher_devices(case: _Case) -> Trap | None:
     return None
 
 
-def _devices_unset(case: _Case) -> Trap | None:
+def _devices_unset(case: _Case) -> Finding | None:
     words = " ".join(case.line.words)
     found = re.search(r"(?<!\S)(unset|env (-u|--unset))[ =]CUDA_VISIBLE_DEVICES(?!\S)", words)
     if found is None:
         return None
-    return Trap(
+    return Finding(
         what=f"`{found[0]}` exposes every GPU of the node, including those of other jobs",
         instead="remove it; use --gpu-ids index if the program cannot parse UUIDs",
     )
 
 
-def _container_devices(case: _Case) -> Trap | None:
+def _container_devices(case: _Case) -> Finding | None:
     if _service_leaves(case):
         return None  # a detached container has its own note, which must be fixed first
     for step in case.line.steps:
         words = " ".join(step.words)
         found = re.search(r"(?<!\S)--gpus[ =](all|\"?(device=)?\d[\d,]*\"?)(?!\S)", words)
         if step.program in ("docker", "podman") and found and "CUDA_VISIBLE_DEVICES" not in words:
-            return Trap(
+            return Finding(
                 what=f"a container with `{found[0]}` ignores CUDA_VISIBLE_DEVICES, and may use another job's GPUs",
                 instead="use `--gpus all -e CUDA_VISIBLE_DEVICES` with --gpu-ids uuid",
             )
@@ -277,13 +281,13 @@ def _container_devices(case: _Case) -> Trap | None:
 # --- health checks ------------------------------------------------------------------------------------------------
 
 
-def missing_check(spec: JobSpec) -> Trap | None:
+def missing_check(spec: JobSpec) -> Finding | None:
     """Suggest the right health check for a service that runs a known model server without one."""
     if spec.kind != "service" or not spec.port or spec.check is not None:
         return None
     for each in recognise(spec.argv):
         if each.check:
-            return Trap(
+            return Finding(
                 what=f"without a health check, {each.program.name} counts as ready whenever its port accepts "
                 "connections",
                 instead=f"add {each.check}",
@@ -291,80 +295,80 @@ def missing_check(spec: JobSpec) -> Trap | None:
     return None
 
 
-# --- a run ends with its first process ----------------------------------------------------------------------------
+# --- programs that detach -----------------------------------------------------------------------------------------
 
 
-class _Leaves(NamedTuple):
-    """A program that starts another one and returns: where its words match `leaves`, and do not match `stays`."""
+class _Detacher(NamedTuple):
+    """A rule for programs that detach if their arguments match `leaves` and do not match `stays`."""
 
     programs: str
     instead: str
     leaves: str = ""
     stays: str = r"(?!)"
     may_stay: str = r"(?!)"
-    """An option whose file may say that it stays. Doubted only when its run has ended."""
+    """An option whose config file may keep the program in the foreground. Reported only after the run has ended."""
 
 
-# Options of `docker run` whose value is known to follow, or that have none: a -d behind the image is not its own.
+# Options of `docker run` with a known number of values. A -d after the image belongs to the container's command.
 _OPTIONS = (
     r"(?:(?:--rm|--init|-i|-t|-it|-ti|--privileged|--\w[\w-]*=\S+|"
     r"--(?:name|gpus|network|ipc|shm-size|restart|env|volume|publish) \S+|-[epvwu] \S+) )*"
 )
 _DETACHED = r"(?:-[it]*d[dit]*|--detach(?:=true)?)(?!\S)"
-_LEAVE: tuple[_Leaves, ...] = (
-    _Leaves(
+_LEAVE: tuple[_Detacher, ...] = (
+    _Detacher(
         programs="docker podman",
         leaves=rf"run {_OPTIONS}{_DETACHED}|compose up (?:.* )?{_DETACHED}",
-        instead="write it without -d, and with --rm",
+        instead="remove -d, and add --rm",
     ),
-    _Leaves(
+    _Detacher(
         programs="docker podman",
         leaves=r"start\b",
         stays=r"-[ai]+\b|--attach|--interactive",
-        instead="write `docker run --rm …`",
+        instead="use `docker run --rm …`",
     ),
-    _Leaves(
-        programs="systemctl service", leaves=r".*\b(?:re)?start\b", instead="write the program that the unit starts"
-    ),
-    _Leaves(programs="systemd-run", stays=r"--(?:scope|wait|pipe|pty)|-[Pt]\b", instead="write the program alone"),
-    _Leaves(programs="setsid", stays=r"-w\b|--wait|-\w*w", instead="leave setsid out"),
-    _Leaves(
+    _Detacher(programs="systemctl service", leaves=r".*\b(?:re)?start\b", instead="run the unit's program directly"),
+    _Detacher(programs="systemd-run", stays=r"--(?:scope|wait|pipe|pty)|-[Pt]\b", instead="run the program directly"),
+    _Detacher(programs="setsid", stays=r"-w\b|--wait|-\w*w", instead="remove setsid"),
+    _Detacher(
         programs="tmux",
         leaves=r"new\S* (?:.* )?-\w?d",
-        instead="write the program alone; `gpulayer job logs` has its output",
+        instead="run the program directly; `gpulayer job logs` shows its output",
     ),
-    _Leaves(
+    _Detacher(
         programs="screen",
         leaves=r"(?:.* )?-d",
-        instead="write the program alone; `gpulayer job logs` has its output",
+        instead="run the program directly; `gpulayer job logs` shows its output",
     ),
-    _Leaves(
-        programs="nginx", stays=r"daemon off|-[tTvVs]\b", may_stay=r"-[cp]\b", instead="write nginx -g 'daemon off;'"
+    _Detacher(
+        programs="nginx", stays=r"daemon off|-[tTvVs]\b", may_stay=r"-[cp]\b", instead="use nginx -g 'daemon off;'"
     ),
-    _Leaves(
+    _Detacher(
         programs="redis-server mongod",
         leaves=r".*(?:--daemonize yes|--fork\b)",
-        instead="leave that out",
+        instead="remove that option",
     ),
-    _Leaves(programs="gunicorn", leaves=r"(?:.* )?(?:-D|--daemon)(?!\S)", instead="leave that out"),
-    _Leaves(programs="uwsgi start-stop-daemon", leaves=r".*(?:--daemonize|--background)", instead="leave that out"),
-    _Leaves(
+    _Detacher(programs="gunicorn", leaves=r"(?:.* )?(?:-D|--daemon)(?!\S)", instead="remove that option"),
+    _Detacher(
+        programs="uwsgi start-stop-daemon", leaves=r".*(?:--daemonize|--background)", instead="remove that option"
+    ),
+    _Detacher(
         programs="supervisord",
         stays=r"-\w?n|--nodaemon",
         may_stay=r"-c\b|--configuration",
-        instead="write supervisord -n",
+        instead="use supervisord -n",
     ),
-    _Leaves(programs="httpd apache2", stays=r"-D ?FOREGROUND|-[tvVlLS]\b", instead="write httpd -DFOREGROUND"),
-    _Leaves(programs="apachectl apache2ctl", leaves=r"(?:re)?start\b", instead="write httpd -DFOREGROUND"),
-    _Leaves(programs="ray", leaves=r"start\b", stays=r"--block", instead="add --block"),
-    _Leaves(programs="pm2", leaves=r"start\b", stays=r"--no-daemon", instead="write pm2-runtime"),
-    _Leaves(programs="celery", leaves=r"multi start\b", instead="write celery worker"),
+    _Detacher(programs="httpd apache2", stays=r"-D ?FOREGROUND|-[tvVlLS]\b", instead="use httpd -DFOREGROUND"),
+    _Detacher(programs="apachectl apache2ctl", leaves=r"(?:re)?start\b", instead="use httpd -DFOREGROUND"),
+    _Detacher(programs="ray", leaves=r"start\b", stays=r"--block", instead="add --block"),
+    _Detacher(programs="pm2", leaves=r"start\b", stays=r"--no-daemon", instead="use pm2-runtime"),
+    _Detacher(programs="celery", leaves=r"multi start\b", instead="use celery worker"),
 )
-_ENDS_WITH_IT = "and a run ends with its first process"
+_ENDS_WITH_IT = "and a run ends with its main process"
 
 
-def _leaves_by_its_words(case: _Case, *, has_ended: bool = True) -> Trap | None:
-    """The last command of a line: what stands before it may well prepare something."""
+def _leaves_by_its_words(case: _Case, *, has_ended: bool = True) -> Finding | None:
+    """Detect a final command that detaches. Earlier commands may legitimately do so as setup."""
     step = _final(case.line)
     if step is None:
         return None
@@ -376,66 +380,66 @@ def _leaves_by_its_words(case: _Case, *, has_ended: bool = True) -> Trap | None:
         found = re.match(row.leaves, arguments)
         if found is not None and not re.search(rf"(?:^|\s)(?:{stays})", arguments):
             shown = f"{step.program} {found[0]}".rstrip()
-            return Trap(what=f"`{shown}` returns at once, {_ENDS_WITH_IT}", instead=row.instead)
+            return Finding(what=f"`{shown}` returns immediately, {_ENDS_WITH_IT}", instead=row.instead)
     return None
 
 
-def _service_leaves(case: _Case) -> Trap | None:
+def _service_leaves(case: _Case) -> Finding | None:
     return _leaves_by_its_words(case, has_ended=False) if case.is_service else None
 
 
-def _all_in_background(case: _Case) -> Trap | None:
+def _all_in_background(case: _Case) -> Finding | None:
     last = _last(case.line)
     if last is None or last.then != "&":
         return None
-    return Trap(
-        what=f"the & behind `{last.program}` lets the shell end at once, {_ENDS_WITH_IT}",
-        instead="leave out the &, and start it with exec",
+    return Finding(
+        what=f"the & after `{last.program}` makes the shell exit immediately, {_ENDS_WITH_IT}",
+        instead="remove the &, and start the program with exec",
     )
 
 
-def _hidden(case: _Case) -> Trap | None:
+def _hidden(case: _Case) -> Finding | None:
     last = _last(case.line)
     if not case.is_service or last is None or not _waits_for_ever(last.words):
         return None
     started = [step.program for step in case.line.steps if step.then == "&"]
     if not started:
         return None
-    return Trap(
-        what=f"nobody will notice when `{started[-1]}` ends: the shell waits for `{' '.join(last.words)}`",
-        instead="start it last, without &, and with exec",
+    return Finding(
+        what=f"an exit of `{started[-1]}` would go unnoticed, because the shell waits for `{' '.join(last.words)}`",
+        instead="start it last, with exec and without &",
     )
 
 
-def _waited_for(case: _Case) -> Trap | None:
+def _waited_for(case: _Case) -> Finding | None:
     last = _last(case.line)
     is_in_background = any(step.then == "&" for step in case.line.steps)
     if last is None or last.words != ("wait",) or not is_in_background:
         return None
-    return Trap(
-        what="`wait` gives 0 however the programs before it have ended",
-        instead="start the only one with exec instead of &; of several, write bash -c '… & … & wait -n'",
+    return Finding(
+        what="`wait` returns 0 even if the background programs failed",
+        instead="start a single program with exec instead of &; for several, use bash -c '… & … & wait -n'",
     )
 
 
-def _in_background(case: _Case) -> Trap | None:
-    """Of a run that has left processes, or ended at once: any & may be the cause."""
+def _in_background(case: _Case) -> Finding | None:
+    """Blame any `&` for a run that left processes behind or exited immediately."""
     started = [step.program for step in case.line.steps if step.then == "&"]
     if not started:
         return None
-    return Trap(
-        what=f"`{started[-1]}` was started with & in the background, {_ENDS_WITH_IT}",
-        instead="start it last, without &, and with exec",
+    return Finding(
+        what=f"`{started[-1]}` was started in the background with &, {_ENDS_WITH_IT}",
+        instead="start it last, with exec and without &",
     )
 
 
 def _last(line: Line) -> Step | None:
-    """Of a shell's script."""
+    """Return the last command of a shell script, or None without a script."""
     return _final(line) if line.script else None
 
 
 def _final(line: Line) -> Step | None:
-    """What a run waits for: the last command of a script, or the only one."""
+    """Return the command that a run waits for: the last one of a script, or the only one."""
     return next((step for step in reversed(line.steps) if step.words), None)
 
 
@@ -446,20 +450,20 @@ def _waits_for_ever(words: Sequence[str]) -> bool:
     return program == "tail" and "/dev/null" in arguments
 
 
-def _ssh(case: _Case) -> Trap | None:
+def _ssh(case: _Case) -> Finding | None:
     step = _final(case.line)
-    # With -N it starts nothing there: a tunnel.
+    # With -N, ssh is only a tunnel.
     if not case.is_service or step is None or step.program != "ssh" or "-N" in step.words:
         return None
-    return Trap(
-        what="what ssh starts runs on the other host, where gpulayer neither sees nor ends it",
-        instead="submit it to a daemon there",
+    return Finding(
+        what="ssh runs the command on another host, where gpulayer cannot monitor or stop it",
+        instead="submit the job to a daemon on that host",
     )
 
 
-# --- the tables ---------------------------------------------------------------------------------------------------
+# --- rule tables --------------------------------------------------------------------------------------------------
 
-_AT_SUBMIT: tuple[_Row, ...] = (
+_AT_SUBMIT: tuple[_Rule, ...] = (
     _no_program,
     _not_expanded,
     _emptied,
@@ -475,36 +479,36 @@ _AT_SUBMIT: tuple[_Row, ...] = (
     _service_leaves,
     _ssh,
 )
-_AFTER_FAILURE: tuple[_Row, ...] = (_conda_activate, _source_in_sh, _not_expanded, _emptied, _sudo)
-_AFTER_SUCCESS: tuple[_Row, ...] = (_all_in_background, _waited_for, _leaves_by_its_words, _in_background, _ssh)
-# What a shell, and env, say by their exit code (POSIX, "Exit Status for Commands").
+_AFTER_FAILURE: tuple[_Rule, ...] = (_conda_activate, _source_in_sh, _not_expanded, _emptied, _sudo)
+_AFTER_SUCCESS: tuple[_Rule, ...] = (_all_in_background, _waited_for, _leaves_by_its_words, _in_background, _ssh)
+# The exit codes of shells and env (POSIX, "Exit Status for Commands").
 _NOT_FOUND = {
-    127: Trap(
-        what="127 mostly means that a program was not found",
-        instead="names are looked up in the PATH of the job, which is the daemon's unless --env PATH gives yours; "
-        "a script with Windows line ends asks for a program whose name ends in \\r",
+    127: Finding(
+        what="exit code 127 usually means that a program was not found",
+        instead="check the job's PATH (set it with --env PATH=…), and the script for Windows line endings (\\r)",
     ),
-    126: Trap(
-        what="126 mostly means that a file is not executable", instead="chmod +x it, or name its interpreter: sh FILE"
+    126: Finding(
+        what="exit code 126 usually means that a file is not executable",
+        instead="run chmod +x on it, or name its interpreter: sh FILE",
     ),
 }
 
-# --- what is alive of a run ---------------------------------------------------------------------------------------
+# --- live processes -----------------------------------------------------------------------------------------------
 
 _IDLE = frozenset(("sleep", "tail", "cat"))
 
 
 class OnlyShell(NamedTuple):
-    """Of a run nothing is alive but a shell and what it waits for."""
+    """A run in which only a shell and idle helpers are still alive."""
 
     names: str
-    """Its processes: `sh and sleep`."""
+    """The process names: `sh and sleep`."""
     has_background: bool
-    """The shell was told to start something in the background, which has ended, then."""
+    """The script started something in the background, which must have exited."""
 
 
 def only_shell(commands: Sequence[Sequence[str]]) -> OnlyShell | None:
-    """From the arguments of the living processes of a run, its first process first; None where anything else lives."""
+    """Detect a run with only a shell left, given its live processes' arguments with the main process first."""
     programs = [base_name(words[0]) if words else "" for words in commands]
     if not programs or programs[0] not in SHELLS or not set(programs) <= SHELLS | _IDLE:
         return None
@@ -520,16 +524,16 @@ def is_shell(command: Sequence[str]) -> bool:
     return bool(command) and base_name(command[0]) in SHELLS
 
 
-def fixed_port(command: Sequence[str], port: int) -> Trap | None:
-    """Where a command says the port that its program should have taken from $PORT."""
+def fixed_port(command: Sequence[str], port: int) -> Finding | None:
+    """Detect a port number in the command that should be $PORT."""
     words = read(command).words
     for before, word in zip(["", *words], words, strict=False):
         if re.search(rf"(?<!\d){port}(?!\d)", word):
             told = f"{before} {word}" if word == str(port) and before.startswith("-") else word
             if re.fullmatch(_PLAIN_WORD, told.replace(" ", "")):
-                return Trap(
-                    what=f"its command says `{told}`",
-                    instead=f"write `{told.replace(str(port), '$PORT')}` there, in sh -c '…', which fills it in",
+                return Finding(
+                    what=f"the command contains `{told}`",
+                    instead=f"use `{told.replace(str(port), '$PORT')}` instead, inside sh -c '…', which expands it",
                 )
     return None
 
@@ -538,7 +542,7 @@ def fixed_port(command: Sequence[str], port: int) -> Trap | None:
 
 
 def paths(argv: Sequence[str]) -> Iterator[str]:
-    """What a command may name in the directory that it is written in; nothing of it once it changes the directory."""
+    """Yield the relative paths that a command may refer to, up to its first change of directory."""
     line = read(argv)
     for step in line.steps:
         if step.program in ("cd", "pushd"):

@@ -1,7 +1,7 @@
-"""The life of one attempt: when a run starts, is ready, is stopped, is followed by another, and what its end means.
+"""Run the state machine of one attempt: start, readiness, stop, restart and final outcome.
 
-Pure: events in, effects out. Knows no processes, files or clocks; core/agent/core.py owns one `Lifecycle` per
-assignment and routes events to it, runtime/process/supervisor.py does what the effects say and tells what came of it.
+Pure: events in, effects out. core/agent/core.py owns one `Lifecycle` per assignment and routes events to it.
+runtime/process/supervisor.py performs the effects and reports the results.
 
     Launching ── RunStarted ──> Starting ── listener / alive 1 s ──> Ready <──> Unready
         │                          └──────────┬───────────────────────┘
@@ -11,16 +11,16 @@ assignment and routes events to it, runtime/process/supervisor.py does what the 
 
 With a health check (health.py), Ready also needs the check's verdict, and the check may stop an Unready run.
 
-What holds in every order of events (tests/core/replica/test_invariants.py):
-- a run is started only when no process of the one before is left (TreeGone), so at most one lives at any time;
-- a batch is never executed again once a process of it may have been (P4);
-- an endpoint is listed only while Ready (P5); whoever stops, loses or doubts a run takes it away in the same step;
+Invariants, for every order of events (tests/core/replica/test_invariants.py):
+- a run starts only after the previous run's processes are gone (TreeGone), so at most one run is alive;
+- a batch is never executed again once it may have been executed (P4);
+- an endpoint is listed only while Ready (P5), and is removed in the step that stops, loses or suspects the run;
 - a run is checked only while it is Starting, Ready or Unready, and a check restarts it only with the leader's permit;
-- `released` is said only after TreeGone (P7), and after it nothing but Discard;
-- an event of another run than the newest changes nothing, and an event that comes twice does nothing the second time.
+- `released` is reported only after TreeGone (P7), and only Discard follows it;
+- events of older runs and duplicate events have no effect.
 
-The shell owes: one answer to each StartRun (RunStarted, StartFailed, StartRefused, or ShimDied with that run's number),
-the events of a run in the order in which they happened, and TreeGone after every RunExited and ShimDied.
+The caller must answer each StartRun once (RunStarted, StartFailed, StartRefused, or ShimDied with that run's number),
+deliver a run's events in order, and send TreeGone after every RunExited and ShimDied.
 """
 
 from __future__ import annotations
@@ -71,126 +71,131 @@ from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import Endpoint, Exit, Outcome, Reason, ReplicaState, ReplicaStatus, Streaks
 from gpulayer.model.units import NEVER, Instant
 
-# Without a port there is nothing to look at: what is still alive after a second has at least found its files and
-# libraries.
+# Without a port there is nothing to probe. A process that survives one second has at least loaded its libraries.
 READY_WITHOUT_PORT_AFTER = 1.0
 
-# Whoever asks once a second where it serves does not come any more by then.
+# After this long, clients that poll the endpoints every second have stopped sending requests.
 UNLISTED_SECONDS = 2.0
-# Why a replica is stopped that others can be asked instead of.
+# Stop reasons which imply that other instances are serving.
 OTHERS_SERVE = ("replaced", "scaled_down")
 
-# Enough for ten restarts with all that belongs to them; `job explain` shows it.
+# Enough for the events of ten restarts. `job explain` shows the history.
 HISTORY_MAX = 50
 
 # --- phases -----------------------------------------------------------------------------------------------------
 
 
 class Process(Struct, frozen=True, kw_only=True):
-    """What was exec'd, and is not known to have ended."""
+    """A process that was executed and is not known to have exited."""
 
     pid: int | None
     port: int | None
     started: Instant
     started_at_utc: float
     tree_gone: bool = False
-    """TreeGone came before the exit did. The exit follows; there will be no second TreeGone."""
+    """TreeGone arrived before the exit. The exit will follow, but no second TreeGone."""
 
 
 class Launching(Struct, frozen=True, kw_only=True):
-    """StartRun is out, its answer is not here. What shall be stopped now is stopped when it is known what it is."""
+    """StartRun is pending. A stop request is deferred until the result arrives."""
 
     cancelled: Reason | None = None
 
 
 class Starting(Struct, frozen=True, kw_only=True):
+    """The process is running, but is not ready yet."""
+
     process: Process
     reason: Reason
-    """What is still missing."""
+    """Why it is not ready."""
     ready_at: Instant = NEVER
-    """Without a port: ready then."""
-    given_up_at: Instant = NEVER
-    """With a port and a start timeout: never ready, then."""
+    """When a replica without a port becomes ready."""
+    start_deadline: Instant = NEVER
+    """When the start timeout expires."""
     is_adopted: bool = False
-    """An earlier daemon has started it: it may have served for days."""
+    """A previous daemon started the run, which may have been serving for days."""
 
 
 class Ready(Struct, frozen=True, kw_only=True):
+    """The run is serving, and its endpoint is listed."""
+
     process: Process
     since_utc: float
 
 
 class Unready(Struct, frozen=True, kw_only=True):
+    """The run is past its start, but is unlisted."""
+
     process: Process
     reason: Reason
 
 
 class Stopping(Struct, frozen=True, kw_only=True):
-    """StopRun is out. `cancelled`: the attempt was taken back, nothing follows. Else only this run must end."""
+    """The run is being stopped. If `cancelled`, the attempt was withdrawn and no run follows."""
 
     process: Process
     reason: Reason
     cancelled: bool
     exit: Exit | None = None
-    """Only if cancelled: its first process has ended, but not all of its tree."""
+    """Set only if cancelled: the main process has exited, but other processes remain."""
     stop_at: Instant = NEVER
-    """StopRun is not out before that: it is listed no more, and serves whoever has not heard of it yet."""
+    """StopRun is deferred until then. The run is unlisted, but still serves clients with a stale endpoint list."""
 
 
 class BackingOff(Struct, frozen=True, kw_only=True):
-    """Another run follows: not before `until`, and not before the tree of the last one is gone."""
+    """The next run starts once `until` has passed and the previous process tree is gone."""
 
     until: Instant
     next_start_at_utc: float | None
     gone: bool
     counts: bool
-    """A restart of the policy. What a person asked for, or a reboot made necessary, is none."""
+    """Whether this counts as a restart. Restarts caused by a user or a reboot do not."""
     reason: Reason
     cause: str
 
 
 class Ended(Struct, frozen=True, kw_only=True):
-    """For good. `gone`: nothing is left of it."""
+    """The attempt has ended permanently. `gone` means that no process is left."""
 
     outcome: Outcome | None
-    """None: it is in the log, and was decided before this daemon started; or it was refused."""
+    """None if the outcome was committed before this daemon started, or if the assignment was refused."""
     gone: bool
     refused: ReportRefused | None = None
-    """The order could not be carried out here, and the replica waits to be placed again."""
+    """Set if this node cannot run the assignment, so that the replica is requeued."""
 
 
 Phase: TypeAlias = Launching | Starting | Ready | Unready | Stopping | BackingOff | Ended
 
 
 class Lifecycle(Struct, frozen=True, kw_only=True):
-    """One attempt. `run` is the number of its newest run, 0 before the first."""
+    """The state of one attempt. `run` is the number of its latest run, or 0 before the first."""
 
     order: Order
     advertise: str
-    """The address that its endpoint carries."""
+    """The address in its endpoint."""
     phase: Phase
     run: int = 0
     run_serial: int = 0
-    """The restart_serial under which the newest run was started."""
+    """The restart_serial under which the latest run was started."""
     serial_wanted: int = 0
     restarts: int = 0
     failures: int = 0
-    over_at: Instant = NEVER
-    """When its timeout is over, once something of it was executed. A run is ended by its shim, which must do that
-    without a daemon too; here it ends the waiting for the next one."""
+    timeout_at: Instant = NEVER
+    """When --timeout expires, counted from the first exec. The shim enforces it for a live run, even without a daemon;
+    this deadline only ends the wait for a restart."""
     has_been_ready: bool = False
-    """A run of it has, or may have before this daemon was there."""
+    """A run has been ready, or may have been under a previous daemon."""
     start_failed: str = ""
-    """Until then: the code of why the last run was not."""
+    """The reason code of the last failed start, until a run becomes ready."""
     last_exit: Exit | None = None
     start_warning: Reason | None = None
     run_warning: Reason | None = None
     exit_warning: Reason | None = None
     unkillable: tuple[int, ...] = ()
     not_clear: str = ""
-    """What the driver still lists on its devices, after all its processes have ended."""
+    """What the driver still reports on the devices after all processes have exited."""
     is_listening: bool = False
-    """This and the next four are of the newest run."""
+    """This field and the next four describe the latest run."""
     first_ready: Instant | None = None
     health: CheckStatus = CheckStatus()
     checking: HealthCheck | None = None
@@ -208,7 +213,7 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
 
     @property
     def has_port(self) -> bool:
-        """Whether ready means listening. A batch is awaited by nobody."""
+        """Whether readiness requires a listener. It never does for a batch."""
         return self.spec.kind == "service" and self.spec.port
 
     @property
@@ -217,7 +222,7 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
         return self.restarts + self.order.assignment.carried_restarts
 
     def check(self) -> None:
-        """What must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         assert 0 <= self.restarts <= max(0, self.run - 1), (self.restarts, self.run)
         assert self.run_serial <= self.serial_wanted
         most = self.spec.max_restarts
@@ -228,36 +233,36 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
             assert self.spec.kind == "service", "a batch is never executed again"
         if isinstance(self.phase, Stopping):
             assert self.phase.cancelled or self.phase.exit is None
-            assert self.phase.exit is None or self.phase.stop_at == NEVER, "what has ended is stopped"
+            assert self.phase.exit is None or self.phase.stop_at == NEVER, "a run that has exited has a deferred stop"
 
 
 Step: TypeAlias = tuple[Lifecycle, list[ReplicaEffect]]
 
-# --- beginnings -------------------------------------------------------------------------------------------------
+# --- entry points -----------------------------------------------------------------------------------------------
 
 
 def begin(order: Order, now: Instant, *, advertise: str) -> Step:
-    """An order for which there is nothing here yet: its first run."""
+    """Start the first run of a new assignment."""
     serial = order.assignment.restart_serial
     life = Lifecycle(order=order, advertise=advertise, phase=Launching(), serial_wanted=serial, run_serial=serial)
     if order.outcome_known:
         return release(order, None, now, advertise=advertise)
     if order.assignment.withdrawn is not None:
-        return _told(life, _cancelled(life, order.assignment.withdrawn, None, gone=True), now)
+        return _finish_step(life, _cancelled(life, order.assignment.withdrawn, None, gone=True), now)
     if order.assignment.recalled is not None:
-        return _told(life, _declined(life, order.assignment.recalled, ()), now)
+        return _finish_step(life, _declined(life, order.assignment.recalled, ()), now)
     revision = order.assignment.revision
-    # Its log says so, for that of the one before it is read with it.
-    return _told(life, _launch(life, "first start" + (f" of revision {revision}" if revision > 1 else "")), now)
+    # Name the revision, because users read this log together with the previous attempt's.
+    return _finish_step(life, _launch(life, "first start" + (f" of revision {revision}" if revision > 1 else "")), now)
 
 
 def adopt(order: Order, found: FoundAttempt, now: Instant, *, advertise: str) -> Step:
-    """An order whose attempt an earlier daemon has begun: carries on with what is there, starts nothing twice (P8)."""
+    """Resume an attempt that a previous daemon started, without starting anything twice (P8)."""
     if order.outcome_known:
         return release(order, found, now, advertise=advertise)
     last = found.last
     if last is None:
-        # Not even a marker: nothing was executed, so this is safe for a batch too.
+        # Without a marker nothing was executed, so this is safe for a batch too.
         return begin(order, now, advertise=advertise)
     life = _as_found(order, last, now, advertise)
     if found.first_started_seconds_ago is not None:
@@ -265,10 +270,10 @@ def adopt(order: Order, found: FoundAttempt, now: Instant, *, advertise: str) ->
     if last.start_failure is not None:
         failed = StartFailed(run=last.run, reason=last.start_failure, at_utc=_exit_found(last).ended_at_utc)
         life = replace(life, phase=Launching(cancelled=order.assignment.withdrawn))
-        return _told(life, _start_failed(life, failed, now, ended=_process_found(last, now).started), now)
+        return _finish_step(life, _start_failed(life, failed, now, ended=_process_found(last, now).started), now)
     if last.alive and found.shim_alive:
-        return _told(life, _take_over(life, last, now), now)
-    # Its first process is gone, or nobody is left who could tell how it ends.
+        return _finish_step(life, _take_over(life, last, now), now)
+    # The main process has exited, or the shim that would report its exit is dead.
     process = _process_found(last, now)
     withdrawn = order.assignment.withdrawn
     if withdrawn is not None:
@@ -276,39 +281,39 @@ def adopt(order: Order, found: FoundAttempt, now: Instant, *, advertise: str) ->
     life, effects = _exited(life, process, _exit_found(last), now)
     if not last.gone and not found.shim_alive:
         effects.insert(0, _sweep(last.run))
-    return _told(life, (life, [_announce(life, "replica.adopted", _found_text(last)), *effects]), now)
+    return _finish_step(life, (life, [_announce(life, "replica.adopted", _found_text(last)), *effects]), now)
 
 
 def release(order: Order, found: FoundAttempt | None, now: Instant, *, advertise: str) -> Step:
-    """An order whose end is in the log: ends what is left of it and reports the release."""
+    """Stop what is left of an attempt whose outcome is committed, and report the release."""
     last = found.last if found is not None else None
     life = Lifecycle(order=order, advertise=advertise, phase=Ended(outcome=None, gone=True))
     if last is None or found is None:
-        return _told(life, (life, [ReportReleased(), Discard()]), now)
+        return _finish_step(life, (life, [ReportReleased(), Discard()]), now)
     life = _as_found(order, last, now, advertise)
     life = replace(life, phase=Ended(outcome=None, gone=last.gone), last_exit=last.exit)
     if last.gone:
-        return _told(life, (life, [ReportReleased(), Discard()]), now)
+        return _finish_step(life, (life, [ReportReleased(), Discard()]), now)
     if not found.shim_alive:
-        return _told(life, (life, [_sweep(last.run)]), now)
+        return _finish_step(life, (life, [_sweep(last.run)]), now)
     stop = [_stop_run(life, "leftover")] if last.alive and not last.stopping else []
-    return _told(life, (life, list[ReplicaEffect](stop)), now)
+    return _finish_step(life, (life, list[ReplicaEffect](stop)), now)
 
 
 def refuse(order: Order, reason: Reason, now: Instant, *, advertise: str) -> Step:
-    """An order that must not be begun here, because it may have been carried out before: failed, with that reason."""
+    """Fail an assignment without starting it, because it may have been executed before."""
     life = Lifecycle(order=order, advertise=advertise, phase=Ended(outcome=None, gone=True))
-    return _told(life, _end(life, "failed", reason, None, gone=True), now)
+    return _finish_step(life, _end(life, "failed", reason, None, gone=True), now)
 
 
-# --- the machine ------------------------------------------------------------------------------------------------
+# --- transitions ------------------------------------------------------------------------------------------------
 
 
 def step(life: Lifecycle, event: ReplicaEvent, now: Instant) -> Step:
     if not isinstance(event, Withdrawn | RestartRequested | OrderAmended | Tick) and _run_of(event) != life.run:
-        return life, []  # a late word about an older process
+        return life, []  # a late event from an older run
     stepped = _step(life, event, now)
-    return _told(life, stepped, now)
+    return _finish_step(life, stepped, now)
 
 
 def _step(life: Lifecycle, event: ReplicaEvent, now: Instant) -> Step:
@@ -350,12 +355,12 @@ def _step(life: Lifecycle, event: ReplicaEvent, now: Instant) -> Step:
 
 
 def deadline(life: Lifecycle) -> Instant:
-    """When a Tick is due."""
+    """Return when the next Tick is due."""
     match life.phase:
-        case Starting(ready_at=ready_at, given_up_at=given_up_at):
-            return min(ready_at, given_up_at)
+        case Starting(ready_at=ready_at, start_deadline=start_deadline):
+            return min(ready_at, start_deadline)
         case BackingOff(until=until, gone=gone):
-            return min(until if gone else NEVER, life.over_at)
+            return min(until if gone else NEVER, life.timeout_at)
         case Stopping(stop_at=stop_at):
             return stop_at
         case Launching() | Ready() | Unready() | Ended():
@@ -365,14 +370,14 @@ def deadline(life: Lifecycle) -> Instant:
 
 
 def _proceed(life: Lifecycle, now: Instant) -> Step:
-    """What time alone brings."""
+    """Apply the transitions that depend only on time."""
     match life.phase:
         case Starting(process=process, ready_at=ready_at) if ready_at <= now:
             return _ready(life, process, process.started_at_utc + READY_WITHOUT_PORT_AFTER, now)
-        case Starting(process=process, reason=seen, given_up_at=given_up_at) if given_up_at <= now:
+        case Starting(process=process, reason=seen, start_deadline=start_deadline) if start_deadline <= now:
             life = replace(life, timed_out_check=life.spec.check)
             return _stop(life, process, reasons.never_ready(life.spec, seen), cancelled=False)
-        case BackingOff(gone=gone) if life.over_at <= now:
+        case BackingOff(gone=gone) if life.timeout_at <= now:
             return _end(life, "failed", reasons.timed_out(life.spec), life.last_exit, gone=gone)
         case BackingOff(until=until, gone=True, cause=cause, counts=counts) if until <= now:
             return _launch(life, cause, counts=counts)
@@ -410,7 +415,7 @@ def _launch(life: Lifecycle, cause: str, *, counts: bool = False) -> Step:
         failures=life.failures,
         restart_serial=life.run_serial,
     )
-    return life, [start, _announce(life, "replica.starting", f"run {life.run} is started: {cause}", cause=cause)]
+    return life, [start, _announce(life, "replica.starting", f"starting run {life.run}: {cause}", cause=cause)]
 
 
 def _started(life: Lifecycle, event: RunStarted, now: Instant) -> Step:
@@ -424,39 +429,39 @@ def _started(life: Lifecycle, event: RunStarted, now: Instant) -> Step:
                 return _stop(life, process, _RESTART_REQUESTED, cancelled=False)
             return life, []
         case Starting() | Ready() | Unready() | Stopping() | BackingOff() | Ended():
-            return life, []  # said before
+            return life, []  # duplicate
         case _:
             assert_never(life.phase)
 
 
 def _with_time(life: Lifecycle, first_started: Instant) -> Lifecycle:
     limit = life.spec.timeout_seconds
-    if limit is None or life.over_at != NEVER:
+    if limit is None or life.timeout_at != NEVER:
         return life
-    return replace(life, over_at=Instant(first_started + limit))
+    return replace(life, timeout_at=Instant(first_started + limit))
 
 
 def _starting(life: Lifecycle, process: Process, counted_from: Instant) -> Starting:
     limit = life.spec.start_timeout_seconds
-    given_up_at = Instant(counted_from + limit) if limit is not None else NEVER
+    start_deadline = Instant(counted_from + limit) if limit is not None else NEVER
     if not life.has_port and life.spec.check is not None:
         pending = health.problem(life.spec.check, CheckStatus())
         assert pending is not None
-        return Starting(process=process, reason=pending, given_up_at=given_up_at)
+        return Starting(process=process, reason=pending, start_deadline=start_deadline)
     if not life.has_port:
         return Starting(
             process=process,
-            reason=Reason(code="starting", text="it was started less than a second ago"),
+            reason=Reason(code="starting", text="started less than a second ago"),
             ready_at=Instant(process.started + READY_WITHOUT_PORT_AFTER),
         )
     return Starting(
         process=process,
         reason=Reason(
             code="not_listening",
-            text=f"it does not listen on port {process.port} yet",
-            hint="it must listen on $HOST:$PORT; a model that loads needs its time",
+            text=f"not listening on port {process.port} yet",
+            hint="wait if the model is still loading; the server must listen on $HOST:$PORT",
         ),
-        given_up_at=given_up_at,
+        start_deadline=start_deadline,
     )
 
 
@@ -491,12 +496,11 @@ def _listener_missing(life: Lifecycle, reason: Reason) -> Step:
             return life, []  # the failing check is the more useful reason
         case Starting(reason=before) as phase if not (phase.is_adopted and reason.code == "too_busy"):
             life = replace(life, phase=replace(phase, reason=reason))
-            # Still loading is no news. That it listens somewhere else, or that its port is held, is what the user must
-            # hear now instead of waiting for a port that will never open.
+            # Normal loading needs no event. A wrong address or a taken port does, or the user would wait forever.
             if reason.code == before.code or reason.code == "not_listening":
                 return life, []
             return life, [_announce(life, "replica.port_trouble", reason.text or reason.code, reason=reason.code)]
-        # What was adopted with a full listen queue is past its start, and no start timeout may end it (P8).
+        # An adopted run with a full listen queue is past its start, so the start timeout must not end it (P8).
         case Starting(process=process) | Ready(process=process):
             return _unready(life, process, reason)
         case Unready(process=process):
@@ -509,7 +513,7 @@ def _listener_missing(life: Lifecycle, reason: Reason) -> Step:
 
 def _unready(life: Lifecycle, process: Process, reason: Reason) -> Step:
     life = replace(life, phase=Unready(process=process, reason=reason))
-    text = f"run {life.run} is not ready any more: {reason.text or reason.code}"
+    text = f"run {life.run} is no longer ready: {reason.text or reason.code}"
     return life, [_announce(life, "replica.unready", text, reason=reason.code)]
 
 
@@ -575,14 +579,14 @@ def _with_checks(life: Lifecycle, effects: list[ReplicaEffect]) -> Step:
 
 # --- stopping ---------------------------------------------------------------------------------------------------
 
-_RESTART_REQUESTED = Reason(code="restart_requested", text="a restart was requested")
-# Tries without current orders are a few seconds apart, however many there were.
+_RESTART_REQUESTED = Reason(code="restart_requested", text="restart requested")
+# Caps the backoff at a few seconds while the node has no current assignments.
 ORDERLESS_FAILURES = 2
 
 
 def _stop(life: Lifecycle, process: Process, reason: Reason, *, cancelled: bool) -> Step:
     life = replace(life, phase=Stopping(process=process, reason=reason, cancelled=cancelled))
-    text = f"run {life.run} is stopped: {reason.text or reason.code}"
+    text = f"stopping run {life.run}: {reason.text or reason.code}"
     return life, [
         _stop_run(life, reason.code),
         Note(text=f"stopping: {reason.text or reason.code}"),
@@ -595,7 +599,7 @@ def _stop_run(life: Lifecycle, why: str) -> StopRun:
 
 
 def _sweep(run: int) -> StopRun:
-    """Where the shim is dead nobody can watch a process end well, nor say how it did."""
+    """Kill a run whose shim is dead. Without the shim, a graceful stop cannot be observed."""
     return StopRun(run=run, signal="KILL", grace_seconds=0.0, why="supervisor_killed")
 
 
@@ -611,7 +615,7 @@ def _withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
         case Starting(process=process) | Ready(process=process) | Unready(process=process):
             return _stop(life, process, reason, cancelled=True)
         case Stopping(process=process, cancelled=False):
-            # The signal is sent, its grace runs; only what follows is another thing now.
+            # The signal was already sent and the grace period is running. Only the follow-up changes.
             return replace(life, phase=Stopping(process=process, reason=reason, cancelled=True)), []
         case BackingOff(gone=True):
             return _cancelled(life, reason, life.last_exit, gone=True)
@@ -620,7 +624,7 @@ def _withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
             exit = life.last_exit if life.last_exit is not None else Exit(run=life.run)
             return replace(life, phase=Stopping(process=nothing, reason=reason, cancelled=True, exit=exit)), []
         case Launching() | Stopping() | BackingOff() | Ended():
-            return life, []  # said before, or over
+            return life, []  # duplicate, or already ended
         case _:
             assert_never(life.phase)
 
@@ -638,18 +642,18 @@ def _restart_requested(life: Lifecycle, serial: int, now: Instant) -> Step:
         case Starting(process=process) | Ready(process=process) | Unready(process=process):
             return _stop(life, process, _RESTART_REQUESTED, cancelled=False)
         case BackingOff() as phase:
-            # A person has looked at it: no wait, not counted, and should it fail again it waits a second, not thirty.
+            # A manual restart is immediate, does not count, and resets the backoff.
             waiting = replace(
                 phase,
                 until=now,
                 next_start_at_utc=None,
                 counts=False,
                 reason=_RESTART_REQUESTED,
-                cause="a restart was requested",
+                cause=_RESTART_REQUESTED.text,
             )
             return _proceed(replace(life, phase=waiting, failures=0, streaks=Streaks()), now)
         case Launching() | Stopping() | Ended():
-            return life, []  # the wanted serial decides when this run's start is answered, or when it has ended
+            return life, []  # serial_wanted takes effect when this run has started or ended
         case _:
             assert_never(life.phase)
 
@@ -674,7 +678,7 @@ def _warned(life: Lifecycle, warning: Reason | None) -> Step:
 def _not_clear(life: Lifecycle, text: str) -> Step:
     if text == life.not_clear or _is_gone(life.phase):
         return life, []
-    # All of its processes have ended, so none of them is unkillable any more.
+    # All processes have exited, so none is unkillable.
     life = replace(life, not_clear=text, unkillable=())
     return life, [_announce(life, "replica.devices_not_clear", reasons.devices_not_clear(text).text)]
 
@@ -683,13 +687,13 @@ def _not_clear(life: Lifecycle, text: str) -> Step:
 
 
 class _RunEnd(Struct, frozen=True, kw_only=True):
-    """How a run ended, or failed to begin, as far as the policy is concerned."""
+    """How a run ended or failed to start, as input to the restart policy."""
 
     reason: Reason
     told: str
     failed: bool
-    is_our_doing: bool
-    """The host went down, not the program: another run follows as the policy says, but is not counted."""
+    is_host_fault: bool
+    """The host was at fault, not the program. The restart policy applies, but the restart does not count."""
     waits: bool
     exit: Exit | None
     ended: Instant
@@ -701,16 +705,17 @@ class _RunEnd(Struct, frozen=True, kw_only=True):
 def _start_failed(life: Lifecycle, event: StartFailed, now: Instant, *, ended: Instant) -> Step:
     match life.phase:
         case Launching(cancelled=None):
-            # Nothing is wrong with it or with its host: it may not run before the leader is heard again, and then soon.
+            # Neither the job nor the host is at fault. Retry soon, since the run can start once the leader is
+            # reachable.
             has_no_orders = event.reason.code == "no_current_orders"
             failures = min(life.failures, ORDERLESS_FAILURES) if has_no_orders else life.failures
             life = replace(life, exit_warning=None, failures=failures)
             text = event.reason.text or event.reason.code
             end = _RunEnd(
                 reason=event.reason,
-                told=f"run {life.run} could not be started: {text}",
+                told=f"run {life.run} failed to start: {text}",
                 failed=True,
-                is_our_doing=has_no_orders,
+                is_host_fault=has_no_orders,
                 waits=True,
                 exit=None,
                 ended=ended,
@@ -719,7 +724,7 @@ def _start_failed(life: Lifecycle, event: StartFailed, now: Instant, *, ended: I
                 gone=True,
             )
             announce = _announce(life, "replica.start_failed", end.told, reason=event.reason.code)
-            if event.reason.code == "timeout":  # the shim's clock was a little faster than ours
+            if event.reason.code == "timeout":  # the shim's clock ran slightly ahead of ours
                 return _after([announce], _end(life, "failed", reasons.timed_out(life.spec), life.last_exit, gone=True))
             if life.serial_wanted > life.run_serial:
                 return _after([announce], _renew(life, now, gone=True))
@@ -733,7 +738,7 @@ def _start_failed(life: Lifecycle, event: StartFailed, now: Instant, *, ended: I
 
 
 def _start_refused(life: Lifecycle, event: StartRefused) -> Step:
-    """Not a failure of the job, so no policy is asked: it waits for its turn again, here or elsewhere."""
+    """Requeue the replica. A refusal is not a job failure, so the restart policy does not apply."""
     match life.phase:
         case Launching(cancelled=None):
             return _declined(life, event.reason, event.observed)
@@ -747,16 +752,16 @@ def _start_refused(life: Lifecycle, event: StartRefused) -> Step:
 
 def _declined(life: Lifecycle, reason: Reason, observed: tuple[Accelerator, ...]) -> Step:
     refused = ReportRefused(reason=reason, observed=observed)
-    text = f"run {max(1, life.run)} is not started here: {reason.text or reason.code}"
+    text = f"cannot start run {max(1, life.run)} on this node: {reason.text or reason.code}"
     life = replace(life, phase=Ended(outcome=None, gone=True, refused=refused))
     announce = _announce(life, "replica.refused", text, reason=reason.code)
-    return life, [Note(text=f"{text}; it waits to be placed again"), announce, refused, Discard()]
+    return life, [Note(text=f"{text}; the replica is requeued"), announce, refused, Discard()]
 
 
 def _process_ended(life: Lifecycle, exit: Exit, now: Instant) -> Step:
     match life.phase:
         case Launching(cancelled=cancelled):
-            # It ended before its start was told.
+            # The exit arrived before RunStarted.
             process = Process(
                 pid=None,
                 port=None,
@@ -771,7 +776,7 @@ def _process_ended(life: Lifecycle, exit: Exit, now: Instant) -> Step:
         case Stopping(process=process, exit=None):
             return _exited(life, process, exit, now)
         case Stopping() | BackingOff() | Ended():
-            return life, []  # said before
+            return life, []  # duplicate
         case _:
             assert_never(life.phase)
 
@@ -781,9 +786,9 @@ def _shim_died(life: Lifecycle, event: ShimDied, now: Instant) -> Step:
         case Starting(process=process) | Ready(process=process) | Unready(process=process) | Stopping(process=process):
             uptime = max(0.0, now - process.started)
         case Launching():
-            uptime = 0.0  # whether it was executed is unknown, so it counts as executed
+            uptime = 0.0  # it may have been executed, so assume that it was
         case BackingOff() | Ended():
-            return life, []  # the run's end is known; its tree is being ended by the shell
+            return life, []  # the exit is known, and the shell is killing the process tree
         case _:
             assert_never(life.phase)
     exit = Exit(run=life.run, ended_by="supervisor_killed", ended_at_utc=event.at_utc, uptime_seconds=uptime)
@@ -791,8 +796,7 @@ def _shim_died(life: Lifecycle, event: ShimDied, now: Instant) -> Step:
 
 
 def _exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> Step:
-    """The run's first process is gone: what follows? In this order: the attempt was taken back; its time is over; a
-    person wants a new run; the policy."""
+    """Handle the exit of the main process. Precedence: withdrawal, timeout, manual restart, restart policy."""
     phase = life.phase
     life = replace(life, last_exit=exit, exit_warning=reasons.left_in_background(exit, life.spec))
     stopped_for = phase.reason if isinstance(phase, Stopping) and not phase.cancelled else None
@@ -801,7 +805,7 @@ def _exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> Step
     announce = _announce(life, kind, f"run {life.run}: {end.told}", **_exit_data(exit))
     if isinstance(phase, Stopping) and phase.cancelled:
         if life.spec.kind == "batch" and exit.ended_by in ("itself", "timeout"):
-            # It was faster than the stop: an attempt that ended keeps its outcome.
+            # The batch finished before the stop took effect, so it keeps its outcome.
             return _after([announce], _follow(life, end, now))
         if process.tree_gone:
             return _after([announce], _cancelled(life, phase.reason, exit, gone=True))
@@ -823,13 +827,13 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
     return _RunEnd(
         reason=reason,
         told=reasons.told(exit, reason),
-        # 0 is success only if it was its own end: many programs exit with 0 when they are told to stop.
+        # Many programs exit with 0 when they are stopped, so only a voluntary exit counts as success.
         failed=not exit.succeeded or exit.ended_by != "itself" or reason.code != "exit_zero",
-        is_our_doing=exit.ended_by in ("interrupted", "shim_terminated", "stop:lease_expired"),
-        # After a reboot there is nothing to wait for. Who ends shims in a loop must not be answered by a loop.
+        is_host_fault=exit.ended_by in ("interrupted", "shim_terminated", "stop:lease_expired"),
+        # A reboot needs no backoff. A terminated shim does, in case something kills shims in a loop.
         waits=exit.ended_by != "interrupted",
         exit=exit,
-        # The exit itself, not the moment at which it is heard of: a daemon that was away adds no wait of its own.
+        # Count from the exit itself, so that daemon downtime does not lengthen the backoff.
         ended=min(now, Instant(process.started + uptime)),
         ended_at_utc=exit.ended_at_utc or process.started_at_utc + uptime,
         uptime_seconds=uptime,
@@ -838,14 +842,12 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
 
 
 def _follow(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
-    """The policy's answer to the end of a run."""
+    """Apply the restart policy to the end of a run."""
     spec = life.spec
     if spec.kind == "batch" or spec.restart == "never" or (spec.restart == "on_failure" and not end.failed):
         return _end(life, "failed" if end.failed else "succeeded", end.reason, end.exit, gone=end.gone)
-    if not end.is_our_doing and spec.max_restarts is not None and life.all_restarts >= spec.max_restarts:
-        count = "1 restart" if life.all_restarts == 1 else f"{life.all_restarts} restarts"
-        reason = replace(end.reason, text=f"{end.reason.text or end.reason.code}, after {count}")
-        return _end(life, "failed" if end.failed else "succeeded", reason, end.exit, gone=end.gone)
+    if not end.is_host_fault and spec.max_restarts is not None and life.all_restarts >= spec.max_restarts:
+        return _end(life, "failed" if end.failed else "succeeded", end.reason, end.exit, gone=end.gone)
     return _back_off(life, end, now)
 
 
@@ -853,7 +855,7 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
     failures = backoff.failures_after(life.failures, end.uptime_seconds)
     delay = backoff.delay(failures) if end.waits else 0.0
     until = Instant(end.ended + delay)
-    if end.is_our_doing:
+    if end.is_host_fault:
         cause = end.reason.text
         then = "starts again" + (f" in {reasons.seconds(delay)}" if delay else "")
     else:
@@ -868,12 +870,12 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
         until=until,
         next_start_at_utc=end.ended_at_utc + delay if end.ended_at_utc is not None else None,
         gone=end.gone,
-        counts=not end.is_our_doing,
-        reason=replace(end.reason, text=note),
+        counts=not end.is_host_fault,
+        reason=replace(end.reason, text=end.told),
         cause=cause,
     )
     life = replace(life, phase=waiting, failures=failures if end.waits else life.failures)
-    if end.failed and not end.is_our_doing and not life.has_been_ready:
+    if end.failed and not end.is_host_fault and not life.has_been_ready:
         life = replace(life, start_failed=end.reason.code)
     data = {"reason": end.reason.code, "delay_seconds": f"{delay:g}", "failures": str(life.failures)}
     said: list[ReplicaEffect] = [Note(text=then), _announce(life, "replica.backing_off", note, **data)]
@@ -881,16 +883,16 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
 
 
 def _renew(life: Lifecycle, now: Instant, *, gone: bool) -> Step:
-    """A new run because a person wants it: at once, and not counted."""
+    """Restart at a user's request: immediately, and without counting it."""
     waiting = BackingOff(
         until=now,
         next_start_at_utc=None,
         gone=gone,
         counts=False,
         reason=_RESTART_REQUESTED,
-        cause="a restart was requested",
+        cause=_RESTART_REQUESTED.text,
     )
-    note = Note(text="restarts: a restart was requested")
+    note = Note(text="restarting on request")
     return _after([note], _proceed(replace(life, phase=waiting, failures=0, streaks=Streaks()), now))
 
 
@@ -930,9 +932,12 @@ def _end(
     *,
     gone: bool,
 ) -> Step:
+    if life.all_restarts and result in ("succeeded", "failed"):
+        count = "1 restart" if life.all_restarts == 1 else f"{life.all_restarts} restarts"
+        reason = replace(reason, text=f"{reason.text or reason.code}, after {count}")
     warning = life.exit_warning
     if warning is not None and exit is not None and result != "cancelled":
-        # A success has no other reason worth telling; a failure keeps its own, and the warning may explain it.
+        # For a success, the warning becomes the reason. A failure keeps its own code, and the warning may explain it.
         code = warning.code if result == "succeeded" else reason.code
         text = f"{reason.text or reason.code}; {warning.text}"
         reason = Reason(
@@ -942,7 +947,7 @@ def _end(
     life = replace(life, phase=Ended(outcome=outcome, gone=gone))
     if gone:
         life = replace(life, unkillable=(), not_clear="")
-    text = f"ended, {result}: {reason.text or reason.code}"
+    text = f"ended ({result}): {reason.text or reason.code}"
     effects: list[ReplicaEffect] = [
         _announce(life, "replica.ended", text, result=result, reason=reason.code),
         Report(outcome=outcome, released=gone),
@@ -953,8 +958,10 @@ def _end(
 
 
 def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> Owed | None:
-    """What the log must still hear of an attempt; core/agent/core.py says it again until the log shows it.
-    `is_recalled`: the log thinks that it has not begun."""
+    """Return the report that still has to be committed. core/agent/core.py repeats it until it is.
+
+    `is_recalled` means that the leader believes the attempt has not started.
+    """
     if not isinstance(life.phase, Ended):
         return ReportAccepted() if is_recalled and not outcome_known else None
     if not outcome_known and life.phase.refused is not None:
@@ -965,7 +972,8 @@ def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> 
 
 
 def is_worth_telling(life: Lifecycle) -> bool:
-    """Whether there is something to go on with: a process, the next run of a service, an end that nobody asked for."""
+    """Return whether the attempt is worth reconciling: it has a process, a pending restart or an unrequested
+    outcome."""
     match life.phase:
         case Ended(outcome=outcome):
             return outcome is not None and outcome.result in ("succeeded", "failed")
@@ -978,24 +986,24 @@ def is_worth_telling(life: Lifecycle) -> bool:
 
 
 def is_over(life: Lifecycle) -> bool:
-    """Ended for good, and nothing is left of it."""
+    """Return whether the attempt has ended permanently and no process is left."""
     return isinstance(life.phase, Ended) and life.phase.gone
 
 
-# --- what a starting daemon finds -------------------------------------------------------------------------------
+# --- adoption ---------------------------------------------------------------------------------------------------
 
 
 def _as_found(order: Order, last: FoundRun, now: Instant, advertise: str) -> Lifecycle:
     spec = order.spec
     wanted = order.assignment.restart_serial if spec.kind == "service" else 0
-    # A marker is a file that anything may have happened to: its numbers are bounded, not believed.
+    # The marker file may be corrupt, so clamp its numbers.
     restarts_most = max(0, last.run - 1) if spec.kind == "service" else 0
     if spec.max_restarts is not None:
         restarts_most = min(restarts_most, spec.max_restarts)
     life = Lifecycle(
         order=order,
         advertise=advertise,
-        phase=Ended(outcome=None, gone=False),  # replaced by whoever calls
+        phase=Ended(outcome=None, gone=False),  # the caller replaces this
         run=last.run,
         run_serial=last.restart_serial,
         serial_wanted=max(wanted, last.restart_serial),
@@ -1005,8 +1013,7 @@ def _as_found(order: Order, last: FoundRun, now: Instant, advertise: str) -> Lif
         health=CheckStatus(stage="starting" if spec.check is None else last.check_stage),
         passed_check=spec.check if last.check_stage in ("healthy", "unhealthy") else None,
     )
-    # Counted from now: whether it was ready before cannot be known, and a replica that serves must not be ended for a
-    # start that lies hours back.
+    # The start timeout counts from now: the run may have been serving for hours, and must not fail for its start.
     return replace(life, phase=_starting(life, _process_found(last, now), now))
 
 
@@ -1021,7 +1028,7 @@ def _process_found(last: FoundRun, now: Instant) -> Process:
 
 
 def _exit_found(last: FoundRun) -> Exit:
-    """The note, or what is said without one. When it ended nobody saw: now, so that no backoff is cut short."""
+    """Return the recorded exit, or a substitute that is dated now so that the backoff is not cut short."""
     if (
         last.exit is not None
         and not last.alive
@@ -1037,7 +1044,7 @@ def _exit_found(last: FoundRun) -> Exit:
 
 
 def _take_over(life: Lifecycle, last: FoundRun, now: Instant) -> Step:
-    """Its process runs and its shim answers."""
+    """Adopt a live run whose shim responds."""
     announce = _announce(life, "replica.adopted", _found_text(last))
     process = _process_found(last, now)
     withdrawn = life.order.assignment.withdrawn
@@ -1052,9 +1059,7 @@ def _take_over(life: Lifecycle, last: FoundRun, now: Instant) -> Step:
     if life.serial_wanted > life.run_serial:
         return _after([announce], _stop(life, process, _RESTART_REQUESTED, cancelled=False))
     if isinstance(life.phase, Starting) and life.has_port:
-        reason = Reason(
-            code="not_listening", text=f"taken over from an earlier daemon; port {last.port} is being checked"
-        )
+        reason = Reason(code="not_listening", text=f"adopted after a daemon restart; checking port {last.port}")
         life = replace(life, phase=replace(life.phase, reason=reason, is_adopted=True))
     if life.spec.check is not None and isinstance(life.phase, Starting):
         # The saved stage says whether it is past its start. A run that was loading is checked as a new one is.
@@ -1069,26 +1074,24 @@ def _reason_to_stop(life: Lifecycle, why: str) -> Reason:
         case "never_ready":
             return reasons.never_ready(life.spec, None)
         case "unhealthy":
-            return Reason(code="unhealthy", text="its health check kept failing")
+            return Reason(code="unhealthy", text="the health check kept failing")
         case "restart_requested":
             return _RESTART_REQUESTED
         case _:
-            return Reason(code="interrupted", text=f"an earlier daemon was stopping it ({why})")
+            return Reason(code="interrupted", text=f"stopped by the previous daemon ({why})")
 
 
 def _found_text(last: FoundRun) -> str:
     if last.alive:
-        return (
-            f"run {last.run} (pid {last.pid}), up for {reasons.seconds(last.started_seconds_ago)}, is supervised again"
-        )
-    return f"run {last.run} ended while the daemon was away"
+        return f"adopted run {last.run} (pid {last.pid}), up for {reasons.seconds(last.started_seconds_ago)}"
+    return f"run {last.run} ended while the daemon was down"
 
 
-# --- what is told -----------------------------------------------------------------------------------------------
+# --- reporting --------------------------------------------------------------------------------------------------
 
 
 def status(life: Lifecycle) -> ReplicaStatus:
-    """What people see; there is a reason for everything but ready (P9)."""
+    """Return the attempt's published status. Every state except ready has a reason (P9)."""
     state, reason, process = _state(life)
     phase = life.phase
     return ReplicaStatus(
@@ -1124,7 +1127,7 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
         stuck = reasons.devices_not_clear(life.not_clear)
     match life.phase:
         case Launching(cancelled=None):
-            return "starting", Reason(code="starting", text=f"run {life.run} is being started"), None
+            return "starting", Reason(code="starting", text=f"starting run {life.run}"), None
         case Launching(cancelled=reason):
             return "stopping", reason, None
         case Starting(process=process, reason=reason):
@@ -1136,7 +1139,7 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
         case Stopping(process=process, reason=reason, exit=exit):
             return "stopping", stuck or reason, process if exit is None else None
         case BackingOff(gone=gone, counts=counts, reason=reason):
-            # Until its tree is gone nothing is waited for but that.
+            # Until the process tree is gone, that is what the replica is waiting for.
             is_stopping = not gone and (stuck is not None or not counts)
             return "stopping" if is_stopping else "backing_off", stuck or reason, None
         case Ended(refused=ReportRefused(reason=refusal)):
@@ -1144,7 +1147,7 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
         case Ended(outcome=outcome, gone=gone):
             if not gone and stuck is not None:
                 return "stopping", stuck, None
-            known = Reason(code="replica_ended", text="its end is known; what it left is released")
+            known = Reason(code="replica_ended", text="ended; releasing its resources")
             return "ended", outcome.reason if outcome is not None else known, None
         case _:
             assert_never(life.phase)
@@ -1158,8 +1161,8 @@ def _endpoint(life: Lifecycle) -> Endpoint | None:
             return None
 
 
-def _told(before: Lifecycle, stepped: Step, now: Instant) -> Step:
-    """Keeps what was announced as the attempt's own story, and looks whether the result can be true."""
+def _finish_step(before: Lifecycle, stepped: Step, now: Instant) -> Step:
+    """Finish a step: append its announcements to the history and assert the invariants."""
     life, effects = _with_checks(*stepped)
     said = tuple((now, effect.text) for effect in effects if isinstance(effect, Announce))
     life = replace(life, history=(before.history + said)[-HISTORY_MAX:])
@@ -1184,7 +1187,7 @@ def _exit_data(exit: Exit) -> dict[str, str]:
 
 
 def _is_gone(phase: Phase) -> bool:
-    """Nothing of the newest run can be left."""
+    """Return whether the latest run has no processes left."""
     return isinstance(phase, BackingOff | Ended) and phase.gone
 
 

@@ -1,7 +1,7 @@
-"""What the life cycle of a replica hears (events) and wants done (effects), for one attempt.
+"""Define the events and effects of the replica lifecycle and the agent.
 
-The agent routes events to the attempt they are about and hands effects on with the attempt's id;
-runtime/process/supervisor.py does them.
+The agent routes events to their attempt and tags effects with the attempt's id. runtime/process/supervisor.py performs
+the effects.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class RunStarted(Struct, frozen=True, kw_only=True):
 
 
 class StartFailed(Struct, frozen=True, kw_only=True):
-    """Nothing was exec'd: bad command, missing directory, full disk, no port, the shim could not be made."""
+    """Nothing was executed: bad command, missing directory, full disk, no free port, or the shim failed to start."""
 
     run: int
     reason: Reason
@@ -39,8 +39,10 @@ class StartFailed(Struct, frozen=True, kw_only=True):
 
 
 class StartRefused(Struct, frozen=True, kw_only=True):
-    """Nothing was exec'd, because the assignment cannot be had here: a device of it is not well, or others hold it.
-    The replica goes back to the queue; `observed` is what this node sees of those devices."""
+    """Nothing was executed, because an assigned device is unhealthy or in use. The replica is requeued.
+
+    `observed` is this node's current view of those devices.
+    """
 
     run: int
     reason: Reason
@@ -48,7 +50,7 @@ class StartRefused(Struct, frozen=True, kw_only=True):
 
 
 class RunExited(Struct, frozen=True, kw_only=True):
-    """The run's first process is reaped and its exit noted on disk; some of its tree may be left."""
+    """The main process was reaped and its exit recorded on disk. Other processes of the run may remain."""
 
     exit: Exit
 
@@ -67,7 +69,7 @@ class ListenerFound(Struct, frozen=True, kw_only=True):
 
 
 class ListenerMissing(Struct, frozen=True, kw_only=True):
-    """It does not (any more). `reason` says what was found instead, such as listens_elsewhere or port_taken."""
+    """The run is not accepting connections. `reason` gives the cause, such as listens_elsewhere or port_taken."""
 
     run: int
     reason: Reason
@@ -82,22 +84,23 @@ class CheckReported(Struct, frozen=True, kw_only=True):
 
 
 class ShimDied(Struct, frozen=True, kw_only=True):
-    """The supervisor of the run is gone. The shell is ending what it left; TreeGone follows (run = the last known)."""
+    """The shim died, and the shell is killing the remaining processes. TreeGone follows. `run` is the last known
+    run."""
 
     run: int
     at_utc: float
 
 
 class Unkillable(Struct, frozen=True, kw_only=True):
-    """SIGKILL was sent and these are still there (uninterruptible sleep)."""
+    """These processes survived SIGKILL (uninterruptible sleep)."""
 
     run: int
     pids: tuple[int, ...]
 
 
 class DevicesNotClear(Struct, frozen=True, kw_only=True):
-    """All processes of the run have ended, and the driver still lists some on its devices. TreeGone follows when it
-    does not any more, or has not confirmed it in time."""
+    """All processes have exited, but the driver still lists some. TreeGone follows when they clear, or after a
+    timeout."""
 
     run: int
     text: str
@@ -111,13 +114,13 @@ class RunWarning(Struct, frozen=True, kw_only=True):
 
 
 class Withdrawn(Struct, frozen=True, kw_only=True):
-    """The order was taken back: end it, release everything."""
+    """The assignment was withdrawn: stop the attempt and release its resources."""
 
     reason: Reason
 
 
 class RestartRequested(Struct, frozen=True, kw_only=True):
-    """A person wants a new run: `serial` is the assignment's restart_serial."""
+    """A user requested a restart. `serial` is the assignment's restart_serial."""
 
     serial: int
 
@@ -151,8 +154,10 @@ ReplicaEvent: TypeAlias = (
 
 
 class StartRun(Struct, frozen=True, kw_only=True):
-    """Make a shim if there is none, choose a port if the job wants one, exec. `restarts`, `failures` and `serial` are
-    stored in the run's marker, so that a daemon that comes back knows them (FoundRun)."""
+    """Start a shim if needed, allocate a port if the job wants one, and exec.
+
+    `restarts`, `failures` and `restart_serial` are stored in the run's marker, for the next daemon (FoundRun).
+    """
 
     run: int
     cause: str
@@ -162,7 +167,7 @@ class StartRun(Struct, frozen=True, kw_only=True):
 
 
 class StopRun(Struct, frozen=True, kw_only=True):
-    """Stop signal, grace, kill, until nothing is left. RunExited and TreeGone follow."""
+    """Send the stop signal, then SIGKILL after the grace period. RunExited and TreeGone follow."""
 
     run: int
     signal: str
@@ -179,39 +184,39 @@ class SetCheck(Struct, frozen=True, kw_only=True):
 
 
 class Note(Struct, frozen=True, kw_only=True):
-    """A supervisor's line in the replica's log."""
+    """Write a gpulayer line to the replica's log."""
 
     text: str
 
 
 class Report(Struct, frozen=True, kw_only=True):
-    """Ended for good. To be committed. With `released` false a ReportReleased follows."""
+    """Commit the attempt's final outcome. If `released` is false, ReportReleased follows."""
 
     outcome: Outcome
     released: bool
 
 
 class ReportReleased(Struct, frozen=True, kw_only=True):
-    """Every process is gone."""
+    """Commit that every process is gone."""
 
 
 class ReportRefused(Struct, frozen=True, kw_only=True):
-    """The order cannot be carried out here; nothing of it is left. To be committed: the replica waits again."""
+    """Commit that this node cannot run the assignment and holds nothing for it, which requeues the replica."""
 
     reason: Reason
     observed: tuple[Accelerator, ...] = ()
 
 
 class ReportAccepted(Struct, frozen=True, kw_only=True):
-    """The order was recalled, and is being carried out here already. To be committed: it goes on."""
+    """Commit that a recalled assignment had already started here, so that it continues."""
 
 
 class Discard(Struct, frozen=True, kw_only=True):
-    """Nothing will run here any more: let the shim go. Logs and sandbox stay for their keeping time."""
+    """Release the shim. Logs and the sandbox stay until their retention expires."""
 
 
 class Announce(Struct, frozen=True, kw_only=True):
-    """A line for the event feed, `kind` as noun.verb."""
+    """Publish an event. `kind` has the form noun.verb."""
 
     kind: str
     text: str
@@ -219,14 +224,14 @@ class Announce(Struct, frozen=True, kw_only=True):
 
 
 Owed: TypeAlias = Report | ReportReleased | ReportRefused | ReportAccepted
-"""What is said again until the log shows it."""
+"""A report that is repeated until it is committed."""
 ReplicaEffect: TypeAlias = StartRun | StopRun | SetCheck | Note | Owed | Discard | Announce
 
-# --- what a starting daemon finds -------------------------------------------------------------------------------
+# --- adoption ---------------------------------------------------------------------------------------------------
 
 
 class FoundRun(Struct, frozen=True, kw_only=True):
-    """The newest run of an attempt, as its marker, its exit note and its shim tell. `alive`: its first process runs."""
+    """An attempt's latest run, according to its marker, exit note and shim. `alive` refers to the main process."""
 
     run: int
     pid: int | None
@@ -238,19 +243,18 @@ class FoundRun(Struct, frozen=True, kw_only=True):
     restart_serial: int
     alive: bool
     exit: Exit | None = None
-    """The note on disk; for a run that has neither note nor process, one with ended_by `interrupted` (the host
-    rebooted) or `supervisor_killed`."""
+    """The exit note. A run with neither a note nor a process gets `interrupted` (reboot) or `supervisor_killed`."""
     start_failure: Reason | None = None
-    """It was not executed, and why."""
+    """Why the run was not executed."""
     gone: bool = False
-    """No process of its tree is left."""
+    """No process of the run is left."""
     stopping: str = ""
     check_stage: CheckStage = "starting"
     """The stage of its health check that the previous daemon saved."""
 
 
 class FoundAttempt(Struct, frozen=True, kw_only=True):
-    """A sandbox with the attempt it was made for."""
+    """An attempt whose sandbox was found at daemon startup."""
 
     attempt: AttemptId
     shim_alive: bool
@@ -262,30 +266,34 @@ class FoundAttempt(Struct, frozen=True, kw_only=True):
 
 
 class Order(Struct, frozen=True, kw_only=True):
-    """One assignment to this node with the specification of its revision."""
+    """One assignment to this node, with the spec of its revision."""
 
     assignment: Assignment
     spec: JobSpec
     job_name: str
     outcome_known: bool = False
-    """The log has its outcome already; what is owed is only the release, and nothing of it is ever started."""
+    """The outcome is already committed. The attempt must never start, and only its release remains to be reported."""
 
 
 class OrdersChanged(Struct, frozen=True, kw_only=True):
-    """The full list of what this node shall run, as the log has it now. `is_current` False: as it was when the leader
-    was last heard; nothing new is begun from it and nothing stopped."""
+    """The complete list of this node's assignments.
+
+    If `is_current` is false, the list dates from the last contact with the leader, and nothing is started or stopped.
+    """
 
     orders: tuple[Order, ...]
     is_current: bool = True
 
 
 class AttemptsFound(Struct, frozen=True, kw_only=True):
-    """Once, at the start of the daemon, after the first OrdersChanged: what its sandboxes hold."""
+    """The contents of the sandboxes. Sent once at daemon startup, after the first OrdersChanged."""
 
     found: tuple[FoundAttempt, ...]
 
 
 class AttemptEvent(Struct, frozen=True, kw_only=True):
+    """A lifecycle event, addressed to one attempt."""
+
     attempt: AttemptId
     event: ReplicaEvent
 
@@ -294,11 +302,11 @@ AgentEvent: TypeAlias = OrdersChanged | AttemptsFound | AttemptEvent | Tick
 
 
 class AttemptEffect(Struct, frozen=True, kw_only=True):
-    """`order` carries what the shell needs to know of the job."""
+    """A lifecycle effect of one attempt, with the job data that the shell needs."""
 
     attempt: AttemptId
     order: Order | None
-    """None for an attempt that is in no order any more (a leftover that is being ended)."""
+    """None for a leftover attempt that is no longer assigned and is being stopped."""
     effect: ReplicaEffect
 
 

@@ -1,4 +1,4 @@
-"""Why a run ended, in words: the code, the sentence and the remedy that people see. Decides nothing itself."""
+"""Build the user-facing reasons and hints for ended runs."""
 
 from __future__ import annotations
 
@@ -16,49 +16,51 @@ _SIGKILL = 9
 def reason_for_exit(exit: Exit, spec: JobSpec, job_name: str, warning: Reason | None = None) -> Reason:
     """Explain an exit from the exit note alone, ignoring any stop that the daemon requested. `warning` is the run's
     latest warning, which may name the cause of a failure."""
-    see_log = f"`gpulayer job logs {job_name}{'' if spec.kind == 'batch' else ' --previous'}` shows what it wrote"
+    see_log = f"see `gpulayer job logs {job_name}{'' if spec.kind == 'batch' else ' --previous'}`"
     after = f"after {seconds(exit.uptime_seconds)}"
     match exit.ended_by:
         case "timeout":
             limit = format_duration(spec.timeout_seconds) if spec.timeout_seconds is not None else "its limit"
-            return Reason(code="timeout", text=f"ended by its timeout of {limit}", hint=f"raise --timeout; {see_log}")
+            return Reason(code="timeout", text=f"timed out after {limit}", hint=f"raise --timeout; {see_log}")
         case "supervisor_killed":
             return _unknown(after)
         case "interrupted":
             return Reason(
                 code="interrupted",
-                text="its host went down while it ran; how it ended is unknown",
-                hint="submit it again if its work is still wanted" if spec.kind == "batch" else "",
+                text="the host went down during the run; exit status unknown",
+                hint="resubmit the job if it is still needed" if spec.kind == "batch" else "",
             )
         case "stop:lease_expired":
-            limit = format_duration(spec.stop_after_seconds) if spec.stop_after_seconds is not None else "so long"
+            limit = format_duration(spec.stop_after_seconds) if spec.stop_after_seconds is not None else "too long"
             goes_on = spec.kind == "service" and spec.restart != "never"
             return Reason(
                 code="interrupted",
-                text=f"its node had heard nothing of the leader for {limit} (--stop-after), {after}",
-                hint="it starts again when the leader is heard" if goes_on else "submit it again if it is still wanted",
+                text=f"stopped {after}: no contact with the leader for {limit} (--stop-after)",
+                hint="the replica restarts when the leader is reachable again"
+                if goes_on
+                else "resubmit the job if it is still needed",
             )
         case "shim_terminated":
             return Reason(
                 code="interrupted",
-                text=f"its supervisor was told to end {after}, as a host does that shuts down",
-                hint="to stop a job use `gpulayer job cancel JOB`",
+                text=f"the shim was terminated {after}, possibly by a host shutdown",
+                hint="use `gpulayer job cancel JOB` to stop a job",
             )
         case "spawn_failed":
-            return Reason(code="spawn_failed", text="its command could not be executed", hint=see_log)
+            return Reason(code="spawn_failed", text="the command could not be executed", hint=see_log)
         case "stop:never_ready":
             return never_ready(spec, None)
         case "stop:unhealthy":
-            return Reason(code="unhealthy", text=f"its health check kept failing {after}")
+            return Reason(code="unhealthy", text=f"the health check kept failing {after}")
         case "stop:restart_requested":
-            return Reason(code="restart_requested", text="a restart was requested")
+            return Reason(code="restart_requested", text="restart requested")
         case stopped if stopped.startswith("stop:"):
-            # Asked for by a daemon that did not live to see it, and not by the order that is known now.
-            return Reason(code="interrupted", text=f"it was stopped {after} ({stopped.removeprefix('stop:')})")
+            # A previous daemon requested this stop, and the current assignment does not.
+            return Reason(code="interrupted", text=f"stopped {after} ({stopped.removeprefix('stop:')})")
         case _:
             pass
     if exit.signal is not None:
-        out_of_memory = "unless somebody sent it, the host ran out of memory: look for oom-kill in `dmesg`; "
+        out_of_memory = "the host may have run out of memory: check `dmesg` for oom-kill; "
         hint = f"{out_of_memory if exit.signal == _SIGKILL else ''}{see_log}"
         return Reason(code="signal", text=f"signal {exit.signal_text} {after}", hint=hint)
     if exit.code is None:
@@ -73,58 +75,61 @@ def reason_for_exit(exit: Exit, spec: JobSpec, job_name: str, warning: Reason | 
 
 
 def told(exit: Exit, reason: Reason) -> str:
-    """The same as the beginning of a line in the replica's log: `exited with code 1 after 0.3 s`."""
+    """Describe an exit for the replica's log, such as `exited with code 1 after 0.3 s`."""
     match reason.code:
         case "exit_zero" | "exit_nonzero":
             told = f"exited with code {exit.code} after {seconds(exit.uptime_seconds)}"
             return f"{told} and left {_left(exit)}" if exit.code == 0 and _has_left(exit) else told
         case "signal" if exit.signal is not None:
-            return f"ended by signal {exit.signal_text} after {seconds(exit.uptime_seconds)}"
+            return f"killed by signal {exit.signal_text} after {seconds(exit.uptime_seconds)}"
         case _:
             return reason.text
 
 
 def timed_out(spec: JobSpec) -> Reason:
-    """Its time is over, and no run of it is there that could be ended."""
+    """Return the reason for a timeout that expired between two runs."""
     limit = f" of {format_duration(spec.timeout_seconds)}" if spec.timeout_seconds is not None else ""
     return Reason(
         code="timeout",
-        text=f"its timeout{limit} is over, and it waited for its next start",
-        hint="raise --timeout; `gpulayer job logs JOB` shows what the last run wrote",
+        text=f"the timeout{limit} expired while waiting for a restart",
+        hint="raise --timeout; see `gpulayer job logs JOB`",
     )
 
 
 def never_ready(spec: JobSpec, last_seen: Reason | None) -> Reason:
-    """`last_seen`: what the last check of its port found, which is mostly the cause."""
+    """Return the reason for a start timeout. `last_seen` is the last readiness result, which usually names the
+    cause."""
     limit = spec.start_timeout_seconds
-    text = "not ready within its start timeout" + (f" of {format_duration(limit)}" if limit is not None else "")
+    text = "not ready within the start timeout" + (f" of {format_duration(limit)}" if limit is not None else "")
     return Reason(
         code="never_ready",
         text=text + (f": {last_seen.text}" if last_seen is not None and last_seen.text else ""),
         hint=(last_seen.hint if last_seen is not None else "")
-        or f"it must {'listen on $HOST:$PORT' if spec.check is None else 'pass its health check'}; "
-        "if it only needs longer, raise --start-timeout",
+        or (
+            f"make the server {'listen on $HOST:$PORT' if spec.check is None else 'pass its health check'}; if it "
+            "needs more time, raise --start-timeout"
+        ),
     )
 
 
 def left_in_background(exit: Exit, spec: JobSpec) -> Reason | None:
-    """The warning for a run whose first process ended before the processes that it had started."""
+    """Return a warning if the run's main process exited before its children."""
     if not _has_left(exit):
         return None
     trap = command_lint.after_exit(spec, exit) if exit.succeeded else None
-    otherwise = "a run ends with its first process: end the script with `exec PROGRAM` or with `wait`, start no daemons"
-    return Reason(code="left_background_processes", text=f"it left {_left(exit)}", hint=str(trap or otherwise))
+    otherwise = "a run ends with its main process: end the script with `exec PROGRAM` or `wait`, and do not daemonize"
+    return Reason(code="left_background_processes", text=f"left {_left(exit)}", hint=str(trap or otherwise))
 
 
 def _has_left(exit: Exit) -> bool:
-    # Where the run was ended by us, what it had started was to go as well.
+    # Leftover processes are expected when gpulayer stopped the run.
     return exit.left_background > 0 and exit.ended_by == "itself"
 
 
 def _left(exit: Exit) -> str:
     names = ", ".join(exit.left_names[:_NAMES_SHOWN])
     processes = "1 process" if exit.left_background == 1 else f"{exit.left_background} processes"
-    were = "which was ended" if exit.left_background == 1 else "which were ended"
+    were = "which was stopped" if exit.left_background == 1 else "which were stopped"
     return f"{processes} in the background{f' ({names})' if names else ''}, {were}"
 
 
@@ -132,16 +137,18 @@ def unkillable(pids: tuple[int, ...]) -> Reason:
     shown = ", ".join(str(pid) for pid in pids[:_NAMES_SHOWN])
     return Reason(
         code="unkillable",
-        text=f"SIGKILL was sent, but pid {shown} is still there",
-        hint="it waits in the kernel for a device or a file system (state D in ps); until then its devices stay held",
+        text=f"pid {shown} survived SIGKILL",
+        hint=(
+            "check for a hung device or file system (state D in ps); the replica holds its GPUs until the process exits"
+        ),
     )
 
 
 def devices_not_clear(text: str) -> Reason:
     return Reason(
         code="devices_not_clear",
-        text=f"all its processes have ended, and {text}",
-        hint="the driver takes its time; after 30 s the device is marked unhealthy, and the replica let go",
+        text=f"all processes have exited, but {text}",
+        hint="wait for the driver; after 30 s the GPU is marked unhealthy and the replica is released",
     )
 
 
@@ -157,7 +164,7 @@ def gpus_not_held(replica: str, gpus: Sequence[str]) -> Reason:
 
 
 def seconds(value: float) -> str:
-    """`0.3 s`, `42 s`, `15m`."""
+    """Format a duration as `0.3 s`, `42 s` or `15m`."""
     value = max(0.0, value)
     if value >= 120:
         return format_duration(value)
@@ -169,13 +176,13 @@ def restart_number(number: int, most: int | None) -> str:
 
 
 def restarts_used(count: int, most: int | None) -> str:
-    """Behind what is said of the next restart, where their number has a limit."""
+    """Return a suffix that counts the restarts, if they are limited."""
     return "" if most is None else f" ({count} of {most} restarts used)"
 
 
 def _unknown(after: str) -> Reason:
     return Reason(
         code="supervisor_killed",
-        text=f"its supervisor was killed {after}; how the run itself ended is unknown",
-        hint="often the host ran out of memory: look for oom-kill in `dmesg`",
+        text=f"the shim was killed {after}; exit status unknown",
+        hint="the host may have run out of memory: check `dmesg` for oom-kill",
     )

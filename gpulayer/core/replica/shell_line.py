@@ -1,4 +1,4 @@
-"""What a command says, read as a shell would read it, as far as that can be told without being one.
+"""Parse a command approximately as a shell would.
 
 Used for hints (command_lint.py) and to recognise known programs (programs.py). A command that cannot be parsed has no
 steps.
@@ -11,28 +11,28 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 SHELLS = frozenset(("sh", "bash", "dash", "ash", "zsh", "ksh", "fish"))
-# Programs that only start another one, and words of the shell that may stand before a command.
+# Programs that only start another program, and shell keywords that may precede a command.
 WRAPPERS = frozenset(("env", "exec", "nohup", "timeout", "nice", "ionice", "stdbuf", "time", "numactl", "taskset"))
 _KEYWORDS = frozenset(("then", "do", "else", "if", "while", "until", "{", "!", "done", "fi", "esac", "}"))
-# What stands between a wrapper and its command: options, and the numbers of timeout, nice and taskset.
+# A wrapper's own arguments: options, and the numbers of timeout, nice and taskset.
 _OF_A_WRAPPER = r"-.*|[\d.,-]+[smhd]?|0x[0-9a-f]+"
 _COMMENT = r"(?:^|(?<=\s))#[^\n]*"
 _OPERATORS = frozenset("();|&\n")
-# What a person types is shorter. A command may have 512 KiB, and a daemon reads it after every exit.
+# Limits above anything typed by hand. A command may be 512 KiB, and the daemon parses it after every exit.
 _WORDS_MAX = 500
 _SCRIPT_CHARACTERS_MAX = 4096
 _CHARACTERS_MAX = 16_384
 
 
 class Step(NamedTuple):
-    """One command of a line."""
+    """One simple command."""
 
     words: tuple[str, ...]
-    """From its program on: without `exec`, `nohup`, `FOO=1` and the like before it, and without redirections."""
+    """The program and its arguments, without redirections or prefixes such as `exec`, `nohup` and `FOO=1`."""
     before: tuple[str, ...]
-    """What was left out before its program."""
+    """The prefixes that were removed."""
     then: str
-    """The operator behind it: `&`, `&&`, `||`, `|`, else `;` (also at the end of a line)."""
+    """The following operator: `&`, `&&`, `||`, `|`, or `;` (also at the end of the line)."""
 
     @property
     def program(self) -> str:
@@ -40,10 +40,10 @@ class Step(NamedTuple):
 
 
 class Line(NamedTuple):
-    """A command as a whole. Without a shell it is one step."""
+    """A parsed command. Without a shell, it has one step."""
 
     shell: str
-    """`sh`, `bash`, …: it reads the script; empty where the program is started as it is."""
+    """The shell's name, such as `sh`, or empty if the program is executed directly."""
     is_interactive: bool
     is_login: bool
     script: str
@@ -55,9 +55,8 @@ class Line(NamedTuple):
 
 
 def read(argv: Sequence[str]) -> Line:
-    """`sh -c SCRIPT` (also behind `env`, `timeout 5` and the like) step by step; anything else as one step."""
+    """Split `sh -c SCRIPT` into steps, even behind a wrapper such as `env`. Any other command is one step."""
     if sum(len(word) for word in argv[:_WORDS_MAX]) > _CHARACTERS_MAX:
-        # The daemon reads every command that ends, and nobody typed this one.
         return Line(shell="", is_interactive=False, is_login=False, script="", steps=())
     before, words = _unwrapped(argv[:_WORDS_MAX])
     shell = base_name(words[0]) if words and base_name(words[0]) in SHELLS else ""
@@ -76,12 +75,12 @@ def read(argv: Sequence[str]) -> Line:
 
 
 def base_name(path: str) -> str:
-    """`/bin/sh` and `-sh` (a login shell calls itself so) are sh."""
+    """Return a program's name. Both `/bin/sh` and `-sh` (a login shell) give `sh`."""
     return path.rsplit("/", 1)[-1].lstrip("-")
 
 
 def is_assignment(word: str) -> bool:
-    """`FOO=1`."""
+    """Return whether a word has the form `FOO=1`."""
     name, separator, _ = word.partition("=")
     return bool(separator) and name.isidentifier()
 
@@ -91,7 +90,7 @@ def _options_and_script(words: Sequence[str]) -> tuple[list[str], str | None]:
     rest = iter(words[1:])
     for word in rest:
         if not word.startswith(("-", "+")):
-            return options, None  # a script in a file
+            return options, None  # a script file
         options.append(word)
         if not word.startswith("--") and "c" in word:
             return options, next(rest, None)
@@ -101,7 +100,7 @@ def _options_and_script(words: Sequence[str]) -> tuple[list[str], str | None]:
 
 
 def _unwrapped(words: Sequence[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """What stands before the program, and from the program on."""
+    """Split words into the prefixes and the command itself."""
     at, is_wrapped = 0, False
     while at < len(words):
         word = words[at]
@@ -116,7 +115,7 @@ def _unwrapped(words: Sequence[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
 def _steps(script: str) -> tuple[Step, ...]:
     if len(script) > _SCRIPT_CHARACTERS_MAX:
         return ()
-    import shlex  # only for who writes a shell line
+    import shlex  # imported lazily, to keep the CLI's startup fast
 
     lexer = shlex.shlex(
         re.sub(_COMMENT, "", script.replace("\\\n", " ")), posix=True, punctuation_chars="".join(_OPERATORS) + "<>"
@@ -125,7 +124,7 @@ def _steps(script: str) -> tuple[Step, ...]:
     try:
         tokens = list(lexer)
     except ValueError:
-        return ()  # an open quotation mark: the shell will say so
+        return ()  # an unclosed quote, which the shell will report
     steps: list[Step] = []
     words: list[str] = []
     is_target = False
@@ -137,7 +136,7 @@ def _steps(script: str) -> tuple[Step, ...]:
                 steps.append(Step(words=own, before=before, then=operator))
             words, is_target = [], False
         elif token[0] in "<>&" and set(token) <= set("<>&|"):
-            is_target = True  # the next word is a file, or a descriptor
+            is_target = True  # the next word is a file or a descriptor
             if words and words[-1] in ("1", "2"):
                 words.pop()
         elif is_target:
@@ -148,7 +147,7 @@ def _steps(script: str) -> tuple[Step, ...]:
 
 
 def _operator(token: str) -> str:
-    """The first operator in a run of punctuation; empty for words and redirections."""
+    """Return the first operator in a run of punctuation, or an empty string for words and redirections."""
     if not set(token) <= _OPERATORS:
         return ""
     for operator in ("&&", "||", "&", "|"):

@@ -1,6 +1,6 @@
-"""Jobs as the nodes' records tell of them: what a node knows without the log.
+"""Reconstruct jobs from gossiped node records, for nodes that have no copy of the log.
 
-No more than names, ids and the replicas that nodes have: what waits, or has ended, is in no record. Pure.
+Records hold only job names, ids and assigned replicas. Waiting and ended jobs are not in any record.
 """
 
 from __future__ import annotations
@@ -35,10 +35,12 @@ class KnownReplica(Struct, frozen=True, kw_only=True):
 
 
 class KnownJob(Struct, frozen=True, kw_only=True):
+    """A job that appears in at least one node record."""
+
     id: JobId
     name: str
     replicas: Mapping[int, KnownReplica] = {}
-    """By index; those that no node tells of are left out."""
+    """By index. Replicas that no node reports are omitted."""
 
     @property
     def newest_start_utc(self) -> float:
@@ -64,7 +66,7 @@ def known_jobs(table: Table) -> dict[JobId, KnownJob]:
 
 
 def as_agreed(jobs: Mapping[JobId, KnownJob]) -> ClusterState:
-    """These jobs in the words of the log, enough to find where their replicas are: what they run is in no record."""
+    """Return a stub ClusterState that is sufficient to locate these jobs' replicas. Records carry no job specs."""
     return ClusterState(jobs={id: _as_agreed(known) for id, known in jobs.items()})
 
 
@@ -95,9 +97,11 @@ def _as_agreed(known: KnownJob) -> Job:
 
 
 def resolve_known_job(jobs: Mapping[JobId, KnownJob], text: str) -> KnownJob | None:
-    """By its whole name, or else its id; None where no record has it. The beginning of a name may be all of another's,
-    which waits and so is in no record: only the log tells. Of jobs of one name, of which the log has one that lives,
-    the one whose nodes are there and that started last."""
+    """Return the job with this exact name or id, or None if no record has it.
+
+    Prefixes are not resolved, because one may be the full name of a waiting job. Among jobs with the same name, prefer
+    one on a live node, then the most recently started.
+    """
     named = [job for job in jobs.values() if job.name == text]
     if named:
         return max(named, key=lambda job: (job.is_verified, job.newest_start_utc, job.id))

@@ -1,7 +1,7 @@
-"""What people see of a job: what was agreed joined with what nodes say, in the words of the states and their reasons.
+"""Build a job's user-facing status from the replicated state and the nodes' reports.
 
-Every state that is not a good one has a reason, and where something happens by itself, a sentence that says what (P9).
-Pure: the caller brings the statuses, the reasons for waiting (placement.plan.waiting_reasons) and the time.
+Every unhealthy state has a reason and, where something happens automatically, a description of the next step (P9).
+Pure: the caller provides the replica statuses, the waiting reasons (placement/plan.py) and the time.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from typing import Literal, TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.views.hints import with_hint
+from gpulayer.core.replica.reasons import restarts_used
+from gpulayer.core.views.hints import hint_for, with_hint
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import Job, Replica, Rollout
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -51,37 +52,39 @@ JOB_STATES: tuple[JobState, ...] = (
     "cancelled",
     "lost",
 )
-_CODE_OF_NODE: Mapping[NodeState, str] = {
+_CODE_BY_NODE_STATE: Mapping[NodeState, str] = {
     "suspect": "node_suspect",
     "unsupervised": "node_unsupervised",
     "silent": "node_silent",
 }
-# Why a run has ended, or could not begin, that are its host's, its node's or a person's doing.
-_SAYS_NOTHING_OF_THE_PROGRAM = (*CAUSES_OF_THE_HOST, "interrupted", "restart_requested", "no_current_orders")
-WaitingReasons: TypeAlias = Callable[[int], Reason | None] | Mapping[tuple[JobId, int], Reason]
+# Reasons for an ended or failed run that are caused by the host, the daemon or a user.
+_NOT_THE_PROGRAMS_FAULT = (*CAUSES_OF_THE_HOST, "interrupted", "restart_requested", "no_current_orders")
+WaitingReasons: TypeAlias = Callable[[int], Reason | None]
 
 
 class Successor(Struct, frozen=True, kw_only=True):
-    """The copy of a newer revision that takes over from one that serves still."""
+    """An instance of a newer revision that will replace one that is still serving."""
 
     revision: int
     state: ReplicaState
     reason: Reason | None
     node: str = ""
-    """Empty while it has no place."""
+    """Empty until it is placed."""
 
 
 class ReplicaView(Struct, frozen=True, kw_only=True):
+    """The user-facing status of one replica."""
+
     index: int
     state: ReplicaState
     reason: Reason | None
-    """Always there unless it is ready, or a batch that succeeded."""
+    """Set unless the replica is ready, or is a batch replica that succeeded."""
     next: str = ""
-    """What happens next by itself, as a sentence; empty when nothing does."""
+    """What happens next automatically; empty if nothing does."""
     node: str = ""
-    """The node's name: where it is, or after its end where it was."""
+    """The name of its node, or of its last node once it has ended."""
     node_id: NodeId | None = None
-    """Also of one that waits, where it was last: its logs are there."""
+    """For a waiting replica, its last node, which has its logs."""
     endpoint: Endpoint | None = None
     attempt: int = 0
     run: int = 0
@@ -94,32 +97,34 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     warning: Reason | None = None
     devices: tuple[DeviceShare, ...] = ()
     is_verified: bool = True
-    """Whether its node is there to say that all this still is so."""
+    """Whether its node is reachable, so that this status is current."""
     revision: int = 0
-    """Of what runs; 0: nothing has a place."""
+    """The running revision; 0 if the replica is not placed."""
     successor: Successor | None = None
     is_surplus: bool = False
-    """Scaled away, and not gone yet: it is none of the job's any more, and holds its place still."""
+    """Removed by a scale-down, but still holding its resources."""
     check: CheckStatus | None = None
     crash_loop: Reason | None = None
     """Set while its runs keep ending early."""
 
 
 class RolledBack(Struct, frozen=True, kw_only=True):
-    """The newest revision before this one has failed, and the job went back by itself."""
+    """The previous revision, which failed and was rolled back automatically."""
 
     revision: int
     reason: Reason
 
 
 class JobView(Struct, frozen=True, kw_only=True):
+    """The user-facing status of one job."""
+
     id: JobId
     name: str
     kind: Literal["service", "batch"]
     revision: int
     state: JobState
     reason: Reason | None
-    """Always there unless it is running, or a batch that succeeded."""
+    """Set unless the job is running, or is a batch that succeeded."""
     replicas: tuple[ReplicaView, ...]
     restarts: int
     submitted_at_utc: float
@@ -138,7 +143,7 @@ class JobView(Struct, frozen=True, kw_only=True):
 
     @property
     def warning(self) -> Reason | None:
-        """Of the first replica that has one: it runs, and something about that is not well."""
+        """The first warning of any replica, with crash loops first."""
         return self.crash_loop or next(
             (replica.warning for replica in self.replicas if replica.warning is not None), None
         )
@@ -147,18 +152,30 @@ class JobView(Struct, frozen=True, kw_only=True):
 def job_view(
     job: Job,
     statuses: Mapping[AttemptId, ReplicaStatus],
-    waiting_reasons: WaitingReasons,
+    waiting_reasons: WaitingReasons | Mapping[tuple[JobId, int], Reason],
     *,
     node_names: Mapping[NodeId, str],
     nodes: Mapping[NodeId, Node] = MappingProxyType({}),
     seen: Mapping[NodeId, NodeSeen] = MappingProxyType({}),
     now_utc: float,
+    suggest_explain: bool = True,
 ) -> JobView:
-    """`node_names` may lack nodes (their id is shown); `waiting_reasons` may lack replicas (they are queued); `nodes`
-    are as they are seen now, and `seen` says which of them are there at all."""
+    """Return the status of a job.
+
+    Nodes missing from `node_names` are shown by id, and replicas missing from `waiting_reasons` as queued. `nodes` has
+    the current capabilities and `seen` the liveness. `suggest_explain` adds a pointer to `job explain` to placement
+    hints.
+    """
+
+    def waiting_reason(index: int) -> Reason | None:
+        found = waiting_reasons.get((job.id, index)) if isinstance(waiting_reasons, Mapping) else waiting_reasons(index)
+        if found is None or found.code not in ("no_capacity", "never_fits") or not suggest_explain:
+            return found
+        return replace(found, hint=f"{found.hint or hint_for(found.code)}; see `gpulayer job explain JOB`")
+
     replicas = tuple(
-        _away(
-            _replica_view(job, replica, statuses, waiting_reasons, node_names, nodes, now_utc),
+        _with_node_warning(
+            _replica_view(job, replica, statuses, waiting_reason, node_names, nodes, now_utc),
             job,
             replica,
             seen,
@@ -197,7 +214,7 @@ def _rolled_back(job: Job) -> RolledBack | None:
 
 
 def _as_shown(replica: Replica) -> Replica | None:
-    """Of one that was scaled away what is left of it, as long as something is."""
+    """Return the replica as displayed. A scaled-down one is shown only while it has an instance left."""
     if not replica.retired:
         return replica
     return replace(replica, assignment=replica.others[-1], outcome=None) if replica.others else None
@@ -233,13 +250,13 @@ def _replica_view(
     elif assignment is None:
         view = replace(base, node="", reason=_reason_to_wait(job, replica, waiting_reasons, node_names))
     elif status is None:
-        not_reported = Reason(code="starting", text=f"{base.node} has not reported it yet")
+        not_reported = Reason(code="starting", text=f"waiting for the first report from {base.node}")
         view = replace(base, state="assigned", reason=assignment.recalled or not_reported)
     else:
         state: ReplicaState = "assigned" if status.state == "waiting" else status.state
         view = replace(base, state=state, reason=_reason_of(base, status))
     if replica.outcome is None and assignment is not None and assignment.withdrawn is not None:
-        # What its node said last may be older than the order to stop.
+        # The node's last report may predate the stop request.
         said = status.reason if status is not None and status.state == "stopping" else None
         view = replace(view, state="stopping", reason=said or assignment.withdrawn, endpoint=None)
     elif replica.outcome is None and assignment is not None and assignment.node in nodes:
@@ -248,13 +265,17 @@ def _replica_view(
         crash_loop = _crash_loop(job, assignment.carried_restarts > 0, status, now_utc)
         view = replace(view, crash_loop=crash_loop, warning=view.warning or crash_loop)
     if assignment is not None and assignment.recalled is not None and view.state == "assigned":
-        view = replace(view, next=f"placed again as soon as {base.node} says that it has not begun with it")
+        view = replace(view, next=f"rescheduled once {base.node} confirms that it has not started it")
     else:
         view = replace(view, next=_next(job.spec_of(view.revision), view, now_utc))
     successor = _successor(job, replica, statuses, waiting_reasons, node_names)
     if successor is not None:
-        where = f"is {successor.state.replace('_', ' ')} on {successor.node}" if successor.node else "waits for a place"
-        then = f"revision {successor.revision} {where}, and takes over when it is ready"
+        where = (
+            f"is {successor.state.replace('_', ' ')} on {successor.node}"
+            if successor.node
+            else "is waiting for placement"
+        )
+        then = f"revision {successor.revision} {where}, and takes over when ready"
         view = replace(view, successor=successor, next=then if view.state == "ready" else view.next)
     return replace(
         view,
@@ -299,21 +320,24 @@ def _successor(
     return Successor(revision=job.revision, state=status.state, reason=reason, node=node)
 
 
-def _away(
+def _with_node_warning(
     view: ReplicaView, job: Job, replica: Replica, seen: Mapping[NodeId, NodeSeen], now_utc: float
 ) -> ReplicaView:
-    """With the warning that its node is not there to look after it. What was said of it last is shown all the same: it
-    goes on without its daemon, and mostly also without its host's network."""
+    """Add a warning if the replica's node is unreachable.
+
+    The last reported state is still shown, because a replica survives the loss of its daemon and usually of the
+    network.
+    """
     node = seen.get(replica.assignment.node) if replica.assignment is not None else None
     if node is None:
         return view
-    code = _CODE_OF_NODE.get(node.state)
+    code = _CODE_BY_NODE_STATE.get(node.state)
     if code is None:
         return replace(view, is_verified=node.is_verified)
     hint = _hint_without_retries(job.spec, replica, now_utc) if node.state == "silent" else ""
-    warning = Reason(code=code, text=f"{view.node}, where it is, is {node.state}: {node.reason}", hint=hint)
+    warning = Reason(code=code, text=f"{view.node} is {node.state}: {node.reason}", hint=hint)
     if view.state == "assigned" and view.reason is not None and view.reason.code == "starting":
-        # That it begins is what was hoped for: nothing was ever heard of it.
+        # The node never reported this replica, so "starting" would be a guess.
         view = replace(view, reason=with_hint(warning, job.name))
     if view.state == "stopping" and node.state != "suspect":
         view = replace(view, next=_next_of_unreached(job.spec, view.node, node.state))
@@ -321,21 +345,21 @@ def _away(
 
 
 def _hint_without_retries(spec: JobSpec, replica: Replica, now_utc: float) -> str:
-    """For one that will not be placed again when its node is given up; else empty."""
+    """Return a hint if the replica would not be rescheduled after its node is declared lost, else an empty string."""
     if replica.losses_at(now_utc) < spec.retry_max_attempts:
         return ""
     return (
-        "see to its host and its network at once: it has no retries left, and ends as lost when the node is given up; "
-        "submit with --retry-max-attempts what may begin anew"
+        "check the host and network now: the replica has no retries left, and ends as lost if the node is "
+        "declared lost; use --retry-max-attempts for work that can start over"
     )
 
 
 def _next_of_unreached(spec: JobSpec, node: str, state: NodeState) -> str:
-    """Of one that is to stop where nobody can be told so."""
-    back = f"the daemon of {node} is back" if state == "unsupervised" else f"{node} is back"
+    """Describe when a replica on an unreachable node will stop."""
+    back = f"the daemon on {node} is back" if state == "unsupervised" else f"{node} is back"
     if spec.stop_after_seconds is None:
-        return f"ends when {back}"
-    return f"ends by itself (--stop-after {format_duration(spec.stop_after_seconds)}), or when {back}"
+        return f"stops when {back}"
+    return f"stops after --stop-after {format_duration(spec.stop_after_seconds)}, or when {back}"
 
 
 def _with_status(view: ReplicaView, status: ReplicaStatus) -> ReplicaView:
@@ -372,58 +396,58 @@ def _ended(view: ReplicaView, spec: JobSpec, replica: Replica, status: ReplicaSt
     )
     if replica.assignment is None:
         return ended
-    # Its end is known, but a process of it is left, or was when its node last said something: it still holds its place.
+    # The outcome is known, but the node has not released the replica's resources yet.
     said = status.reason if status is not None and status.reason is not None else outcome.reason
     return replace(ended, state="stopping", reason=said, pid=view.pid)
 
 
 def _unhealthy_device(spec: JobSpec, view: ReplicaView, node: Node) -> Reason | None:
-    """The warning that what it runs on has failed. That is no reason to end it: it may not have noticed."""
+    """Return a warning if one of the replica's GPUs is unhealthy. The replica may be unaffected, so it is not ended."""
     held = {share.uuid for share in view.devices}
     unwell = [device for device in node.capabilities.accelerators if device.uuid in held and device.unhealthy]
     if not unwell:
         return None
     first, more = unwell[0], len(unwell) - 1
-    others = f" (and {more} more of its GPUs {'is' if more == 1 else 'are'})" if more else ""
+    others = f" (as {'is' if more == 1 else 'are'} {more} more of its GPUs)" if more else ""
     stays = first.fault and spec.on_gpu_fault == "keep"
     if spec.kind == "service" and first.fault and not stays:
-        remedy = "nothing: it is started on another GPU as soon as one is free, and stopped here when it is ready there"
+        remedy = "no action needed: the replica moves once another GPU is free, and stops here when it is ready there"
     elif spec.kind == "service":
-        remedy = "`gpulayer job restart JOB` moves it to another GPU, as soon as one is free"
+        remedy = "`gpulayer job restart JOB` moves the replica once another GPU is free"
     else:
-        remedy = "if it does not go on, cancel it and submit it again: it gets another GPU"
+        remedy = "if the job is stuck, cancel and resubmit it to get another GPU"
     return Reason(
         code="device_unhealthy",
-        text=f"{first.label}, which it holds, is unhealthy{others}: {first.unhealthy}"
-        + ("; it is left there (--on-gpu-fault keep)" if stays else ""),
-        hint=f"{remedy}; `gpulayer resources detect` on {node.name} says what to do about this one",
+        text=f"{first.label} is unhealthy{others}: {first.unhealthy}"
+        + ("; the replica stays (--on-gpu-fault keep)" if stays else ""),
+        hint=f"{remedy}; run `gpulayer resources detect` on {node.name} to diagnose the GPU",
     )
 
 
 def _started_at_utc(exit: Exit | None) -> float | None:
-    """When the run began that ended so; None where nobody knows."""
+    """Return the start time of the run that ended with `exit`, or None if unknown."""
     return exit.ended_at_utc - exit.uptime_seconds if exit is not None and exit.ended_at_utc else None
 
 
 def _reason_of_outcome(spec: JobSpec, outcome: Outcome) -> Reason | None:
-    """A batch that did what it was to do needs no words; one that left processes behind does."""
+    """Return the outcome's reason, or None for a batch that succeeded without leaving processes behind."""
     is_as_wished = spec.kind == "batch" and outcome.result == "succeeded" and outcome.reason.code == "exit_zero"
     return None if is_as_wished else outcome.reason
 
 
 def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_names: Mapping[NodeId, str]) -> Reason:
-    found = reasons.get((job.id, replica.index)) if isinstance(reasons, Mapping) else reasons(replica.index)
+    found = reasons(replica.index)
     if found is not None:
         return found
     left = job.in_the_way_of(replica)
     if left is None:
-        return Reason(code="queued", text="waits for its turn to be placed")
+        return Reason(code="queued", text="queued for placement")
     node, index = node_names.get(left.node, left.node), left.replica.index
-    why = f"the replicas of {job.name} start together" if job.starts_together else "it may not run twice at a time"
+    why = f"the replicas of {job.name} start together" if job.starts_together else "only one instance may run at a time"
     what = f"attempt {left.attempt}" if index == replica.index else f"replica {index}"
-    gone = f"nothing of {what} is left on {node}" if left.withdrawn is not None else f"{what} has moved to {node}"
-    text = f"waits until {gone}: {why}"
-    return Reason(code="queued", text=text, hint=f"nothing, unless it lasts: then see to {node}")
+    gone = f"{what} has stopped on {node}" if left.withdrawn is not None else f"{what} has moved to {node}"
+    text = f"waiting until {gone}: {why}"
+    return Reason(code="queued", text=text, hint=f"if this persists, check {node}")
 
 
 def _reason_of(view: ReplicaView, status: ReplicaStatus) -> Reason | None:
@@ -431,7 +455,7 @@ def _reason_of(view: ReplicaView, status: ReplicaStatus) -> Reason | None:
         return status.reason
     match status.state:
         case "stopping":
-            return Reason(code="cancelled", text="is being stopped")
+            return Reason(code="cancelled", text="stopping")
         case "backing_off" if status.last_exit is not None:
             return _reason_of_exit(status.last_exit)
         case "ended" if status.last_exit is not None:
@@ -440,73 +464,68 @@ def _reason_of(view: ReplicaView, status: ReplicaStatus) -> Reason | None:
             return Reason(code="not_listening", text=_not_listening(status))
         case "starting" if status.run:
             pid = f", pid {status.pid}" if status.pid is not None else ""
-            return Reason(code="starting", text=f"run {status.run} was started on {view.node}{pid}")
+            return Reason(code="starting", text=f"run {status.run} started on {view.node}{pid}")
         case _:
-            return Reason(code="starting", text=f"{view.node} is about to start it")
+            return Reason(code="starting", text=f"about to start on {view.node}")
 
 
 def _not_listening(status: ReplicaStatus) -> str:
-    return f"does not listen on port {status.port}" if status.port is not None else "is not ready any more"
+    return f"not listening on port {status.port}" if status.port is not None else "no longer ready"
 
 
 def _reason_of_exit(exit: Exit) -> Reason:
     if exit.code is not None:
         return Reason(code="exit_zero" if exit.code == 0 else "exit_nonzero", text=f"exit code {exit.code}")
     if exit.signal is not None:
-        return Reason(code="signal", text=f"ended by signal {exit.signal_text}")
-    return Reason(code="supervisor_killed", text="how it ended is unknown")
+        return Reason(code="signal", text=f"killed by signal {exit.signal_text}")
+    return Reason(code="supervisor_killed", text="exit status unknown")
 
 
 def why_restarted(status: ReplicaStatus) -> Reason | None:
-    """Why the last run of an attempt ended, or could not begin, where that speaks against what it runs; else None."""
+    """Return why an attempt's last run ended or failed to start, or None if the program was not at fault."""
     if status.state == "backing_off" and status.reason is not None:
-        if status.reason.code in _SAYS_NOTHING_OF_THE_PROGRAM:
-            return None
-        # Without what follows from it there.
-        return replace(status.reason, text=status.reason.text.partition("; restarts in ")[0])
+        return None if status.reason.code in _NOT_THE_PROGRAMS_FAULT else status.reason
     if status.last_exit is None or not status.restarts or not status.last_exit.is_its_own:
         return None
     if status.last_exit.ended_by == "stop:unhealthy":
-        return Reason(code="unhealthy", text="its health check kept failing")
+        return Reason(code="unhealthy", text="the health check kept failing")
     return _reason_of_exit(status.last_exit)
 
 
 def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
     match view.state:
         case "waiting" if view.reason is not None and view.reason.code == "never_fits":
-            return "starts when a node has what it needs"
+            return "starts when a node meets its requirements"
         case "waiting":
-            return "starts as soon as there is room"
+            return "starts when capacity is free"
         case "assigned":
             return f"starts on {view.node}"
         case "starting" if spec.kind == "batch":
-            return "runs to its end"
+            return "runs to completion"
         case "starting" if spec.port or spec.check is not None:
             limit = spec.start_timeout_seconds
-            until = f"; ended as never_ready after {format_duration(limit)}" if limit is not None else ""
+            until = f"; fails as never_ready after {format_duration(limit)}" if limit is not None else ""
             condition = "it listens on $HOST:$PORT" if spec.check is None else "its health check passes"
-            return f"ready as soon as {condition}{until}"
+            return f"ready when {condition}{until}"
         case "starting":
-            return "ready when it has run for 1 s"
+            return "ready after running for 1 s"
         case "unready" if view.check is not None and view.check.restart_due:
-            return "restarted as soon as no other replica is recovering from a restart"
+            return "restarts when no other replica is recovering from a restart"
         case "unready" if spec.check is not None:
-            restart = f"; restarted after {spec.check.restart_after} failures" if spec.check.restart_after else ""
-            return f"listed again as soon as its health check passes{restart}"
+            restart = f"; restarts after {spec.check.restart_after} failures" if spec.check.restart_after else ""
+            return f"listed again when its health check passes{restart}"
         case "unready":
-            return "listed again as soon as it takes a connection"
-        case "backing_off" if view.next_start_at_utc is not None and view.next_start_at_utc > now_utc:
-            return f"restarts in {math.ceil(view.next_start_at_utc - now_utc)} s"
+            return "listed again when it accepts a connection"
         case "backing_off":
-            return "restarts now"
+            delay = (view.next_start_at_utc or now_utc) - now_utc
+            when = f"in {math.ceil(delay)} s" if delay > 0 else "now"
+            return f"restarts {when}{restarts_used(view.restarts, spec.max_restarts)}"
         case "stopping" if view.reason is not None and view.reason.code == "devices_not_clear":
-            return f"goes on when its GPUs are confirmed free, after {format_duration(CONFIRM_SECONDS)} at most"
+            return f"continues when its GPUs are confirmed free, within {format_duration(CONFIRM_SECONDS)}"
         case "stopping":
-            return (
-                f"killed when it has not ended {format_duration(spec.stop_grace_seconds)} after SIG{spec.stop_signal}"
-            )
+            return f"killed if still running {format_duration(spec.stop_grace_seconds)} after SIG{spec.stop_signal}"
         case "ready" if spec.kind == "batch":
-            return "runs to its end"
+            return "runs to completion"
         case _:
             return ""
 
@@ -515,7 +534,7 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
 
 
 def is_waiting(job: Job) -> bool:
-    """Nothing of it has a place: what its state says, without a view of it."""
+    """Return whether no replica of the job is placed, without building a view."""
     return job.stopping is None and all(
         replica.assignment is None and replica.outcome is None for replica in job.wanted
     )
@@ -543,7 +562,7 @@ def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
 
 
 def _batch_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
-    """A batch is never awaited to be ready: it runs once every replica has been started."""
+    """Return the state of a live batch, which is running once every replica has started, ready or not."""
     if any(replica.outcome is not None and replica.outcome.result != "succeeded" for replica in job.replicas):
         return "degraded"
     return "running" if all(_has_started(view) for view in replicas) else "starting"
@@ -564,9 +583,9 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
         return None
     if state == "updating":
         return _reason_of_update(job, replicas)
-    worst = min((view for view in replicas if _is_in_the_way(job, view)), key=_urgency, default=None)
+    worst = min((view for view in replicas if _holds_job_back(job, view)), key=_urgency, default=None)
     if worst is None or worst.reason is None:
-        return Reason(code="starting", text="its state is not reported yet")
+        return Reason(code="starting", text="no status reported yet")
     if len(replicas) == 1:
         return worst.reason
     told = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"
@@ -575,27 +594,34 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
 
 def _reason_of_update(job: Job, replicas: tuple[ReplicaView, ...]) -> Reason:
     done = sum(view.revision == job.revision and view.state == "ready" for view in replicas)
-    what = f"{done} of {len(replicas)} replicas are of revision {job.revision}"
-    # One that had to end first has no successor, but waits itself.
+    what = f"{done} of {len(replicas)} replicas updated to revision {job.revision}"
+    # A replica that was stopped first has no successor and is itself waiting.
     next_ones = [view.successor or view for view in replicas if view.successor is not None or view.state != "ready"]
     held = next((each for each in next_ones if each.reason is not None), None)
     if held is None or held.reason is None:
+        min_healthy = job.rollout.min_healthy_seconds if job.rollout is not None else 0.0
+        if min_healthy and (done or any(each.state == "ready" for each in next_ones)):
+            what += f"; new replicas must stay ready for {format_duration(min_healthy)} (--min-healthy)"
         return Reason(code="updating", text=what)
-    what += f"; the next one is {held.state.replace('_', ' ')}: {held.reason.text or held.reason.code}"
-    hint = ""  # it goes on by itself
+    why = held.reason.text or held.reason.code
+    if isinstance(held, Successor) and held.reason.code == "no_capacity":
+        what += f"; no spare capacity to start the next one beside its old instance: {why}"
+    else:
+        what += f"; the next one is {held.state.replace('_', ' ')}: {why}"
+    hint = ""  # the default hint applies
     missing = sum(view.state == "waiting" for view in replicas)
     has_old_ones = any(view.state != "waiting" and view.revision != job.revision for view in replicas)
     if held.reason.code == "never_fits":
-        hint = f"{held.reason.hint}; `gpulayer job rollback JOB` goes back"
+        hint = f"{held.reason.hint}; `gpulayer job rollback JOB` rolls back"
     elif held.reason.code == "no_capacity" and missing and has_old_ones:
         hint = (
-            f"it goes on when there is room; `gpulayer job update JOB --renew --max-unavailable {missing + 1}` "
-            "replaces the others also where one has to end before the next one starts"
+            "the update continues when capacity is free; `gpulayer job update JOB --renew --max-unavailable "
+            f"{missing + 1}` also lets the next replica stop before its replacement starts"
         )
     return Reason(code="updating", text=what, hint=hint)
 
 
-def _is_in_the_way(job: Job, view: ReplicaView) -> bool:
+def _holds_job_back(job: Job, view: ReplicaView) -> bool:
     if job.spec.kind == "batch":
         outcome = job.replicas[view.index].outcome
         return not _has_started(view) or (outcome is not None and outcome.result != "succeeded")
@@ -603,7 +629,7 @@ def _is_in_the_way(job: Job, view: ReplicaView) -> bool:
 
 
 def _urgency(view: ReplicaView) -> tuple[int, int]:
-    """What went wrong says more than what is on its way; then by index."""
+    """Sort failures before normal progress, then by index."""
     order = ("ended", "backing_off", "unready", "stopping", "waiting", "starting", "assigned", "ready")
     return (order.index(view.state), view.index)
 

@@ -1,7 +1,7 @@
-"""The cluster as one node sees it: gossip's members, their records and the registry, made into one table.
+"""Combine gossip membership, node records and the registry into one node's view of the cluster.
 
-Pure, and cheap enough for every request: nothing is decoded here. Who calls it keeps the NodeRecords, by node, and
-reads one again (wire/peer/record.py) when gossip says RecordChanged.
+Pure, and cheap enough to run for every request because it decodes nothing. The caller caches the NodeRecords, and
+decodes one again (wire/peer/record.py) on RecordChanged.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _CONDITIONS = (
     (DISK_LOW, "disk_low"),
 )
 _NO_RECORD = NodeRecord()
-# Of two nodes one is isolated as soon as the other has missed a probe. As long as the shortest suspicion.
+# In a two-node cluster, one missed probe means isolation. Allow the peer the shortest suspicion timeout to refute.
 _REFUTES_WITHIN_SECONDS = 3.0
 
 
@@ -43,11 +43,14 @@ def make_table(
     stale: Iterable[NodeId] = (),
     announced: Mapping[NodeId, int] = MappingProxyType({}),
 ) -> Table:
-    """`registry`: names of the admitted nodes; None where it is not known here yet. `heard_at`: when anything
-    authenticated was last heard of any other node. `listening_since`: when this node began to listen; `entered`:
-    when it was told of those that were admitted after that. `leader`: the node that is to be asked; the table has it
-    only while it may be there. `stale`: nodes whose record is that of an older run, or not here; `announced`: versions
-    of records that are on their way here. Instants are of one monotonic clock, in seconds. Nodes come sorted by id.
+    """Return the node table, sorted by id. Instants are monotonic seconds.
+
+    - `registry`: names of the admitted nodes, or None if not known here yet.
+    - `heard_at`: when the last authenticated message from any peer arrived.
+    - `listening_since`: when this node started listening. `entered`: when it learned of each node admitted later.
+    - `leader`: the presumed leader; kept in the table only if it is alive or suspect.
+    - `stale`: nodes whose record is missing or from an earlier run.
+    - `announced`: versions of records that are announced but not received yet.
     """
     names = registry or {}
     unverified = frozenset(stale)
@@ -63,16 +66,16 @@ def make_table(
         if is_self:
             state, reason = "alive", ""
         elif member is None:
-            event = "was told of it" if node in entered else "began to listen"
+            event = "learned of it" if node in entered else "started listening"
             heard_for = _ago(now, entered.get(node, listening_since))
-            state, reason = "silent", f"nothing of it has been heard in the {heard_for} since this node {event}"
+            state, reason = "silent", f"not seen in the {heard_for} since this node {event}"
         else:
             state, reason = _state_of(member, now, host_answers=node in hosts_up, host_is_silent=node in hosts_silent)
             if registry is not None and node not in registry and state not in ("alive", "left"):
-                reason = "it is no longer of the cluster"
+                reason = "removed from the cluster"
         may_refute = state == "suspect" and now - heard_at < _REFUTES_WITHIN_SECONDS
         if is_isolated and not is_self and member is not None and state in ("alive", "suspect") and not may_refute:
-            # It may be this node that is deaf, so gossip accuses nobody; but of none of them anything is certain now.
+            # The fault may be local, so gossip declares no peer dead, but no peer's state is reliable either.
             state, reason = "silent", _unheard(member, now)
         if is_self:
             age = 0.0
@@ -107,47 +110,51 @@ def make_table(
 
 
 def why_closed(node: NodeSeen) -> str:
-    """Why the leader that sees it so places nothing there now; empty: it may. Without the time that has passed, since
-    what waits is planned anew when one of these changes."""
+    """Return why the leader must not place replicas on a node, or an empty string.
+
+    The text contains no durations, because any change of it triggers a new plan.
+    """
     if node.state != "alive":
-        return f"it is {node.state}"
+        return node.state
     if node.troubles:
-        return f"it is {', '.join(node.troubles)}"
+        return ", ".join(node.troubles)
     if node.is_self:
         return ""
-    return "it has not said yet what it has and runs" if node.facts is None or node.is_stale else ""
+    return "no resource report yet" if node.facts is None or node.is_stale else ""
 
 
 def _state_of(member: Member, now: float, *, host_answers: bool, host_is_silent: bool) -> tuple[NodeState, str]:
-    """Its state in the words that people see, and why it is not alive. `host_answers`, `host_is_silent`: to the leader,
-    which tries it; neither while it does not know yet."""
+    """Return a member's user-facing state, and the reason if it is not alive.
+
+    `host_answers` and `host_is_silent` are the result of the leader's TCP probe; both are false until there is one.
+    """
     if member.state == "left":
-        return "left", f"it left the cluster {_ago(now, member.changed_at)} ago"
+        return "left", f"left the cluster {_ago(now, member.changed_at)} ago"
     quiet = _ago(now, _quiet_since(member))
     if member.state == "dead" and host_is_silent:
-        # Whatever was heard of it when its daemon went.
-        return "silent", f"nothing of it has answered for {quiet}"
+        # The TCP probe overrides whatever was known when the daemon went down.
+        return "silent", f"unreachable for {quiet}"
     if member.flags & RESTARTING:
         if member.state == "dead":
-            return "unsupervised", f"its daemon said that it restarts, and has not been back for {quiet}"
-        return "unsupervised", "its daemon said that it restarts; its replicas go on meanwhile"
+            return "unsupervised", f"daemon announced a restart, but has been down for {quiet}"
+        return "unsupervised", "daemon is restarting; its replicas keep running"
     if member.state == "alive":
         return "alive", ""
     if member.cause == "daemon" and member.state == "dead":
-        return "unsupervised", f"its host is up, but its daemon is not: nothing of it has answered for {quiet}"
+        return "unsupervised", f"daemon unreachable for {quiet} (the host is up)"
     if member.state == "dead" and host_answers:
-        return "unsupervised", f"its host answers, but its daemon has not for {quiet}: it may hang"
-    return "suspect" if member.state == "suspect" else "silent", f"nothing of it has answered for {quiet}"
+        return "unsupervised", f"daemon unresponsive for {quiet} (the host responds; the daemon may be hung)"
+    return "suspect" if member.state == "suspect" else "silent", f"unreachable for {quiet}"
 
 
 def _unheard(member: Member, now: float) -> str:
     if not member.heard_at:
-        return "this node hears no other node, and has never heard this one"
-    return f"this node hears no other node any more, and this one was heard {_ago(now, member.heard_at)} ago"
+        return "never seen; the local node cannot reach any peer"
+    return f"last seen {_ago(now, member.heard_at)} ago; the local node cannot reach any peer"
 
 
 def _quiet_since(member: Member) -> float:
-    # In a large cluster it was others who heard it last, up to when it was doubted: the time since then is certain.
+    # In a large cluster, other nodes may have seen the member up to the moment it became suspect.
     return max(member.heard_at, member.doubted_at)
 
 

@@ -26,7 +26,7 @@ from gpulayer.core.cluster.commands import (
     RevokeToken,
     StopJob,
 )
-from gpulayer.core.cluster.registry import DEVICES_TOLD_MAX
+from gpulayer.core.cluster.registry import DEVICES_LISTED_MAX
 from gpulayer.core.cluster.termination import with_job
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import plan
@@ -163,7 +163,7 @@ def test_a_driver_that_cannot_be_asked_any_more_is_told_with_the_reason() -> Non
 def test_what_is_told_of_devices_is_bounded() -> None:
     many = tuple(gpu(f"g{number:02}") for number in range(20))
     text = changed(many, tuple(replace(device, unhealthy="hot") for device in many))
-    assert text.count("is unhealthy") == DEVICES_TOLD_MAX
+    assert text.count("is unhealthy") == DEVICES_LISTED_MAX
     assert text.endswith("g07 (A100) is unhealthy: hot; and 12 more")
 
 

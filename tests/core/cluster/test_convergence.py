@@ -35,7 +35,7 @@ from gpulayer.core.cluster.commands import (
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.leader.device_faults import DeviceFaults
-from gpulayer.core.leader.duplicate_replicas import Copies
+from gpulayer.core.leader.duplicate_replicas import DuplicateResolver
 from gpulayer.core.leader.rollout import Rollouts
 from gpulayer.core.placement.plan import Planner, plan
 from gpulayer.model.cluster import ClusterState, Job
@@ -145,7 +145,7 @@ def _faults(state: ClusterState) -> list[Command]:
 
 def _kept(state: ClusterState) -> list[KeepCopy]:
     """Everything is ready."""
-    copies = Copies()
+    copies = DuplicateResolver()
     copies.follow(ClusterState(), state, LONG_AGO)
     for node in state.nodes:
         copies.hear(node, frozenset(copy.id for copy in state.assignments(node)), LONG_AGO)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gpulayer.core.cluster.commands import DeviceFailed, DrainNode, KeepCopy, ReplicaReleased, UncordonNode
-from gpulayer.core.leader.device_faults import PATIENCE_SECONDS, DeviceFaults
+from gpulayer.core.leader.device_faults import GRACE_SECONDS, DeviceFaults
 from gpulayer.model.cluster import ClusterState, Replica
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.job import JobSpec
@@ -14,7 +14,7 @@ from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service
 N1 = NodeId("n-n1")
 WEB = JobId("j-web")
 NOW = Instant(100.0)
-DUE = Instant(NOW + PATIENCE_SECONDS)
+DUE = Instant(NOW + GRACE_SECONDS)
 STOPPED = Outcome(result="cancelled", reason=Reason(code="device_lost"))
 
 

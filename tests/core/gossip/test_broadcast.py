@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gpulayer.core.gossip.broadcast import RUMOURS_MAX, VOUCH_LIFE, Spread
+from gpulayer.core.gossip.broadcast import RUMOURS_MAX, VOUCH_LIFE, RumourQueue
 from gpulayer.core.gossip.messages import Alive, Dead, Delta, Message, Newer, Suspect, Vouch
 from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
@@ -15,11 +15,11 @@ B = NodeId("n-00000000000000bb")
 NOW = Instant(1.0)
 
 
-def spread(size: int = 40) -> Spread:
+def spread(size: int = 40) -> RumourQueue:
     def size_of(message: Message) -> int:
         return size
 
-    return Spread(Profile(), size_of)
+    return RumourQueue(Profile(), size_of)
 
 
 def alive(incarnation: int = 0, node: NodeId = B, version: int = 0) -> Alive:
@@ -39,7 +39,7 @@ def newer(version: int, epoch: int = 1) -> Newer:
     return Newer(node=B, epoch=epoch, gc_version=0, version=version)
 
 
-def told(queue: Spread, members: int = 16, room: int = 1000) -> list[Message]:
+def told(queue: RumourQueue, members: int = 16, room: int = 1000) -> list[Message]:
     return list(queue.pack(room, members, NOW))
 
 
@@ -70,7 +70,7 @@ def test_what_does_not_fit_waits_and_lets_smaller_ones_pass() -> None:
     def size_of(message: Message) -> int:
         return 500 if isinstance(message, Delta) else 40
 
-    queue = Spread(Profile(), size_of)
+    queue = RumourQueue(Profile(), size_of)
     queue.add(Delta(node=A, epoch=1, gc_version=0, from_version=0, to_version=1, max_version=1), NOW)
     queue.add(alive(), NOW)
     assert queue.pack(100, 16, NOW) == [alive()]

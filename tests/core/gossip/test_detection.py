@@ -453,7 +453,7 @@ def test_who_is_told_of_a_leave_by_a_comparison_alone_takes_no_older_word_for_a_
     late = replace(word, incarnation=word.incarnation + 1)
     net.kill(leaver)
     say(net, teller, hosts[3], Left(node=leaver.id, epoch=1, incarnation=late.incarnation))
-    say(net, hearer, teller, *teller.gossip._copies._whole([leaver.id]))
+    say(net, hearer, teller, *teller.gossip._record_sync._whole([leaver.id]))
     assert hearer.sees(leaver.id) == "left"
     say(net, hearer, hosts[3], late)
     assert hearer.sees(leaver.id) == "left"

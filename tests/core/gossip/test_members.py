@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gpulayer.core.gossip.members import PENDING_MAX, Members, News
+from gpulayer.core.gossip.members import PENDING_MAX, Members, MergeResult
 from gpulayer.core.gossip.messages import Alive, Dead, Suspect
 from gpulayer.core.gossip.settings import Profile
 from gpulayer.model.address import Address
@@ -31,7 +31,7 @@ def alive(incarnation: int = 0, *, epoch: int = 1, run_id: int = 7, node: NodeId
 
 def test_a_first_word_makes_a_member() -> None:
     table = members()
-    assert table.hear_alive(alive(), NOW) is News.JOINED
+    assert table.hear_alive(alive(), NOW) is MergeResult.JOINED
     assert list(table.live) == [B]
     assert table.count == 2
     table.check()
@@ -40,8 +40,8 @@ def test_a_first_word_makes_a_member() -> None:
 def test_the_same_word_again_is_no_news() -> None:
     table = members()
     table.hear_alive(alive(3), NOW)
-    assert table.hear_alive(alive(3), NOW) is News.KNOWN
-    assert table.hear_alive(alive(2), NOW) is News.KNOWN
+    assert table.hear_alive(alive(3), NOW) is MergeResult.KNOWN
+    assert table.hear_alive(alive(2), NOW) is MergeResult.KNOWN
 
 
 @pytest.mark.parametrize("state", ["suspect", "dead"])
@@ -52,8 +52,8 @@ def test_only_a_higher_incarnation_brings_a_member_back(state: str) -> None:
         table.suspect(B, 5, NOW)
     else:
         table.bury(B, 5, "silent", NOW)
-    assert table.hear_alive(alive(5), NOW) is News.STALE
-    assert table.hear_alive(alive(6), NOW) is News.CHANGED
+    assert table.hear_alive(alive(5), NOW) is MergeResult.STALE
+    assert table.hear_alive(alive(6), NOW) is MergeResult.CHANGED
     member = table.get(B)
     assert member is not None
     assert (member.state, member.incarnation, member.cause) == ("alive", 6, None)
@@ -73,7 +73,7 @@ def test_a_word_that_is_too_old_to_clear_a_suspicion_still_tells_where_the_membe
     table.hear_alive(alive(3), NOW)
     table.suspect(B, 9, NOW)
     moved = Alive(run=Run(B, 1, 7), incarnation=8, addresses=(Address("10.0.0.9", 7451),))
-    assert table.hear_alive(moved, NOW) is News.STALE
+    assert table.hear_alive(moved, NOW) is MergeResult.STALE
     assert table.all[B].addresses == moved.addresses
     assert table.all[B].state == "suspect"
 
@@ -82,9 +82,9 @@ def test_leaving_is_final_for_the_run_and_not_for_the_node() -> None:
     table = members()
     table.hear_alive(alive(3), NOW)
     table.leave(B, 3, NOW)
-    assert table.hear_alive(alive(3), NOW) is News.KNOWN
+    assert table.hear_alive(alive(3), NOW) is MergeResult.KNOWN
     assert table.all[B].state == "left"
-    assert table.hear_alive(alive(0, epoch=2, run_id=8), NOW) is News.JOINED
+    assert table.hear_alive(alive(0, epoch=2, run_id=8), NOW) is MergeResult.JOINED
     assert table.all[B].state == "alive"
 
 
@@ -92,7 +92,7 @@ def test_who_says_anything_newer_has_not_left_whoever_said_so() -> None:
     table = members()
     table.hear_alive(alive(3), NOW)
     table.leave(B, 3, NOW)
-    assert table.hear_alive(alive(4), NOW) is News.CHANGED
+    assert table.hear_alive(alive(4), NOW) is MergeResult.CHANGED
     assert table.all[B].state == "alive"
     table.check()
 
@@ -101,8 +101,8 @@ def test_a_higher_epoch_replaces_a_run_whatever_its_state_and_a_lower_one_change
     table = members()
     table.hear_alive(alive(3, epoch=5), NOW)
     table.bury(B, 7, "daemon", NOW)
-    assert table.hear_alive(alive(99, epoch=4, run_id=3), NOW) is News.OLD
-    assert table.hear_alive(alive(0, epoch=6, run_id=9), NOW) is News.JOINED
+    assert table.hear_alive(alive(99, epoch=4, run_id=3), NOW) is MergeResult.OLD
+    assert table.hear_alive(alive(0, epoch=6, run_id=9), NOW) is MergeResult.JOINED
     assert (table.all[B].incarnation, table.all[B].run) == (0, Run(B, 6, 9))
     table.check()
 
@@ -110,7 +110,7 @@ def test_a_higher_epoch_replaces_a_run_whatever_its_state_and_a_lower_one_change
 def test_a_second_run_of_the_same_epoch_is_a_clone_and_changes_nothing() -> None:
     table = members()
     table.hear_alive(alive(3), NOW)
-    assert table.hear_alive(alive(9, run_id=8), NOW) is News.CLONE
+    assert table.hear_alive(alive(9, run_id=8), NOW) is MergeResult.CLONE
     assert table.all[B].run.run_id == 7
 
 
@@ -127,14 +127,14 @@ def test_an_accusation_that_nobody_could_refute_is_refused() -> None:
 def test_who_is_not_in_the_registry_waits_until_it_is_or_until_a_link_shows_it() -> None:
     table = members()
     table.set_registry(frozenset({ME}))
-    assert table.hear_alive(alive(4), NOW) is News.PENDING
+    assert table.hear_alive(alive(4), NOW) is MergeResult.PENDING
     assert B not in table.all
     dropped, admitted = table.set_registry(frozenset({ME, B}))
     assert (dropped, admitted) == ([], [alive(4)])
     c = NodeId("n-00000000000000cc")
-    assert table.hear_alive(alive(node=c), NOW) is News.PENDING
+    assert table.hear_alive(alive(node=c), NOW) is MergeResult.PENDING
     assert table.admit(c) == alive(node=c)
-    assert table.hear_alive(alive(node=c), NOW) is News.JOINED
+    assert table.hear_alive(alive(node=c), NOW) is MergeResult.JOINED
     table.check()
 
 
@@ -154,9 +154,9 @@ def test_who_was_taken_out_of_the_registry_does_not_come_back_by_a_link() -> Non
     assert dropped == [B]
     table.forget(B)
     assert table.admit(B) is None
-    assert table.hear_alive(alive(9), NOW) is News.PENDING
+    assert table.hear_alive(alive(9), NOW) is MergeResult.PENDING
     table.set_registry(frozenset({ME, B}))
-    assert table.hear_alive(alive(9), NOW) is News.JOINED
+    assert table.hear_alive(alive(9), NOW) is MergeResult.JOINED
 
 
 def test_of_whom_is_parting_only_the_run_that_is_known_is_heard_and_nothing_when_that_is_over() -> None:
@@ -165,10 +165,10 @@ def test_of_whom_is_parting_only_the_run_that_is_known_is_heard_and_nothing_when
     table.hear_alive(alive(), NOW)
     assert table.set_registry(frozenset({ME}), frozenset({B})) == ([], [])
     assert not table.is_let_go(table.all[B].run)
-    assert table.hear_alive(alive(1), NOW) is News.CHANGED
+    assert table.hear_alive(alive(1), NOW) is MergeResult.CHANGED
     again = alive(1, epoch=2, run_id=5)
     assert table.is_let_go(again.run)
-    assert table.hear_alive(again, NOW) is News.PENDING
+    assert table.hear_alive(again, NOW) is MergeResult.PENDING
     table.check()
     dropped, _ = table.set_registry(frozenset({ME}))
     assert dropped == [B]
@@ -179,17 +179,17 @@ def test_who_is_parting_and_was_never_met_is_not_met_any_more_and_is_when_it_was
     table = members()
     table.set_registry(frozenset({ME, B}))
     table.set_registry(frozenset({ME}), frozenset({B}))
-    assert table.hear_alive(alive(), NOW) is News.PENDING
+    assert table.hear_alive(alive(), NOW) is MergeResult.PENDING
     table.set_registry(frozenset({ME, B}))
-    assert table.hear_alive(alive(), NOW) is News.JOINED
+    assert table.hear_alive(alive(), NOW) is MergeResult.JOINED
     table.check()
 
 
 def test_a_member_that_only_a_link_has_shown_takes_its_first_word_whatever_its_incarnation() -> None:
     table = members()
-    assert table.meet(alive(0), NOW) is News.JOINED
+    assert table.meet(alive(0), NOW) is MergeResult.JOINED
     assert table.is_provisional(B)
-    assert table.hear_alive(alive(0, version=3), NOW) is News.CHANGED
+    assert table.hear_alive(alive(0, version=3), NOW) is MergeResult.CHANGED
     assert table.all[B].version == (0, 3)
     assert not table.is_provisional(B)
     table.check()
@@ -198,8 +198,8 @@ def test_a_member_that_only_a_link_has_shown_takes_its_first_word_whatever_its_i
 def test_the_table_is_bounded() -> None:
     table = members(Profile(members_max=4))
     for number in range(3):
-        assert table.hear_alive(alive(node=NodeId(f"n-{number:016x}")), NOW) is News.JOINED
-    assert table.hear_alive(alive(), NOW) is News.FULL
+        assert table.hear_alive(alive(node=NodeId(f"n-{number:016x}")), NOW) is MergeResult.JOINED
+    assert table.hear_alive(alive(), NOW) is MergeResult.FULL
     table.check()
 
 

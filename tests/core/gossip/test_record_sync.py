@@ -77,7 +77,7 @@ def test_what_is_compared_is_the_table_as_it_is_now() -> None:
         for _ in range(40):
             net.run(0.1)
             for host in net.up():
-                copies = host.gossip._copies
+                copies = host.gossip._record_sync
                 found = copies._table()
                 copies._digested = (-1, -1)
                 assert copies._table() == found

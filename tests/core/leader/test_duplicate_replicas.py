@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import DrainNode, KeepCopy, MarkLost, Reconcile
-from gpulayer.core.leader.duplicate_replicas import AGAIN_SECONDS, KNOWN_SECONDS, UNHEARD_SECONDS, Copies
+from gpulayer.core.leader.duplicate_replicas import KNOWN_SECONDS, RETRY_SECONDS, UNHEARD_SECONDS, DuplicateResolver
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.replica import Reason
@@ -26,7 +26,7 @@ def later(seconds: float) -> Instant:
     return Instant(NOW + seconds)
 
 
-def returned() -> tuple[Cluster, Copies]:
+def returned() -> tuple[Cluster, DuplicateResolver]:
     """Placed on n1, lost, placed on n2, and n1 is back with it."""
     cluster = Cluster(admit("n1"), submit(service()))
     cluster.plan()
@@ -36,8 +36,8 @@ def returned() -> tuple[Cluster, Copies]:
     return cluster, followed(cluster)
 
 
-def followed(cluster: Cluster) -> Copies:
-    copies = Copies()
+def followed(cluster: Cluster) -> DuplicateResolver:
+    copies = DuplicateResolver()
     copies.follow(ClusterState(), cluster.state, NOW)
     return copies
 
@@ -71,7 +71,7 @@ def test_a_copy_of_an_older_revision_does_not_stay() -> None:
     assert own is not None
     revised = replace(job.replicas[0], assignment=replace(own, revision=2))
     state = replace(cluster.state, jobs={WEB: replace(job, revision=2, replicas=(revised,))})
-    copies = Copies()
+    copies = DuplicateResolver()
     copies.follow(ClusterState(), state, NOW)
     copies.hear(N1, frozenset({OLD}), NOW)
     assert copies.due(state, later(60)) == []
@@ -87,7 +87,7 @@ def test_of_two_that_are_ready_the_older_one_stays() -> None:
     copies.hear(N1, frozenset({OLD}), NOW)
     assert copies.due(cluster.state, later(KNOWN_SECONDS)) == keep(OLD)
     assert copies.due(cluster.state, later(KNOWN_SECONDS)) == []
-    assert copies.due(cluster.state, later(KNOWN_SECONDS + AGAIN_SECONDS)) == keep(OLD), (
+    assert copies.due(cluster.state, later(KNOWN_SECONDS + RETRY_SECONDS)) == keep(OLD), (
         "should it have come to nothing"
     )
     before = cluster.state

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gpulayer.core.cluster.commands import CountFailedStart
-from gpulayer.core.leader.failed_starts import LOOKS_SECONDS, FailedStarts
+from gpulayer.core.leader.failed_starts import POLL_SECONDS, FailedStarts
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import Cluster, admit, service, submit
@@ -11,7 +11,7 @@ from tests.core.cluster.states import Cluster, admit, service, submit
 N1, N2 = NodeId("n-n1"), NodeId("n-n2")
 WEB = JobId("j-web")
 NOW = Instant(100.0)
-LATER = Instant(NOW + LOOKS_SECONDS)
+LATER = Instant(NOW + POLL_SECONDS)
 
 
 def on_two_nodes() -> tuple[Cluster, AttemptId, AttemptId]:

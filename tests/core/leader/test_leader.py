@@ -30,7 +30,7 @@ from gpulayer.core.leader.core import (
     REFUSED_DELAY,
     RETRY_DELAY,
     Leader,
-    NodeSaid,
+    NodeReported,
     PlaceableChanged,
     ProposalFailed,
     StateAdvanced,
@@ -80,7 +80,7 @@ class Led:
             self.cluster.do(command)
             self.step(StateAdvanced(state=self.cluster.state))
 
-    def step(self, event: StateAdvanced | PlaceableChanged | NodeSaid | ProposalFailed | Tick) -> None:
+    def step(self, event: StateAdvanced | PlaceableChanged | NodeReported | ProposalFailed | Tick) -> None:
         self.proposed += [effect.command for effect in self.leader.step(event, self.now)]
         self.leader.check()
         assert not isinstance(event, Tick) or self.leader.deadline > self.now, "a Tick leaves nothing undone"
@@ -351,7 +351,7 @@ def facts(name: str, *gpus: Accelerator, advertise: str = "127.0.0.1") -> NodeFa
 
 
 def says(led: Led, *attempts: AttemptId, about: NodeFacts | None = None, is_heard: bool = True) -> None:
-    led.step(NodeSaid(node=N1, facts=about, attempts=frozenset(attempts), is_heard=is_heard))
+    led.step(NodeReported(node=N1, facts=about, attempts=frozenset(attempts), is_heard=is_heard))
 
 
 def wait(led: Led, seconds: float) -> list[Command]:
@@ -495,7 +495,7 @@ def test_what_a_refusal_has_put_into_the_log_does_not_stay_when_it_is_over() -> 
 def test_a_node_that_is_not_heard_or_not_admitted_is_not_committed() -> None:
     led = Led(admit("n1", gpu("g0")))
     says(led, about=facts("n1"), is_heard=False)
-    led.step(NodeSaid(node=NodeId("n-new"), facts=facts("new"), attempts=frozenset()))
+    led.step(NodeReported(node=NodeId("n-new"), facts=facts("new"), attempts=frozenset()))
     assert wait(led, 60.0) == []
     led.do(admit("n-new"))
     assert not led.proposed, "another id"
@@ -517,7 +517,7 @@ def test_nothing_is_proposed_before_the_whole_log_is_applied() -> None:
     leader = Leader(log_end=4)
     assert leader.step(StateAdvanced(state=cluster.state), NOW) == []
     assert leader.deadline == NEVER
-    assert leader.step(NodeSaid(node=N1, facts=facts("n1"), attempts=frozenset()), NOW) == []
+    assert leader.step(NodeReported(node=N1, facts=facts("n1"), attempts=frozenset()), NOW) == []
     cluster.do(submit(service("b")))
     assert leader.step(StateAdvanced(state=cluster.state), NOW) == []
     cluster.do(submit(service("c")))
