@@ -15,9 +15,12 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 from random import Random
 
+from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, ReplicaId
 from gpulayer.model.replica import Reason
+from gpulayer.runtime.checks.listening_port import listening
+from gpulayer.runtime.process.adoption import wants_port
 
 # Below the kernel's ephemeral range (net.ipv4.ip_local_port_range, 32768 on), or outgoing connections would take them.
 PORTS_DEFAULT = range(20000, 30000)
@@ -105,6 +108,13 @@ class Ports:
         while port is not None and self._held.get(port) == attempt:
             del self._held[port]
             port += 1
+
+
+def choose_port(ports: Ports, attempt: AttemptId, order: Order) -> int | None:
+    """Reserve the ports of a new run and return the first, or None if the job needs none. Raises NoPort."""
+    if not wants_port(order):
+        return None
+    return ports.take(attempt, in_use={each.port for each in listening()}, count=order.spec.ports)
 
 
 def can_bind(address: str, port: int) -> bool:

@@ -38,6 +38,8 @@ LINE_BYTES_MAX = 4 * 1024 * 1024
 READ_BYTES = 64 * 1024
 REQUESTS_WAITING_MAX = 256
 HELLO_SECONDS_MAX = 5.0
+# The shim's event loop does nothing else, so a shim that replies more slowly is stopped or broken.
+REPLY_SECONDS_MAX = 10.0
 # A shim syncs a few files before it listens, and gives up after 20 s by itself (shim/spawner.py).
 SPAWN_SECONDS_MAX = 25.0
 SPAWNER_END_SECONDS_MAX = 2.0
@@ -326,6 +328,11 @@ class ShimLink:
                 on_reply(reply)
 
         return await self.request("hello", timeout_seconds=timeout_seconds, on_reply=greet)
+
+    async def stop_run(self, signal: str, grace_seconds: float, reason: str) -> None:
+        await self.request(
+            "stop", timeout_seconds=REPLY_SECONDS_MAX, signal=signal, grace_seconds=grace_seconds, reason=reason
+        )
 
     async def close(self) -> None:
         self.ended.set()

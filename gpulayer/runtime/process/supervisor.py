@@ -41,7 +41,8 @@ from gpulayer.runtime.process.adoption import (
     found_dead_run,
     found_run,
 )
-from gpulayer.runtime.process.attempt import AttemptShell, Services
+from gpulayer.runtime.process.attempt import AttemptShell
+from gpulayer.runtime.process.attempt_context import Services
 from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.sandboxes import Sandboxes
@@ -153,7 +154,7 @@ class Supervisor:
     def perform(self, effect: AttemptEffect) -> None:
         """Never waits. Reports and announcements are the daemon's to route; they are ignored here."""
         if isinstance(effect.effect, StartRun | StopRun | Note | Discard):
-            self._attempt(effect.attempt).hand(effect.effect, effect.order)
+            self._attempt(effect.attempt).enqueue(effect.effect, effect.order)
         elif isinstance(effect.effect, SetCheck) and effect.attempt in self._attempts:
             self._attempts[effect.attempt].set_check(effect.effect, effect.order)
 

@@ -47,7 +47,7 @@ from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, shared_directory
 from gpulayer.runtime.accelerators.devices import Devices
-from gpulayer.runtime.process import attempt, orphans
+from gpulayer.runtime.process import orphans, run_starter, shim_link
 from gpulayer.runtime.process.shim_link import ShimGone, ShimLink, living_shim
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.watch import Watch
@@ -407,7 +407,7 @@ async def test_a_shim_that_hangs_is_connected_to_again(data_dir: Path, nursery: 
 async def test_a_shim_that_does_not_answer_a_stop_is_ended_with_its_tree(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attempt, "STOP_ANSWER_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(shim_link, "REPLY_SECONDS_MAX", 0.2)
     order = an_order("sleep", "300")
     daemon.start_run(order)
     main = (await daemon.event(order, RunStarted)).pid
@@ -438,8 +438,8 @@ async def test_a_start_that_hangs_is_broken_off(daemon: Daemon, monkeypatch: pyt
     await daemon.event(order, TreeGone)
     os.kill(shim_pid(daemon, order), signal.SIGSTOP)
     with monkeypatch.context() as patched:
-        patched.setattr(attempt, "START_SECONDS_MAX", 0.2)
-        patched.setattr(attempt, "STOP_ANSWER_SECONDS_MAX", 0.2)
+        patched.setattr(run_starter, "START_SECONDS_MAX", 0.2)
+        patched.setattr(shim_link, "REPLY_SECONDS_MAX", 0.2)
         daemon.start_run(order, 2)
         await daemon.event(order, StartFailed, 2)
     daemon.start_run(order, 3)
@@ -487,10 +487,10 @@ async def test_a_start_that_reaches_its_shim_after_the_daemon_has_died_is_taken_
     """The host was too busy for its supervisors. The next daemon wants the same run, and found none."""
     shims: list[int] = []
 
-    def stands_still(shell: attempt.AttemptShell, order: Order) -> None:
-        assert shell._shim is not None
-        shims.append(shell._shim.pid)
-        os.kill(shell._shim.pid, signal.SIGSTOP)
+    def stop_shim(*_: object) -> None:
+        (holder,) = shim_link.lock_holders(data_dir / "sandboxes")
+        shims.append(holder.shim.pid)
+        os.kill(holder.shim.pid, signal.SIGSTOP)
 
     first = Daemon(data_dir)
     await first.start(nursery)
@@ -498,7 +498,7 @@ async def test_a_start_that_reaches_its_shim_after_the_daemon_has_died_is_taken_
         "import os,time; open('pids','a').write(f'{os.getpid()} '); time.sleep(" + ("0)" if is_over else "300)")
     )
     with monkeypatch.context() as patched:
-        patched.setattr(attempt.AttemptShell, "_choose_port", stands_still)
+        patched.setattr(run_starter, "choose_port", stop_shim)
         first.start_run(order)
         await until(lambda: bool(shims))
         await trio.sleep(0.2)
@@ -905,7 +905,7 @@ async def test_an_old_sandbox_is_discarded_without_a_walk_through_proc(
     order = an_order("true")
     (daemon.supervisor.sandbox_path(order.assignment.id)).mkdir(parents=True)
     (daemon.supervisor.sandbox_path(order.assignment.id) / "shim.lock").touch()
-    monkeypatch.setattr(attempt, "lock_holders", None)
+    monkeypatch.setattr(shim_link, "lock_holders", None)
     daemon.do(order, Discard())
     await until(lambda: order.assignment.id not in daemon.supervisor._attempts)
 
@@ -914,7 +914,7 @@ async def test_a_shim_that_does_not_answer_goes_with_all_that_hangs_below_it(
     data_dir: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """P7: what had left its session and cleared its environment could not be found once the shim was dead."""
-    monkeypatch.setattr(attempt, "STOP_ANSWER_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(shim_link, "REPLY_SECONDS_MAX", 0.2)
     daemon = Daemon(data_dir, cgroups="off")
     await daemon.start(nursery)
     order = python(

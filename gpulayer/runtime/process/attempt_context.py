@@ -1,0 +1,66 @@
+"""Hold the state that the parts of one attempt share, and the node-wide services that all attempts use."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+
+import structlog
+import trio
+
+from gpulayer.core.replica.messages import ReplicaEvent
+from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.job import GpuIds
+from gpulayer.model.replica import DeviceShare
+from gpulayer.runtime.accelerators.devices import Devices
+from gpulayer.runtime.checks.listening_port import ListenerChecks
+from gpulayer.runtime.process.cgroups import CgroupBase
+from gpulayer.runtime.process.ports import Ports
+from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.shim_link import Json, Spawner
+
+
+@dataclass(slots=True)
+class Services:
+    """The settings and services of this node."""
+
+    sandboxes: Sandboxes
+    spawner: Spawner
+    ports: Ports
+    checks: ListenerChecks
+    emit: Callable[[AttemptId, ReplicaEvent], None]
+    node_id: NodeId
+    node_name: str
+    advertise: str
+    base_env: Mapping[str, str]
+    volumes: Mapping[str, str]
+    devices: Devices
+    gpu_ids: GpuIds
+    is_withdrawn: Callable[[AttemptId], bool]
+    log: Json
+    nofile: tuple[int, int] | None
+    boot_id: str
+    cgroup_base: CgroupBase | None = None
+    leased_since: float = 0.0  # when the last granted lease renewal was requested (CLOCK_BOOTTIME)
+    # Limits concurrent scans of /proc when many shims die together.
+    sweeps: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(4))
+
+
+class AttemptContext:
+    """The identity, sandbox and nursery of one attempt."""
+
+    def __init__(self, attempt: AttemptId, services: Services) -> None:
+        self.id, self.services = attempt, services
+        self.log = structlog.get_logger().bind(attempt=str(attempt))
+        self.directory = services.sandboxes.path(attempt)
+        self.cgroup: str | None = None
+        self.content: Json = {}  # of attempt.json
+        self.shares: tuple[DeviceShare, ...] = ()  # from the assignment or, until that is known, from the sandbox
+        self.nursery: trio.Nursery | None = None
+
+    def emit(self, event: ReplicaEvent) -> None:
+        self.services.emit(self.id, event)
+
+    def start_soon(self, task: Callable[..., Awaitable[None]], *args: object) -> None:
+        assert self.nursery is not None
+        self.nursery.start_soon(task, *args)

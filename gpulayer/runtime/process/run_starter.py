@@ -1,0 +1,219 @@
+"""Start a run: lock its devices, prepare the sandbox and the shim, choose a port (ports.py) and send the command."""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from gpulayer.core.orders.lease import lease_until
+from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names
+from gpulayer.core.replica.messages import Order, StartRefused, StartRun
+from gpulayer.model.replica import Reason
+from gpulayer.runtime.process.adoption import START_HINTS, boottime, run_id_of
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.environment import run_environment
+from gpulayer.runtime.process.ports import NoPort, choose_port
+from gpulayer.runtime.process.run_notes import RunNotes
+from gpulayer.runtime.process.run_tracker import Run, RunTracker
+from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, ShimGone, ShimLink, ShimSilent, SpawnFailed
+
+# The shim syncs the run marker before exec, and the disk may be slow. A slower start is aborted, not retried.
+START_SECONDS_MAX = 60.0
+
+
+class RunStarter:
+    """Carries out StartRun effects, and hands each run to the tracker."""
+
+    def __init__(self, context: AttemptContext, tracker: RunTracker, notes: RunNotes) -> None:
+        self._context, self._services, self._log = context, context.services, context.log
+        self._tracker, self._connection, self._notes = tracker, tracker.connection, notes
+        self._verified: tuple[int, int] | None = None  # inode and mtime of shim.json when it last named this shim
+
+    async def start(self, effect: StartRun, order: Order | None) -> None:
+        """Return once the start has been sent to the shim or has failed, so that a stop cannot overtake it."""
+        previous = self._tracker.run
+        if order is None:
+            failure: Reason | None = Reason(code="spawn_failed", text="there is no order for it any more")
+        elif previous is not None and not previous.is_gone:
+            failure = Reason(code="spawn_failed", text=f"processes of run {previous.number} are still there")
+        else:
+            failure = await self._start(effect, order)
+        if failure is not None:
+            self._tracker.fail_start(effect.run, failure)
+
+    async def _start(self, effect: StartRun, order: Order) -> Reason | None:
+        context, devices, node = self._context, self._services.devices, self._services.node_name
+        context.shares = order.assignment.devices
+        fds_before = devices.shared_fds(context.id)
+        refused = await devices.take(context.id, context.shares)
+        if devices.shared_fds(context.id) != fds_before:
+            self._connection.locks.holder = None
+        if refused is not None:
+            self._log.warning("run.refused", run=effect.run, text=refused.reason.text)
+            context.emit(StartRefused(run=effect.run, reason=refused.reason, observed=refused.observed))
+            return None
+        if self._services.is_withdrawn(context.id):  # while the devices were being locked
+            return Reason(code="cancelled", text="it was taken back before it was started")
+        gpus = self._gpu_names(order)
+        if gpus.error is not None:
+            return gpus.error
+        try:
+            link = await self._ensure_shim(order)
+            await self._connection.locks.share(link)
+            if order.spec.stop_after_seconds is not None:
+                await self.set_lease(link, order.spec.stop_after_seconds, boottime() if effect.run == 1 else None)
+            port = choose_port(self._services.ports, context.id, order)
+        except NoPort as error:
+            return Reason(code=error.reason.code, text=f"{error.reason.text} (on {node})", hint=error.reason.hint)
+        except (SpawnFailed, ShimGone, ShimSilent) as error:
+            code = "disk_full" if isinstance(error, SpawnFailed) and error.code == "disk_full" else "spawn_failed"
+            text = f"no supervisor could be made for it on {node}: {error}"
+            return Reason(code=code, text=text, hint=START_HINTS[code])
+        except OSError as error:
+            code = "disk_full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "spawn_failed"
+            text = f"it could not be prepared on {node} in {context.directory}: {error.strerror or error}"
+            return Reason(code=code, text=text, hint=START_HINTS[code])
+        run_id = run_id_of(context.id, effect.run, self._services.boot_id)
+        run = self._tracker.run = Run(number=effect.run, run_id=run_id, port=port, gpus=gpus)
+        assert context.nursery is not None
+        await context.nursery.start(self._launch, link, run, effect, order)
+        return None
+
+    async def set_lease(self, link: ShimLink, length: float, first_start_at: float | None = None) -> None:
+        """Send the lease deadline to the shim, which enforces it even without the daemon."""
+        until = lease_until(length, leased_since=self._services.leased_since, first_start_at=first_start_at)
+        await link.request("lease", timeout_seconds=REPLY_SECONDS_MAX, until_boottime=until)
+
+    async def _ensure_shim(self, order: Order) -> ShimLink:
+        link = await self._connection.living_link()
+        if link is not None and not self._is_sandbox_intact(link):
+            self._log.warning("sandbox.removed", directory=str(self._context.directory), shim=link.shim.pid)
+            await self._connection.quit(link)
+            link = await self._connection.living_link()
+        if link is None:
+            await trio.to_thread.run_sync(self._make_sandbox, order)
+            link = await self._connection.spawn()
+        pending, self._notes.pending = self._notes.pending, []
+        for text in pending:
+            await self._notes.write(self._connection.link, text)
+        return link
+
+    def _make_sandbox(self, order: Order) -> None:
+        context, services, spec = self._context, self._services, order.spec
+        context.cgroup = None
+        if services.cgroup_base is not None:
+            try:
+                context.cgroup = services.cgroup_base.make(str(context.id))
+            except OSError as error:
+                self._log.warning("cgroup.not_made", error=str(error))
+        context.content = {
+            "job_id": context.id.replica.job,
+            "job_name": order.job_name,
+            "replica": context.id.replica.index,
+            "attempt": context.id.attempt,
+            "revision": order.assignment.revision,
+            "node_id": services.node_id,
+            "log": services.log,
+            "timeout_seconds": spec.timeout_seconds,
+            "stop_signal": spec.stop_signal,
+            "stop_grace_seconds": spec.stop_grace_seconds,
+            "stop_after_seconds": spec.stop_after_seconds,
+            "cgroup": context.cgroup,
+            "ports": spec.ports,
+            "nofile": list(services.nofile) if services.nofile is not None else None,
+            # Lets the next daemon relock the devices if both this daemon and the shim die.
+            "devices": [{"uuid": share.uuid, "milli": share.milli} for share in context.shares],
+        }
+        services.sandboxes.make(context.id, context.content)
+
+    def _is_sandbox_intact(self, link: ShimLink) -> bool:
+        """Return whether shim.sock and shim.json still lead to this shim. Recreates a deleted `work` directory.
+
+        Runs without a thread: the kernel has these names cached, and threads would dominate the cost of mass restarts.
+        """
+        try:
+            os.stat(self._context.directory / "shim.sock")
+            stat = os.stat(self._context.directory / "shim.json")
+        except OSError:
+            return False
+        if (stat.st_ino, stat.st_mtime_ns) != self._verified and self._connection.published_shim() != link.shim:
+            return False
+        self._verified = stat.st_ino, stat.st_mtime_ns
+        with suppress(FileExistsError):
+            os.mkdir(self._context.directory / "work", 0o700)
+        return True
+
+    async def _launch(
+        self, link: ShimLink, run: Run, effect: StartRun, order: Order, task_status: trio.TaskStatus[None]
+    ) -> None:
+        is_sent = False
+
+        def sent() -> None:
+            nonlocal is_sent
+            if not is_sent:
+                is_sent = True
+                task_status.started()
+
+        try:
+            await link.request(
+                "start",
+                timeout_seconds=float("inf"),
+                on_sent=sent,
+                on_reply=partial(self._tracker.on_start_reply, run),
+                slow_seconds=START_SECONDS_MAX,
+                on_slow=partial(self._abort, link, run),
+                run=run.number,
+                argv=list(order.spec.argv),
+                env=self.environment(run, order),
+                cwd=self.workdir(order),
+                cause=effect.cause,
+                port=run.port,
+                restart_serial=effect.restart_serial,
+                note={"restarts": effect.restarts, "failures": effect.failures, "run_id": run.run_id},
+            )
+        except ShimGone:
+            sent()
+            # The link's reader usually reports the outcome, but it may have finished before this run existed.
+            new_link = await self._connection.living_link()
+            if run.is_started or run.is_gone or run.is_orphaned:
+                return
+            if new_link is None:
+                await self._connection.handle_death(link.shim)
+            else:
+                text = "the connection to its supervisor was lost before the start was sent"
+                self._tracker.on_start_reply(run, {"error": {"code": "spawn_failed", "message": text}})
+
+    async def _abort(self, link: ShimLink, run: Run) -> None:
+        """Abort a start that hangs in exec (a dead file system) or in writing the marker (a broken disk)."""
+        self._log.warning("start.hangs", run=run.number, seconds=START_SECONDS_MAX)
+        try:
+            await link.stop_run("KILL", 0, "start_hangs")
+        except (ShimGone, ShimSilent):
+            await self._connection.kill(link.shim)
+
+    def workdir(self, order: Order) -> str:
+        return order.spec.workdir or str(self._services.sandboxes.work(self._context.id))
+
+    def environment(self, run: Run, order: Order) -> dict[str, str]:
+        return run_environment(
+            order,
+            base=self._services.base_env,
+            node_name=self._services.node_name,
+            host=self._services.advertise,
+            port=run.port,
+            run_id=run.run_id,
+            sandbox=str(self._context.directory),
+            kinds=self._services.devices.kinds(self._context.shares),
+            volumes=self._services.volumes,
+            gpus=run.gpus or self._gpu_names(order),
+        )
+
+    def _gpu_names(self, order: Order) -> GpuNames:
+        services, shares = self._services, self._context.shares
+        found = [services.devices.inventory.cuda_index(share.uuid) for share in shares]
+        kinds = services.devices.kinds(shares)
+        return gpu_names(order.spec, found, kinds=kinds, default=services.gpu_ids, node_name=services.node_name)

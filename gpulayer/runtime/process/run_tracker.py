@@ -1,0 +1,245 @@
+"""Track an attempt's newest run, and turn the shim's replies, events and death into replica events.
+
+After a shim's death, TreeGone is emitted only once the run's orphans have been found (orphans.py) and killed.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from gpulayer.core.replica import messages
+from gpulayer.core.replica.gpu_ids import UUID_REJECTED, GpuNames, rejects_uuid
+from gpulayer.model.replica import Reason
+from gpulayer.runtime.process import adoption, orphans
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.shim_connection import ShimConnection
+from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimProcess, ShimSilent
+from gpulayer.shim import tree
+
+# Orphans get the job's stop signal, but only a short grace period, because nothing reads their output.
+SWEEP_GRACE_SECONDS_MAX = 3.0
+SWEEP_PAUSE_SECONDS = (0.2, 10.0)
+
+
+@dataclass(slots=True)
+class Run:
+    """The daemon's view of one run."""
+
+    number: int
+    run_id: str
+    port: int | None = None
+    pid: int | None = None
+    start_time: int | None = None
+    is_started: bool = False
+    has_exited: bool = False
+    is_gone: bool = False
+    is_stopping: bool = False
+    is_orphaned: bool = False  # its shim died, and cleanup has begun
+    gpus: GpuNames | None = None  # None for an adopted run
+    misuse: Reason | None = None  # set while it uses GPUs that it does not hold
+
+
+class RunTracker:
+    """Owns the newest run and the shim connection that reports on it. `add_note` queues a line for the run's log."""
+
+    def __init__(self, context: AttemptContext, add_note: Callable[[str], None]) -> None:
+        self._context, self._services, self._log, self._emit = context, context.services, context.log, context.emit
+        self._add_note = add_note
+        self.connection = ShimConnection(context, self._on_event, self._reconcile, self._on_shim_death)
+        self.run: Run | None = None
+        self.swept = trio.Event()  # clear while orphans are being killed
+        self.swept.set()
+
+    def on_start_reply(self, run: Run, reply: Json) -> None:
+        """Report the outcome of a start. The link's reader calls this, so it precedes every event of the run."""
+        if reply.get("ok") is not True:
+            error = reply.get("error")
+            error = error if isinstance(error, dict) else {}
+            if error.get("code") in ("busy", "stale_run"):
+                self._context.start_soon(self._adopt_if_started, run, error)
+            else:
+                self._on_start_refused(run, error)
+            return
+        run.is_started, run.pid, run.start_time = True, reply.get("pid"), reply.get("start_time")
+        warning = run.gpus.warning if run.gpus is not None else None
+        if warning is not None:
+            self._add_note(f"warning: {warning.text}")
+        elif reply.get("cgroup_error"):
+            text = f"runs without its own cgroup: {reply['cgroup_error']}"
+            warning = Reason(code="cgroup_unavailable", text=text, hint="with systemd, set Delegate=yes")
+        self._log.debug("run.started", run=run.number, pid=run.pid, port=run.port)
+        pid = run.pid or 0
+        self._emit(messages.RunStarted(run=run.number, pid=pid, port=run.port, at_utc=time.time(), warning=warning))
+        self.watch_port(run, fresh=True)
+
+    async def _adopt_if_started(self, run: Run, error: Json) -> None:
+        """Adopt the run if the shim already has it: the previous daemon may have sent the start just before dying."""
+        link, hello = self.connection.link, {}
+        if link is not None:
+            with suppress(ShimGone, ShimSilent):
+                hello = await link.hello(timeout_seconds=REPLY_SECONDS_MAX)
+        if run.is_gone or run.is_started or run.is_orphaned:
+            return  # the link's reader has already handled it
+        if hello.get("last_run") != run.number:
+            self._on_start_refused(run, error)
+            return
+        self._log.info("run.found", run=run.number)
+        current = hello.get("run")
+        port = current.get("port") if isinstance(current, dict) else None
+        if port != run.port:
+            self.release_port(run)
+            run.port = port if isinstance(port, int) else None
+            if run.port is not None:
+                self._services.ports.hold(self._context.id, run.port, self._context.content.get("ports", 1))
+        self._reconcile(hello)
+
+    def _on_start_refused(self, run: Run, error: Json) -> None:
+        run.is_gone = True
+        code, node = str(error.get("code")), self._services.node_name
+        text = f"{error.get('message') or 'the shim gave no reason'} (on {node})"
+        if code in ("busy", "stale_run"):
+            # The shim may have executed the command, so the code must not invite a retry on another node (P4).
+            reason = Reason(code="interrupted", text=text)
+        else:
+            code = {"timed_out": "timeout", "lease_expired": "no_current_orders"}.get(code, code)
+            code = code if code in adoption.START_HINTS else "spawn_failed"
+            reason = Reason(code=code, text=text, hint=adoption.START_HINTS[code].replace("the node", node))
+        self.release_port(run)
+        self.fail_start(run.number, reason)
+        if error.get("code") == "busy":
+            self._context.start_soon(self._kill_unknown_run)
+
+    async def _kill_unknown_run(self) -> None:
+        """Kill a run that the core considers ended, because a reply was lost with its connection."""
+        try:
+            if self.connection.link is not None:
+                await self.connection.link.stop_run("KILL", 0, "unknown_run")
+        except (ShimGone, ShimSilent) as error:
+            self._log.warning("unknown_run.not_stopped", error=str(error))
+
+    def fail_start(self, run: int, reason: Reason) -> None:
+        self._log.warning("run.not_started", run=run, code=reason.code, text=reason.text)
+        self._emit(messages.StartFailed(run=run, reason=reason, at_utc=time.time()))
+
+    def watch_port(self, run: Run, *, fresh: bool) -> None:
+        if run.port is not None and not run.is_stopping and not run.has_exited:
+            self._services.checks.watch(self._context.id, run=run.number, port=run.port, pids=self._pids, fresh=fresh)
+
+    def _pids(self) -> list[int]:
+        shim, cgroup = self.connection.shim, self._context.cgroup
+        pids = [stat.pid for stat in tree.descendants(shim.pid)] if shim is not None else []
+        return pids + (tree.cgroup_pids(cgroup) if cgroup is not None else [])
+
+    def release_port(self, run: Run) -> None:
+        self._services.checks.forget(self._context.id, run.number)
+        self._services.ports.release(self._context.id, run.port)
+
+    def _on_event(self, event: Json) -> None:
+        run = self.run
+        if run is None or event.get("run", run.number) != run.number:
+            return
+        match event.get("event"):  # unknown events come from newer shims, and are ignored
+            case "exited":
+                self._on_exit(run, event)
+            case "gone":
+                self._on_gone(run)
+            case "unkillable":
+                pids = tuple(pid for pid in event.get("pids", ()) if isinstance(pid, int))
+                self._emit(messages.Unkillable(run=run.number, pids=pids))
+
+    def _on_exit(self, run: Run, note: Json) -> None:
+        if not run.has_exited and not run.is_gone:
+            run.has_exited = True
+            self._services.checks.forget(self._context.id, run.number)
+            self._log.debug("run.exited", run=run.number, code=note.get("code"), signal=note.get("signal"))
+            logs, shares = self._services.sandboxes.logs(self._context.id), self._context.shares
+            if note.get("code") and shares and rejects_uuid(adoption.output_tail(logs), shares):
+                self._emit(messages.RunWarning(run=run.number, warning=UUID_REJECTED))
+            self._emit(messages.RunExited(exit=adoption.exit_of(run.number, note)))
+
+    def _on_gone(self, run: Run) -> None:
+        """Emit TreeGone, after the GPU driver (if it can) has confirmed that the devices are free."""
+        if run.is_gone:
+            return
+        run.is_gone = True
+        self.release_port(run)
+        if self._services.devices.can_tell(self._context.shares):
+            self._context.start_soon(self._confirm_clear, run)
+        else:
+            self._emit(messages.TreeGone(run=run.number))
+
+    async def _confirm_clear(self, run: Run) -> None:
+        await self._services.devices.wait_clear(
+            self._context.shares, lambda text: self._emit(messages.DevicesNotClear(run=run.number, text=text))
+        )
+        self._emit(messages.TreeGone(run=run.number))
+
+    def _reconcile(self, hello: Json) -> None:
+        """Catch up on the events that were missed while the link was down."""
+        run, last_exit = self.run, hello.get("last_exit")
+        if run is None or hello.get("last_run") != run.number or run.is_gone:
+            return
+        if hello.get("run") is None and isinstance(last_exit, dict):
+            if not run.is_started and adoption.not_executed(last_exit) is not None:
+                self.on_start_reply(run, {"error": {"code": last_exit.get("error"), **last_exit}})
+                return
+            self._on_exit(run, last_exit)
+            if hello.get("gone") is True:
+                self._on_gone(run)
+        elif not run.is_started and isinstance(current := hello.get("run"), dict):
+            self.on_start_reply(run, {"ok": True, **current})
+
+    async def _on_shim_death(self, shim: ShimProcess) -> None:
+        run, attempt = self.run, self._context.id
+        if run is None or run.is_gone or run.is_orphaned:
+            return
+        run.is_orphaned = True
+        # Locks that only the shim held are now free, while its processes may still use the devices.
+        self._services.devices.take_again(attempt, self._context.shares)
+        self._services.checks.forget(attempt, run.number)
+        records = await trio.to_thread.run_sync(self._services.sandboxes.runs, attempt)
+        record = next((each for each in records if each.run == run.number), None)
+        self._log.warning("shim.died", pid=shim.pid, run=run.number)
+        note = (record.exit or {}) if record is not None else {}
+        if not run.is_started and (record is None or adoption.not_executed(note) is not None):
+            text = note.get("message") or f"its supervisor (pid {shim.pid}) ended before it executed anything"
+            self.on_start_reply(run, {"error": {"code": note.get("error"), "message": text}})
+            return
+        if record is not None:
+            run.pid, run.start_time = record.marker.get("pid"), record.marker.get("start_time")
+        if record is not None and record.exit is not None:
+            if not run.is_started:
+                self.on_start_reply(run, {"ok": True, "pid": run.pid, "start_time": run.start_time})
+            self._on_exit(run, record.exit)
+        elif not run.has_exited:
+            run.has_exited = True
+            self._emit(messages.ShimDied(run=run.number, at_utc=time.time()))
+        await self.sweep(run)
+
+    async def sweep(self, run: Run) -> None:
+        """Kill the processes that a dead shim left, however long that takes, and then emit TreeGone."""
+        if not self.swept.is_set() or run.is_gone:
+            return
+        self.swept = trio.Event()
+        content, cgroup, pause = self._context.content, self._context.cgroup, SWEEP_PAUSE_SECONDS[0]
+        stop_signal = adoption.signal_number(content.get("stop_signal"))
+        grace = adoption.number(content.get("stop_grace_seconds"), SWEEP_GRACE_SECONDS_MAX)
+        leftovers = orphans.Leftovers(run_id=run.run_id, pid=run.pid, start_time=run.start_time, cgroup=cgroup)
+        kill = partial(orphans.end, leftovers, signal_number=stop_signal)
+        kill = partial(kill, grace_seconds=min(grace, SWEEP_GRACE_SECONDS_MAX))
+        try:
+            while left := await trio.to_thread.run_sync(kill, limiter=self._services.sweeps, abandon_on_cancel=True):
+                self._emit(messages.Unkillable(run=run.number, pids=tuple(stat.pid for stat in left)))
+                kill = partial(orphans.end, leftovers, signal_number=signal.SIGKILL, grace_seconds=0.0)
+                await trio.sleep(pause)
+                pause = min(pause * 2, SWEEP_PAUSE_SECONDS[1])
+        finally:
+            self.swept.set()
+        self._on_gone(run)

@@ -1,0 +1,215 @@
+"""Keep one attempt connected to its shim: spawn it, reconnect to it, detect its death and shut it down."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from gpulayer.runtime.process import shim_link
+from gpulayer.runtime.process.attempt_context import AttemptContext
+from gpulayer.runtime.process.shim_link import Json, ShimGone, ShimLink, ShimProcess, ShimSilent, SpawnFailed
+from gpulayer.runtime.process.shim_locks import ShimLocks
+
+# An attempt has one run at a time, which reports `exited`, `gone` and a few `unkillable` events.
+BUFFERED_EVENTS_MAX = 64
+UNREACHABLE_SECONDS_MAX = 20.0
+QUIT_SECONDS_MAX = 10.0
+# One stopped shim must not delay the daemon's start; it is reconnected later.
+FIRST_HELLO_SECONDS_MAX = 2.0
+# A shim that closes the connection is usually dying, and its process disappears a moment later.
+DEATH_SECONDS_MAX = 1.0
+RECONNECT_PAUSE_SECONDS = (0.05, 5.0)
+
+
+class ShimConnection:
+    """Calls `on_event` for each shim event, `on_hello` after a reconnection, and `on_death` when the shim has died."""
+
+    def __init__(
+        self,
+        context: AttemptContext,
+        on_event: Callable[[Json], None],
+        on_hello: Callable[[Json], None],
+        on_death: Callable[[ShimProcess], Awaitable[None]],
+    ) -> None:
+        self._context, self._services, self._log = context, context.services, context.log
+        self._on_event, self._on_hello, self._on_death = partial(self._deliver, on_event), on_hello, on_death
+        self.locks = ShimLocks(context)
+        self.link: ShimLink | None = None
+        self.shim: ShimProcess | None = None  # set while a shim may be alive, connected or not
+        self.first_hello: Json | None = None
+        self.has_spawned = False  # if so, a shim may exist that was never connected
+        self._settled = trio.Event()  # set while the link is up or the shim is known to be dead
+        self._settled.set()
+        self._dismissed: ShimLink | None = None  # the link that `quit` closed
+        self._buffered: list[Callable[[], None]] | None = None  # callbacks held back until the run is adopted
+
+    async def spawn(self) -> ShimLink:
+        """Spawn a shim in the sandbox and connect to it. Raises SpawnFailed, ShimGone or ShimSilent."""
+        self.has_spawned = True
+        await self._connect(await self._spawn(may_retry=True), shim_link.HELLO_SECONDS_MAX)
+        assert self.link is not None
+        return self.link
+
+    async def _spawn(self, *, may_retry: bool) -> ShimProcess:
+        try:
+            return await self._services.spawner.spawn(self._context.directory)
+        except SpawnFailed as error:
+            # The spawner, or the previous daemon, may have created the shim just before dying.
+            if error.code in ("spawner_died", "already_running") and (shim := self.published_shim()) is not None:
+                return shim
+            if not may_retry or error.code != "spawner_died":
+                raise
+        return await self._spawn(may_retry=False)
+
+    def published_shim(self) -> ShimProcess | None:
+        """Return the shim that shim.json names, if it is alive."""
+        return shim_link.living_shim(self._services.sandboxes.read_shim(self._context.id), self._services.boot_id)
+
+    async def attach(self, shim: ShimProcess, *, is_certain: bool) -> Json:
+        """Connect to a shim found at startup and return its hello. Events are buffered until `flush_events`.
+
+        Raises ShimGone if it is not this attempt's shim, and ShimSilent if it does not reply yet. With `is_certain`,
+        the shim is known to be ours, so its run is left alone even if it is unreachable.
+        """
+        self._services.devices.await_locks(self._context.id)
+        self._buffered = []
+        deadline = trio.current_time() + FIRST_HELLO_SECONDS_MAX
+        while True:
+            try:
+                return await self._connect(shim, FIRST_HELLO_SECONDS_MAX)
+            except ShimGone as error:
+                if self.shim is None and is_certain and shim.is_alive():
+                    if trio.current_time() < deadline:
+                        shim_link.ask_to_listen(shim)
+                        await trio.sleep(RECONNECT_PAUSE_SECONDS[0])
+                        continue
+                    self.shim, self._settled = shim, trio.Event()
+                    self._context.start_soon(self._reconnect, shim)
+                elif self.shim is None or await _has_died(shim):
+                    self._buffered = None
+                    self._services.devices.release(self._context.id)
+                    raise
+                raise ShimSilent(str(error)) from error
+
+    def _deliver(self, callback: Callable[[Json], None], message: Json) -> None:
+        if self._buffered is None:
+            callback(message)
+        else:
+            self._buffered.append(partial(callback, message))
+            del self._buffered[:-BUFFERED_EVENTS_MAX]
+
+    def flush_events(self) -> None:
+        buffered, self._buffered = self._buffered or [], None
+        for deliver in buffered:
+            deliver()
+
+    async def _connect(self, shim: ShimProcess, timeout_seconds: float) -> Json:
+        link = await ShimLink.connect(self._context.directory, shim, self._on_event)
+        self.shim, self._settled = shim, trio.Event()
+        self._context.start_soon(self._read_until_closed, link)
+        try:
+            hello = await link.hello(timeout_seconds=timeout_seconds)
+        except ShimSilent:
+            await link.close()  # makes the reader reconnect
+            raise
+        self.link, self.first_hello = link, hello
+        self._settled.set()
+        return hello
+
+    async def living_link(self) -> ShimLink | None:
+        """Wait for a link; return None if the shim is dead. Kills a shim that stays unreachable, with its run."""
+        with trio.move_on_after(UNREACHABLE_SECONDS_MAX):
+            return await self._link_when_settled()
+        if self.shim is not None:
+            await self.kill(self.shim)
+        return await self._link_when_settled()
+
+    async def _link_when_settled(self) -> ShimLink | None:
+        while True:
+            await self._settled.wait()
+            if self.link is None or not self.link.ended.is_set():
+                return self.link
+            await trio.sleep(0.01)  # the reader is about to notice
+
+    async def _read_until_closed(self, link: ShimLink) -> None:
+        await link.run()
+        if self._dismissed is link:
+            return
+        self.link = None
+        self._settled = trio.Event() if self._settled.is_set() else self._settled
+        await (self.handle_death if await _has_died(link.shim) else self._reconnect)(link.shim)
+
+    async def _reconnect(self, shim: ShimProcess) -> None:
+        """Reconnect to a live shim, which was stopped (SIGSTOP) or has dropped the daemon for reading too slowly."""
+        pause, on_hello = RECONNECT_PAUSE_SECONDS[0], partial(self._deliver, self._on_hello)
+        while shim.is_alive():
+            try:
+                link = await ShimLink.connect(self._context.directory, shim, self._on_event)
+            except ShimGone as error:
+                self._log.warning("shim.not_connected", pid=shim.pid, error=str(error))
+                shim_link.ask_to_listen(shim)
+            else:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(link.run)
+                    try:
+                        hello = await link.hello(timeout_seconds=pause + 1, on_reply=on_hello)
+                        await self.locks.recover(link, hello)
+                    except (ShimGone, ShimSilent) as error:
+                        self._log.warning("shim.silent", pid=shim.pid, error=str(error))
+                        await link.close()
+                    else:
+                        self._log.info("shim.connected_again", pid=shim.pid, run=hello.get("last_run"))
+                        self.link = link
+                        self._settled.set()
+                if self._dismissed is link:
+                    return
+                if self.link is link:  # the new connection has closed too
+                    self.link, self._settled, pause = None, trio.Event(), RECONNECT_PAUSE_SECONDS[0]
+            await trio.sleep(pause)
+            pause = min(pause * 2, RECONNECT_PAUSE_SECONDS[1])
+        await self.handle_death(shim)
+
+    async def handle_death(self, shim: ShimProcess) -> None:
+        self.link = self.shim = None
+        self._settled.set()
+        await self._on_death(shim)
+
+    async def kill(self, shim: ShimProcess) -> None:
+        """Kill the shim and its process tree. Survivors are swept, as after any shim's death."""
+        self._log.warning("shim.killed", pid=shim.pid)
+        await trio.to_thread.run_sync(shim_link.end_with_tree, shim, limiter=self._services.sweeps)
+
+    async def quit(self, link: ShimLink) -> None:
+        """Ask the shim to exit, killing any processes that it still has. Kill the shim if it does not exit."""
+        self._dismissed = link
+        try:
+            with trio.move_on_after(QUIT_SECONDS_MAX):
+                while (reply := await link.request("quit", timeout_seconds=QUIT_SECONDS_MAX)).get("ok") is not True:
+                    self._log.warning("shim.busy", error=reply.get("error"))
+                    await link.stop_run("KILL", 0, "discarded")
+                    await trio.sleep(0.1)
+        except ShimSilent:
+            await self.kill(link.shim)
+        except ShimGone:
+            pass
+        if not await _has_died(link.shim):
+            await self.kill(link.shim)
+        self.link = self.shim = None
+        await link.close()
+
+    def kill_unconnected(self) -> None:
+        """Kill a shim that was spawned but never connected. Blocks while it scans /proc."""
+        for holder in shim_link.lock_holders(self._services.sandboxes.root):
+            if holder.attempt == self._context.id:
+                shim_link.end_with_tree(holder.shim)
+
+
+async def _has_died(shim: ShimProcess) -> bool:
+    deadline = trio.current_time() + DEATH_SECONDS_MAX
+    while shim.is_alive():
+        if trio.current_time() >= deadline:
+            return False
+        await trio.sleep(0.01)
+    return True
