@@ -1,7 +1,6 @@
-"""The loop that every core runs in: events to the core, its effects out in order, a Tick at its deadline.
+"""Run a pure core: feed it events, perform its effects in order, and send it a Tick at its deadline.
 
-The clock is trio's, so that a test with an autojump clock and the product read the same one. An idle core costs
-nothing: the loop wakes when there is an event or the deadline has passed, and for nothing else.
+The loop uses trio's clock, so tests can autojump it. It wakes only for an event or a deadline.
 """
 
 from __future__ import annotations
@@ -22,22 +21,21 @@ F_co = TypeVar("F_co", covariant=True)
 F = TypeVar("F")
 E_contra = TypeVar("E_contra", contravariant=True)
 
-# What one turn of the loop may take before it looks at the clock and lets others run.
+# The most events handled before the loop checks the deadline and yields.
 EVENTS_PER_TURN = 512
-# Far above what any shell can have on its way (some events per replica); reached only when the core stands still, and
-# then an end with a reason is better than memory without one.
+# Far above normal use (a few events per replica). If a core stalls, failing is better than unbounded memory.
 INBOX_MAX = 100_000
 _UPTIME_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-# A host that is back sooner has missed nothing.
+# Shorter suspensions are ignored.
 SLEPT_SECONDS_MIN = 0.1
 
 
 class InboxFull(Exception):
-    """The core does not take its events any more."""
+    """The core has stopped consuming its events."""
 
 
 class Core(Protocol[E_contra, F_co]):
-    """`deadline`: when a Tick is wanted; infinite when idle."""
+    """A state machine. `deadline` is when it needs a Tick, or infinity while it is idle."""
 
     @property
     def deadline(self) -> float: ...
@@ -46,7 +44,7 @@ class Core(Protocol[E_contra, F_co]):
 
 
 class Inbox(Generic[E]):
-    """Many may put, one takes, in the order of putting."""
+    """A FIFO queue with many producers and one consumer."""
 
     def __init__(self, most: int = INBOX_MAX) -> None:
         self._events: deque[E] = deque()
@@ -58,19 +56,19 @@ class Inbox(Generic[E]):
         return len(self._events)
 
     def put_nowait(self, event: E) -> None:
-        """Never waits. InboxFull: the events are not taken, and this one was not put."""
+        """Queue an event without blocking. Raises InboxFull."""
         if len(self._events) >= self._most:
-            raise InboxFull(f"{len(self._events)} events wait; the next would be {type(event).__name__}")
+            raise InboxFull(f"inbox is full: cannot add {type(event).__name__} to {len(self._events)} waiting events")
         self._events.append(event)
         self._taker.unpark()
 
     def wake(self) -> None:
-        """`take` returns, also with nothing: what it waits until has changed."""
+        """Make `take` return even without events, because the deadline has changed."""
         self._is_woken = True
         self._taker.unpark()
 
     async def take(self, *, at_most: int, until: float) -> list[E]:
-        """What is there, at least one event; empty once `until` has passed, or after `wake`."""
+        """Wait for events and return them. Return [] once `until` has passed, or after `wake`."""
         if self._events:
             await trio.lowlevel.checkpoint()
         else:
@@ -81,32 +79,31 @@ class Inbox(Generic[E]):
         return self.take_nowait(at_most)
 
     def take_nowait(self, at_most: int) -> list[E]:
-        """What is there."""
         return [self._events.popleft() for _ in range(min(at_most, len(self._events)))]
 
 
 def now() -> Instant:
-    """The clock of everything that `drive` runs."""
+    """Return the time on the clock that all cores use."""
     return Instant(trio.current_time())
 
 
 def uptime() -> float:
-    """Seconds since the host was started, its sleep included; `now` stands still while it sleeps (Linux)."""
+    """Return the seconds since boot. Unlike `now`, this includes time spent suspended."""
     return time.clock_gettime(_UPTIME_CLOCK)
 
 
 class HostSleep:
-    """How long this host has slept: what `uptime` has counted and the clock of every timer has not."""
+    """Measures how long the host was suspended, by comparing `uptime` with the monotonic clock."""
 
     def __init__(self, uptime: Callable[[], float] = uptime) -> None:
         self._uptime = uptime
         self._ahead = math.inf
 
-    def since_last_asked(self) -> float:
-        """Seconds; 0 the first time."""
+    def since_last_call(self) -> float:
+        """Return the seconds suspended since the previous call, or 0 on the first call."""
         before = time.monotonic()
         total = self._uptime()
-        # Whoever stands still between two looks at a clock finds less sleep than there was, never more.
+        # In this order, a pause between the clock reads can only underestimate the suspension.
         slept = total - time.monotonic() - self._ahead
         self._ahead = total - before
         return max(0.0, slept)
@@ -121,14 +118,17 @@ async def drive(
     slept: Callable[[float], E] | None = None,
     uptime: Callable[[], float] = uptime,
 ) -> None:
-    """Runs for good. `perform` never waits; what it starts comes back as an event. `refill`: puts what has arrived and
-    was not read yet into the inbox, asked for before each Tick. `slept`: the event that tells the core, before it hears
-    anything else, for how many seconds the host has slept."""
+    """Run the core until cancelled.
+
+    - `perform` must not block; its results come back as events.
+    - `refill` moves unread input into the inbox, and is called before each Tick.
+    - `slept` builds the event that reports a host suspension in seconds, delivered before any other.
+    """
     sleep = HostSleep(uptime)
-    sleep.since_last_asked()
+    sleep.since_last_call()
     while True:
         events = await inbox.take(at_most=EVENTS_PER_TURN, until=core.deadline)
-        if slept is not None and (seconds := sleep.since_last_asked()) > SLEPT_SECONDS_MIN:
+        if slept is not None and (seconds := sleep.since_last_call()) > SLEPT_SECONDS_MIN:
             events.insert(0, slept(seconds))
         if refill is not None and now() >= core.deadline:
             refill()
@@ -136,7 +136,7 @@ async def drive(
         for event in events:
             for effect in core.step(event, now()):
                 perform(effect)
-        # Only after the inbox was read: a loop that is late accuses nobody of being silent.
+        # Tick only after draining the inbox, so that a late loop does not suspect peers whose messages are waiting.
         if now() >= core.deadline:
             for effect in core.step(Tick(), now()):
                 perform(effect)

@@ -1,13 +1,13 @@
-"""Named points at which a test can kill, break or delay this process. Nothing happens unless the environment asks.
+"""Provide named points at which a test can kill, fail or delay this process.
 
-`GPULAYER_FAILPOINTS="log.before_commit=kill:3,log.after_commit=sleep:0.5"`, read once when this module is imported:
+`GPULAYER_FAILPOINTS="log.before_commit=kill:3,log.after_commit=sleep:0.5"` is read once, at import:
 
-- `kill` or `kill:N`: SIGKILL to this process, when the point is reached for the Nth time;
-- `error` or `error:N`: OSError (EIO), from the Nth time on, because a broken disk stays broken;
-- `hang` or `hang:N`: from the Nth time on it never returns, as a disk that does not answer;
-- `sleep:SECONDS`: every time.
+- `kill` or `kill:N`: send SIGKILL to this process on the Nth hit;
+- `error` or `error:N`: raise OSError (EIO) from the Nth hit on, like a broken disk;
+- `hang` or `hang:N`: never return, from the Nth hit on;
+- `sleep:SECONDS`: sleep on every hit.
 
-They are compiled in, so that what is tested is what is run. Unset, a point costs one look at an empty dictionary.
+Failpoints are present in production, so that tests run the shipped code. An unarmed one costs a single check.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ VARIABLE = "GPULAYER_FAILPOINTS"
 
 @dataclass(slots=True)
 class Armed:
-    """What one point does; `reached` counts, from any thread."""
+    """The action of one failpoint. `reached` counts its hits across all threads."""
 
     act: Literal["kill", "error", "hang", "sleep"]
     at: int = 1
@@ -35,7 +35,7 @@ class Armed:
 
 
 def parse(text: str) -> dict[str, Armed]:
-    """The points that `text` arms; ValueError names the part that cannot be read, so that no test passes for a typo."""
+    """Parse the variable's value. Raises ValueError, so that a typo cannot make a test pass."""
     armed: dict[str, Armed] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, equals, what = part.partition("=")
@@ -51,8 +51,8 @@ def parse(text: str) -> dict[str, Armed]:
                 raise ValueError
         except ValueError:
             raise ValueError(
-                f"{VARIABLE}: cannot read {part!r}; "
-                "write NAME=kill, NAME=kill:3, NAME=error:1, NAME=hang:1 or NAME=sleep:0.5"
+                f"{VARIABLE}: cannot parse {part!r}; use NAME=kill, NAME=kill:3, NAME=error:1, NAME=hang:1 or "
+                "NAME=sleep:0.5"
             ) from None
     return armed
 
@@ -61,7 +61,7 @@ _armed = parse(os.environ.get(VARIABLE, ""))
 
 
 def failpoint(name: str) -> None:
-    """Do here what the environment asks for, which is nothing outside of tests."""
+    """Perform the action that is armed for `name`, if any."""
     if _armed:
         _reach(_armed.get(name))
 

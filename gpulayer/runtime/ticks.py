@@ -1,7 +1,6 @@
-"""When to look, for whoever looks again and again: all of them in one moment.
+"""Align periodic tasks to one tick, so that an idle daemon wakes once per interval.
 
-To wake takes a process that has nothing to do longer than most of what it then looks at, and a daemon has ten such
-tasks.
+A daemon has about ten such tasks, and waking up costs more than most of their work.
 """
 
 from __future__ import annotations
@@ -10,9 +9,9 @@ import trio
 
 
 async def next_look(every_seconds: float) -> None:
-    """Sleeps until the clock of the loop is at a multiple of `every_seconds`: at most so long."""
-    await trio.sleep_until(next_look_at(every_seconds))
+    """Sleep until trio's clock reaches the next multiple of `every_seconds`."""
+    await trio.sleep_until(next_tick_at(every_seconds))
 
 
-def next_look_at(every_seconds: float) -> float:
+def next_tick_at(every_seconds: float) -> float:
     return (trio.current_time() // every_seconds + 1) * every_seconds

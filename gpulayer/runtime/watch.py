@@ -1,5 +1,6 @@
-"""A latest value that tasks can wait on. For what has a state worth reading at any time (leader, capabilities, table of
-replicas); events that must each be seen go through an Inbox instead.
+"""Hold a latest value that tasks can wait on, such as the current leader.
+
+Intermediate values can be missed; use an Inbox for events that must all be delivered.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ T = TypeVar("T")
 
 
 class Watch(Generic[T]):
-    """One task sets, any number read or wait. Values should be frozen: readers keep what they were given."""
+    """A value with one writer and any number of readers. Values should be immutable."""
 
     def __init__(self, value: T) -> None:
         self._value = value
@@ -28,8 +29,7 @@ class Watch(Generic[T]):
         self._waiting.unpark_all()
 
     async def wait_for(self, predicate: Callable[[T], bool]) -> T:
-        """The first value seen for which the predicate holds. A value that was replaced before this task ran is not
-        seen: wait for a state, not for a moment. Bounded by the caller's cancel scope."""
+        """Wait until the value satisfies `predicate`, and return it. Short-lived values can be missed."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while not predicate(value := self._value):
             await self._waiting.park()

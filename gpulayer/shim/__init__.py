@@ -1,13 +1,13 @@
-"""The shim: parent of one attempt's runs, which outlives the daemon. Standard library only, and on no other floor.
+"""The shim: the parent process of one attempt's runs, which outlives the daemon. Imports only the standard library.
 
-    spawner     one process per daemon that forks shims in a fraction of a millisecond
-    shim        the shim itself: one event loop, one run at a time
-    requests    what the daemon writes and asks, checked
-    channel     its unix socket: JSON lines, bounded
-    launch      what happens between fork and exec, and what a failed exec means
-    notes       runs/NNNNNN: the marker before a run, the exit note after it
+    spawner     one process per daemon, which forks the shims
+    shim        the shim's event loop, which supervises one run at a time
+    requests    validation of attempt.json and of requests
+    channel     the unix socket, carrying JSON lines
+    launch      fork and exec, and the explanation of exec failures
+    notes       runs/NNNNNN: a run's start marker and exit note
     log_format, log_writer    logs/NNNNNNNN.log
-    tree        processes: who descends from whom, and how to end them all
+    tree        finding and killing process trees
 
-The daemon uses tree, notes and log_format too; the rest belongs to the spawner's process and its children.
+The daemon also imports tree, notes and the log modules.
 """

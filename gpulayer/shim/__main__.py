@@ -1,8 +1,7 @@
-"""`python -I -S …/gpulayer/shim/__main__.py --fd N [--version V] [--tether N]`: the spawner, on one end of a
-SOCK_SEQPACKET pair.
+"""Start the spawner: `python -I -S …/gpulayer/shim/__main__.py --fd N [--version V] [--tether N]`.
 
-Started with -I -S, so that it takes milliseconds and nothing from the user's environment; hence it finds its own
-package by the place of this file.
+`--fd` is one end of a SOCK_SEQPACKET pair. With -I -S, startup takes milliseconds and ignores the user's environment,
+so this file locates its own package.
 """
 
 import os
@@ -13,7 +12,7 @@ def main(arguments: list[str]) -> int:
     options = dict(zip(arguments[::2], arguments[1::2], strict=False))
     if not options.get("--fd", "").isdigit() or len(arguments) % 2:
         sys.stderr.write(
-            "usage: __main__.py --fd N [--version V] [--tether N]\nThe daemon starts this; it is of no use by hand.\n"
+            "usage: __main__.py --fd N [--version V] [--tether N]\nThis program is internal to the daemon.\n"
         )
         return 2
     package_home = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))

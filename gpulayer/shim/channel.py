@@ -1,7 +1,6 @@
-"""The shim's unix socket: JSON lines, from as many clients as come (the daemon, and its successor), each within bounds.
+"""Serve the shim's unix socket, which carries JSON lines to and from several clients.
 
-Nothing here waits for a client: one that does not read what it is sent is disconnected, one that sends nonsense too.
-What requests mean is not known here.
+Nothing here blocks on a client. A client that stops reading or sends invalid data is disconnected.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from typing import Any, TypeAlias
 Json: TypeAlias = dict[str, Any]
 
 LINE_BYTES_MAX = 4 * 1024 * 1024
-# Two of the longest answers: a client that is further behind is not reading.
+# Twice the longest reply; a client that is further behind has stopped reading.
 UNSENT_BYTES_MAX = 2 * LINE_BYTES_MAX
-# The daemon holds one, its successor another; the rest is for people with a debugger.
+# The daemon and its successor need one each; the rest are for debugging.
 CONNECTIONS_MAX = 32
 READ_BYTES = 64 * 1024
-# A request brings the locks of one replica's devices, which are a handful.
+# A request carries the few device locks of one replica.
 FDS_MAX = 64
 SOCKET_NAME = "shim.sock"
 _RIGHTS_BYTES = socket.CMSG_SPACE(FDS_MAX * 4)
@@ -38,13 +37,13 @@ class Connection:
         self.is_open = True
         self.closes_when_sent = False
         self.received_fds: list[int] = []
-        """Descriptors that came with requests (SCM_RIGHTS), not yet taken by one."""
+        """Descriptors received through SCM_RIGHTS and not yet claimed by a request."""
         self.is_behind = False
-        """Whether epoll is to say when more can be sent."""
+        """Whether the socket is registered for EPOLLOUT."""
 
 
 class Channel:
-    """`answer` gets each request and its connection; what it returns is sent, None is for later (see reply())."""
+    """Passes each request to `answer` and sends the result. None defers the reply to a later `reply` call."""
 
     def __init__(self, listener: socket.socket, epoll: select.epoll, answer: Callable[[Connection, Json], Json | None]):
         self._listener = listener
@@ -54,9 +53,9 @@ class Channel:
         epoll.register(listener.fileno(), select.EPOLLIN)
 
     def listen_on(self, listener: socket.socket) -> None:
-        """From now on, instead of the listener that nobody can find any more; connections stay."""
+        """Replace a listener whose socket file was deleted. Existing connections stay open."""
         self._epoll.register(listener.fileno(), select.EPOLLIN)
-        self._listener.close()  # which takes it out of epoll, too
+        self._listener.close()  # also removes it from epoll
         self._listener = listener
 
     def owns(self, fd: int) -> bool:
@@ -76,12 +75,12 @@ class Channel:
         self._send(connection, {"id": request_id, **answer})
 
     def reply_with_fds(self, connection: Connection, request_id: object, answer: Json, fds: list[int]) -> None:
-        """The descriptors travel with the first byte of the answer."""
+        """Send a reply with descriptors attached to its first byte."""
         if not fds:
             self.reply(connection, request_id, answer)
             return
         if connection.unsent:
-            self.reply(connection, request_id, failure("busy", "read what was sent before, and ask again"))
+            self.reply(connection, request_id, failure("busy", "earlier replies are unread; read them and retry"))
             return
         encoded = _encoded({"id": request_id, **answer})
         try:
@@ -98,7 +97,7 @@ class Channel:
             self._send(connection, event)
 
     def close(self) -> None:
-        """What is still unsent gets a moment: the answer to `quit` should arrive."""
+        """Close all connections, first flushing briefly so that the reply to `quit` arrives."""
         for connection in list(self._connections.values()):
             if connection.unsent:
                 connection.socket.settimeout(0.5)
@@ -113,7 +112,7 @@ class Channel:
         try:
             peer, _ = self._listener.accept()
         except OSError:
-            return  # it changed its mind, or we have no descriptor to spare
+            return  # the client is gone, or no descriptor is free
         peer.setblocking(False)
         credentials = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
         _, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
@@ -141,7 +140,7 @@ class Channel:
         connection.received += part
         if b"\n" not in part:
             if len(connection.received) > LINE_BYTES_MAX:
-                self._reject(connection, f"a request longer than {LINE_BYTES_MAX} bytes")
+                self._reject(connection, f"request exceeds {LINE_BYTES_MAX} bytes")
             return
         *lines, rest = connection.received.split(b"\n")
         connection.received = rest
@@ -155,7 +154,7 @@ class Channel:
         except (ValueError, RecursionError):
             request = None
         if not isinstance(request, dict):
-            self._reject(connection, "not a JSON object on a line of its own")
+            self._reject(connection, "expected one JSON object per line")
             return
         answer = self._answer(connection, request)
         if answer is not None:
@@ -195,7 +194,7 @@ class Channel:
         if connection.is_open:
             connection.is_open = False
             del self._connections[connection.fd]
-            connection.socket.close()  # which takes it out of epoll, too
+            connection.socket.close()  # also removes it from epoll
             for fd in connection.received_fds:
                 os.close(fd)
             connection.received_fds.clear()
@@ -210,9 +209,9 @@ def failure(code: str, message: str, error_number: int | None = None) -> Json:
 
 
 def listen(directory_fd: int) -> socket.socket:
-    """Binds shim.sock, in place of one that a dead shim left; the caller holds the lock that says so.
+    """Bind shim.sock, replacing a dead shim's socket. The caller holds shim.lock.
 
-    Through /proc/self/fd, since a socket's path may have no more than 107 bytes and a data directory may.
+    Binds through /proc/self/fd, because a socket path is limited to 107 bytes.
     """
     try:
         os.unlink(SOCKET_NAME, dir_fd=directory_fd)

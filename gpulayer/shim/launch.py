@@ -1,8 +1,8 @@
-"""From fork to exec: a run starts clean, and a start that fails says what was wrong with what.
+"""Fork and exec a run's command in a clean process state, and explain why an exec failed.
 
-The child owes its run: a session of its own, default signals and an empty mask, an empty stdin, no descriptor but 0,
-1 and 2, oom_score_adj 0, nice 0, umask 022, the daemon's original limit of open files, its cgroup. What it could not
-do, and why an exec failed, comes back through a pipe that closes by itself when the exec succeeds.
+The run gets its own session and cgroup, default signal handling, an empty signal mask, /dev/null as stdin, no
+descriptors above 2, oom_score_adj 0, nice 0, umask 022, and the daemon's original open-file limit. The child reports
+failures through a close-on-exec pipe.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from gpulayer.shim import tree
 
 Json: TypeAlias = dict[str, Any]
 
-# Where a command is looked for if its environment has no PATH.
+# Used if the run's environment has no PATH.
 PATH_DEFAULT = "/usr/local/bin:/usr/bin:/bin"
 _ALL_SIGNALS = sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP})
-# Those that the shim handles. Few, because the signal module makes an enum of each one, which for all of them took
-# an eighth of a start.
+# The signals that the shim handles. Only these are blocked: the signal module builds an enum for each, which for all
+# signals cost an eighth of the start time.
 HANDLED = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGURG)
 
 
@@ -39,11 +39,11 @@ class Command(NamedTuple):
 class Launched(NamedTuple):
     pid: int
     report_fd: int
-    """Reads the child's report; at its end the command has been executed, or the child is dead."""
+    """Carries the child's report. EOF means that the command was executed or the child died."""
 
 
 class Report(NamedTuple):
-    """What the child said between fork and exec."""
+    """What the child reported between fork and exec."""
 
     cgroup_errno: int
     failed_step: str
@@ -55,19 +55,20 @@ class Report(NamedTuple):
 def launch(
     command: Command, *, stdout_fd: int, stderr_fd: int, cgroup: str | None, nofile: tuple[int, int] | None
 ) -> Launched:
-    """Forks. The caller closes stdout_fd and stderr_fd. OSError: there is no child."""
+    """Fork the run's process. The caller closes `stdout_fd` and `stderr_fd`. On OSError there is no child."""
     report_read, report_write = os.pipe2(os.O_CLOEXEC)
-    # Blocked across the fork: a signal in the child would be handled by the shim's handlers, which share its wakeup
-    # pipe.
+    # Block signals across the fork, or the shim's handlers would run in the child and write to the shared wakeup pipe.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
     not_default = _not_default()
     try:
         pid = _fork_into(cgroup) if cgroup is not None else None
-        is_born_there = pid is not None
+        is_in_cgroup = pid is not None
         if pid is None:
             pid = os.fork()
         if pid == 0:
-            _become(command, stdout_fd, stderr_fd, report_write, None if is_born_there else cgroup, nofile, not_default)
+            _run_child(
+                command, stdout_fd, stderr_fd, report_write, None if is_in_cgroup else cgroup, nofile, not_default
+            )
     except BaseException:
         os.close(report_read)
         raise
@@ -78,21 +79,20 @@ def launch(
     return Launched(pid, report_read)
 
 
-# The same number on every architecture, as for all calls newer than 5.1.
+# The same on every architecture, like all system calls added since Linux 5.1.
 _SYS_CLONE3 = 435
 _CLONE_INTO_CGROUP = 0x200000000
 _CLONE_ARGS = struct.Struct("=11Q")
-# PyDLL keeps the interpreter's lock: the child must find it held, as after os.fork().
+# PyDLL keeps the GIL, which the child must hold, as after os.fork().
 _syscall = ctypes.PyDLL(None, use_errno=True).syscall
 _syscall.restype = ctypes.c_long
 
 
 def _fork_into(cgroup: str) -> int | None:
-    """fork(), with the child born in the cgroup (Linux 5.7). None where that cannot be done: join it after the fork.
+    """Fork directly into the cgroup with clone3 (Linux 5.7). Return None if that is not possible.
 
-    Moving a process makes the kernel wait for all CPUs, 10 to 30 ms each and one at a time; being born there costs
-    nothing. What os.fork() does beyond the system call (other threads' locks) has no object here: a shim has one
-    thread, and the child only goes on to exec.
+    Moving a process afterwards takes 10 to 30 ms and is serialized by the kernel. The extra work of os.fork() is
+    unnecessary here, because the shim has one thread and the child only calls exec.
     """
     try:
         cgroup_fd = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -102,7 +102,6 @@ def _fork_into(cgroup: str) -> int | None:
         arguments = _CLONE_ARGS.pack(_CLONE_INTO_CGROUP, 0, 0, 0, signal.SIGCHLD, 0, 0, 0, 0, 0, cgroup_fd)
         pid = int(_syscall(ctypes.c_long(_SYS_CLONE3), arguments, ctypes.c_size_t(len(arguments))))
     finally:
-        # In the child too, which closes all it does not need anyway.
         os.close(cgroup_fd)
     return pid if pid >= 0 else None
 
@@ -120,7 +119,7 @@ def parse_report(raw: bytes) -> Report:
 
 
 def explain(command: Command, report: Report) -> tuple[str, str]:
-    """The code and the sentence for a run that was not executed."""
+    """Return the error code and message for a command that was not executed."""
     name, why = command.argv[0], os.strerror(report.failed_errno)
     if report.failed_step == "chdir":
         return "bad_workdir", f"cannot enter the working directory {command.cwd}: {why}"
@@ -132,7 +131,7 @@ def explain(command: Command, report: Report) -> tuple[str, str]:
 def _explain_exec(command: Command, path: str, error: int) -> str:
     name = command.argv[0]
     if not path:
-        return f"command {name!r} was not found in PATH{_instead_of(name)}"
+        return f"command {name!r} was not found in PATH{_advice(name)}"
     seen_from_cwd = os.path.join(command.cwd, path)
     try:
         status = os.stat(seen_from_cwd)
@@ -145,44 +144,47 @@ def _explain_exec(command: Command, path: str, error: int) -> str:
         interpreter = _interpreter(seen_from_cwd)
         if _first_line(seen_from_cwd).endswith(b"\r\n"):
             return (
-                f"command {path!r} has Windows line ends, so that its interpreter {interpreter} is not found: "
+                f"command {path!r} has Windows line endings, so its interpreter {interpreter} was not found; run "
                 f"sed -i 's/\\r$//' {tree.printable(path)}"
             )
         if interpreter:
-            gone = " (is its environment moved, or gone?)" if "/bin/python" in interpreter else ""
-            return f"command {path!r} begins with #!{interpreter}, and there is no such interpreter{gone}"
-        return f"command {path!r} needs a loader that is not on this host (built for another system?)"
+            gone = " (its virtual environment may have been moved or deleted)" if "/bin/python" in interpreter else ""
+            return f"command {path!r} needs the interpreter {interpreter}, which does not exist{gone}"
+        return f"command {path!r} needs a dynamic loader that this host lacks; it may be built for another system"
     if error == errno.EACCES:
         if not status.st_mode & 0o111:
-            read_by = _interpreter(seen_from_cwd) or _READ_BY.get(os.path.splitext(path)[1], "")
-            also = f", or write {read_by} {tree.printable(path)}" if read_by else ""
-            return f"command {path!r} is not executable (mode {stat.S_IMODE(status.st_mode):04o}): chmod +x it{also}"
+            read_by = _interpreter(seen_from_cwd) or _INTERPRETERS.get(os.path.splitext(path)[1], "")
+            also = f", or run it as {read_by} {tree.printable(path)}" if read_by else ""
+            return (
+                f"command {path!r} is not executable (mode {stat.S_IMODE(status.st_mode):04o}); run chmod +x on "
+                f"it{also}"
+            )
         interpreter = _interpreter(seen_from_cwd)
-        also = f", or its interpreter {interpreter} may not" if interpreter else ""
-        return f"command {path!r} may not be executed{also}: permission denied, or on a file system mounted noexec"
+        also = f" or its interpreter {interpreter}" if interpreter else ""
+        return f"cannot execute {path!r}{also}: permission denied, or the file system is mounted noexec"
     if error == errno.ENOEXEC and not _is_text(_first_line(seen_from_cwd)):
-        return f"command {path!r} is not a program for this host: built for another architecture?"
+        return f"command {path!r} is not a valid executable; it may be built for another architecture"
     if error == errno.ENOEXEC:
-        read_by = _READ_BY.get(os.path.splitext(path)[1], "sh")
+        read_by = _INTERPRETERS.get(os.path.splitext(path)[1], "sh")
         written = f"{read_by} {tree.printable(path)}"
-        return f"command {path!r} has no #! line, so that only a shell would run it: write {written}"
+        return f"command {path!r} has no #! line; run it as {written}"
     if error == errno.E2BIG:
-        return f"command {path!r}: its arguments and environment are too long for this host"
+        return f"the arguments and environment of command {path!r} exceed this host's limit"
     return f"cannot execute {path!r}: {os.strerror(error)}"
 
 
-# What a file without a #! line is mostly meant for.
-_READ_BY = {".py": "python", ".sh": "sh"}
-_OF_A_SHELL = frozenset(("cd", "source", ".", "export", "set", "unset", "alias", "ulimit", "umask", "eval", "trap"))
+# The usual interpreter of a file without a #! line.
+_INTERPRETERS = {".py": "python", ".sh": "sh"}
+_SHELL_BUILTINS = frozenset(("cd", "source", ".", "export", "set", "unset", "alias", "ulimit", "umask", "eval", "trap"))
 
 
-def _instead_of(name: str) -> str:
-    """What is said of a word that is found in no PATH at all."""
+def _advice(name: str) -> str:
+    """Return advice for a command name that is a typical mistake, or ""."""
     if any(char.isspace() for char in name):
-        return ": it is one word with a blank in it; give each word by itself, or have a shell read it: sh -c '…'"
+        return ": the name contains a space; pass each argument separately, or use sh -c '…'"
     if "=" in name:
-        return ": no shell reads the command, so that it sets no variable; --env does"
-    return ": it is a word of the shell; write sh -c '…'" if name in _OF_A_SHELL else ""
+        return ": the command is not run by a shell; set variables with --env"
+    return ": it is a shell builtin; use sh -c '…'" if name in _SHELL_BUILTINS else ""
 
 
 def _first_line(path: str) -> bytes:
@@ -201,11 +203,11 @@ def _is_text(line: bytes) -> bool:
 def _interpreter(path: str) -> str:
     first_line = _first_line(path)
     words = first_line[2:].split() if first_line.startswith(b"#!") else []
-    # It stands in reasons and log lines, which are one line of text each; a script may hold any byte.
+    # The result goes into one-line messages, and a script may contain any byte.
     return tree.printable(words[0].decode("utf-8", "replace")) if words else ""
 
 
-def _become(
+def _run_child(
     command: Command,
     stdout_fd: int,
     stderr_fd: int,
@@ -214,14 +216,14 @@ def _become(
     nofile: tuple[int, int] | None,
     not_default: list[int],
 ) -> NoReturn:
-    """The child's way to exec. Never returns and never raises: two shims on one socket would be a disaster."""
+    """Prepare the child and exec. Never returns or raises, which would leave two shims on one socket."""
     step, path = "prepare", ""
     try:
         os.setsid()
-        # 0 is /dev/null already; the others are above 2, since the shim keeps 0, 1 and 2 occupied.
+        # 0 is already /dev/null. The pipes are above 2, because the shim keeps 0 to 2 open.
         os.dup2(stdout_fd, 1)
         os.dup2(stderr_fd, 2)
-        # Before anything that may hang (a dead network file system): the child must not hold the shim's lock or socket.
+        # Close the shim's lock and socket before any step that can hang on a dead file system.
         _close_all_but(report_fd)
         _reset_signals(not_default)
         if cgroup is not None:
@@ -236,11 +238,11 @@ def _become(
         _execute(command)
     except _NotExecuted as failure:
         path = failure.path
-        _tell(report_fd, {"step": step, "errno": failure.errno, "path": path})
+        _report(report_fd, {"step": step, "errno": failure.errno, "path": path})
     except OSError as error:
-        _tell(report_fd, {"step": step, "errno": error.errno or 0, "path": path})
+        _report(report_fd, {"step": step, "errno": error.errno or 0, "path": path})
     except BaseException:  # noqa: BLE001
-        _tell(report_fd, {"step": step, "errno": 0, "path": path})
+        _report(report_fd, {"step": step, "errno": 0, "path": path})
     finally:
         os._exit(127)
 
@@ -265,8 +267,7 @@ def _execute(command: Command) -> NoReturn:
             os.execve(candidate, command.argv, command.env)
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.EACCES):
-                # Not there: look on. There, but it cannot be executed: the user should hear of it if nothing better
-                # comes.
+                # Keep searching, but remember the first file that exists and cannot be executed.
                 is_there = not refused.path and os.path.exists(candidate) and not os.path.isdir(candidate)
                 if is_there or "/" in name:
                     refused = _NotExecuted(candidate, error.errno)
@@ -283,13 +284,12 @@ def _close_all_but(kept_fd: int) -> None:
             try:
                 os.close(fd)
             except OSError:
-                pass  # the listing's own
+                pass  # listdir's own descriptor
 
 
 @functools.cache
 def _not_default() -> list[int]:
-    """What exec does not reset by itself (ignored signals), and what must not be handled before it. The
-    shim changes none once it serves."""
+    """Return the signals with a non-default disposition. Cached, because a serving shim changes none."""
     return [number for number in _ALL_SIGNALS if signal.getsignal(number) is not signal.SIG_DFL]
 
 
@@ -299,7 +299,7 @@ def _reset_signals(not_default: list[int]) -> None:
         try:
             signal.signal(number, signal.SIG_DFL)
         except (OSError, ValueError):
-            pass  # kept by the C library for itself
+            pass  # reserved by the C library
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
 
@@ -311,14 +311,14 @@ def _join(cgroup: str, report_fd: int) -> None:
         finally:
             os.close(fd)
     except OSError as error:
-        _tell(report_fd, {"cgroup_errno": error.errno})
+        _report(report_fd, {"cgroup_errno": error.errno})
 
 
 def _reset_priorities() -> None:
     try:
         os.setpriority(os.PRIO_PROCESS, 0, 0)
     except OSError:
-        pass  # a lower priority than 0 was given to the daemon, and only root may take that back
+        pass  # the daemon runs at a lower priority, which only root can raise
     try:
         fd = os.open("/proc/self/oom_score_adj", os.O_WRONLY | os.O_CLOEXEC)
         try:
@@ -340,5 +340,5 @@ def _restore_nofile(nofile: tuple[int, int]) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def _tell(report_fd: int, report: Json) -> None:
+def _report(report_fd: int, report: Json) -> None:
     os.write(report_fd, json.dumps(report).encode() + b"\n")

@@ -1,15 +1,12 @@
-"""The bytes of logs/NNNNNNNN.log: what the writer (the shim) and the reader (gpulayer/runtime/process/replica_logs.py)
-agree on.
+"""Define the format of logs/NNNNNNNN.log, which the shim writes and runtime/process/replica_logs.py reads.
 
     segment = segment header, record*
     segment header = magic "gpulog\\r\\n", version u16, header bytes u16, 0 u32, offset u64, opened_at_ns u64
-    record = sync "GL", kind u8, stream u8, run u32, payload bytes u32, at_utc_ns u64, crc32 of these 20 bytes u32,
-    payload
+    record = sync "GL", kind u8, stream u8, run u32, payload bytes u32, at_utc_ns u64, header crc32 u32, payload
 
-All little endian. `offset` counts the bytes of all records before this segment, so that a reader that comes late can
-say how much it missed. Output is stored in the chunks in which it was read, not by lines: the replica may write
-anything at any speed, and lines are the reader's business. The checksum covers only the header: it tells a tear or a
-zeroed block from a record, and a payload that was damaged on the disk is the file system's to notice.
+All integers are little endian. `offset` is the total size of the records in earlier segments, so a late reader knows
+how much it missed. Output is stored in the chunks in which it was read; the reader splits it into lines. The checksum
+covers the first 20 bytes of the record. It detects torn writes and zeroed blocks, but not a corrupt payload.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ SEGMENT_HEADER = struct.Struct("<8sHHIQQ")
 RECORD_HEADER = struct.Struct("<2sBBIIQI")
 SYNC = b"GL"
 _UNCHECKED = struct.Struct("<2sBBIIQ")
-# Looked up once: a reader of small records does this a hundred thousand times.
+# Hoisted out of the reader's hot loop.
 _HEADER_BYTES, _UNCHECKED_BYTES, _unpack_header = RECORD_HEADER.size, _UNCHECKED.size, RECORD_HEADER.unpack_from
 
 OUTPUT, RUN_STARTED, RUN_ENDED, SUPERVISOR, GAP = range(1, 6)
@@ -45,7 +42,7 @@ def pack_segment_header(offset: int, opened_at_ns: int) -> bytes:
 
 
 def segment_offset(header: bytes) -> int | None:
-    """The offset of a segment's first record; None if these are not the first bytes of a segment we can read."""
+    """Return the offset in a segment header, or None if the header is invalid or of another version."""
     if len(header) < SEGMENT_HEADER.size:
         return None
     magic, version, header_bytes, _, offset, _ = SEGMENT_HEADER.unpack_from(header)
@@ -58,7 +55,7 @@ def pack_record_header(kind: int, stream: int, run: int, payload_bytes: int, at_
 
 
 def record_header(buffer: bytes | memoryview, position: int = 0) -> RecordHeader | None:
-    """None if no (whole, undamaged) header stands there."""
+    """Parse a record header. Return None if it is incomplete or corrupt."""
     if len(buffer) - position < _HEADER_BYTES:
         return None
     sync, kind, stream, run, payload_bytes, at_utc_ns, checksum = _unpack_header(buffer, position)
@@ -72,7 +69,7 @@ def segment_name(number: int) -> str:
 
 
 def segment_numbers(directory: str | int | os.PathLike[str]) -> list[int]:
-    """The segments in a directory (path or descriptor), oldest first; none if there is no such directory."""
+    """Return the sorted segment numbers in a directory (a path or descriptor), or [] if it does not exist."""
     try:
         names = os.listdir(directory)
     except (FileNotFoundError, NotADirectoryError):

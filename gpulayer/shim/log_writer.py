@@ -1,7 +1,7 @@
-"""Writes what a replica says into logs/, within its bounds, whatever the disk does.
+"""Write a replica's output to size-limited, rotating segments in logs/.
 
-A record is there as a whole or not at all. What could not be written is counted, and the count stands in the log (GAP)
-before the next record that could be. Nothing here raises for a full or broken disk: the replica must not notice it.
+A record is written completely or not at all. Output that cannot be written is counted, and a GAP record with the count
+precedes the next successful write. Disk errors are never raised, so they do not affect the replica.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from gpulayer.shim import log_format
 
 Payload: TypeAlias = bytes | memoryview
 
-# Room for the segment header and the longest record that is not output, several times over.
-MAX_BYTES_LEAST = 16 * 1024
+# Several times the size of the segment header plus the longest non-output record.
+SEGMENT_BYTES_MIN = 16 * 1024
 TEXT_BYTES_MAX = 2 * 1024
-# Fill a segment's rest with part of a chunk rather than waste it, unless it is hardly worth a record.
-SPLIT_BYTES_LEAST = 4096
-# How often a disk that refused is tried again while output pours in.
+# A chunk is split to fill a segment only if at least this much room remains.
+SPLIT_BYTES_MIN = 4096
+# The retry interval after a write error.
 RETRY_SECONDS = 0.05
 
 
 class LogWriter:
-    """At most `keep` segments of at most `max_bytes`, the one being written included. `logs_fd`: the directory's."""
+    """Keeps at most `keep` segments, including the current one, of at most `max_bytes` each in `logs_fd`."""
 
     def __init__(self, logs_fd: int, *, max_bytes: int, keep: int) -> None:
         self.logs_fd = logs_fd
-        self._max_bytes = max(max_bytes, MAX_BYTES_LEAST)
+        self._max_bytes = max(max_bytes, SEGMENT_BYTES_MIN)
         self._keep = max(keep, 1)
         self._segment_fd = -1
         self._segment_bytes = 0
@@ -46,7 +46,7 @@ class LogWriter:
         at_utc_ns = time.time_ns()
         while chunk:
             room = self._max_bytes - self._segment_bytes - log_format.RECORD_HEADER.size - self._gap_room()
-            if self._segment_fd < 0 or room < min(len(chunk), SPLIT_BYTES_LEAST):
+            if self._segment_fd < 0 or room < min(len(chunk), SPLIT_BYTES_MIN):
                 if not self._open_next():
                     self._lose(chunk)
                     return
@@ -57,8 +57,7 @@ class LogWriter:
             chunk = chunk[room:]
 
     def note(self, kind: int, run: int, text: str) -> None:
-        """A record that is not output: what the supervisor has to say. Tried even where the disk refused a moment
-        ago."""
+        """Write a non-output record, even during the retry delay after a write error."""
         payload = text.encode("utf-8", "replace")[:TEXT_BYTES_MAX]
         self._retry_at = 0.0
         needed = log_format.RECORD_HEADER.size + len(payload) + self._gap_room()
@@ -68,7 +67,7 @@ class LogWriter:
         self._append(kind, log_format.NO_STREAM, run, time.time_ns(), payload)
 
     def move_to(self, logs_fd: int) -> None:
-        """Another directory, since the one before was removed by hand: goes on with the next segment in it."""
+        """Continue in a new directory, because the old one was deleted."""
         self._leave_segment()
         os.close(self.logs_fd)
         self.logs_fd = logs_fd
@@ -79,7 +78,7 @@ class LogWriter:
             self._segment_fd = -1
 
     def _append(self, kind: int, stream: int, run: int, at_utc_ns: int, payload: Payload) -> bool:
-        """One record, and before it, in the same write, what was lost since the last one."""
+        """Write one record, preceded in the same write by a GAP record if output was lost."""
         if self._gap_bytes and time.monotonic() < self._retry_at:
             return False
         buffers: list[Payload] = []
@@ -101,8 +100,7 @@ class LogWriter:
         return False
 
     def _cut_back(self) -> None:
-        """Removes the half of a record that fitted. If even that fails, the reader stops at the tear and takes the
-        next."""
+        """Truncate a partly written record. If that fails, abandon the segment; the reader skips to the next."""
         try:
             os.ftruncate(self._segment_fd, self._segment_bytes)
         except OSError:
@@ -115,7 +113,7 @@ class LogWriter:
         number = self._number + 1
         fd = -1
         try:
-            # The oldest goes before the next one grows: the bound holds at every moment.
+            # Delete old segments first, so that the size limit always holds.
             for old in log_format.segment_numbers(self.logs_fd)[: -(self._keep - 1) or None]:
                 os.unlink(log_format.segment_name(old), dir_fd=self.logs_fd)
             header = log_format.pack_segment_header(self._offset, time.time_ns())
@@ -134,7 +132,7 @@ class LogWriter:
         return True
 
     def _leave_segment(self) -> None:
-        """Before the next is opened, since it may be among those that are unlinked for it (keep=1)."""
+        """Close the current segment. With keep=1, it is deleted before the next one is opened."""
         self._offset += max(self._segment_bytes - log_format.SEGMENT_HEADER.size, 0)
         self._segment_bytes = 0
         self.close()
@@ -159,8 +157,7 @@ class LogWriter:
 
 
 def _end_of_log(logs_fd: int) -> tuple[int, int]:
-    """The number of the last segment and the offset at its end. A new writer never goes on in an old segment: it may
-    end in a tear."""
+    """Return the last segment's number and end offset. A new writer starts a new segment, as the old may be torn."""
     numbers = log_format.segment_numbers(logs_fd)
     if not numbers:
         return 0, 0
@@ -182,4 +179,4 @@ def _unlink(name: str, directory_fd: int) -> None:
     try:
         os.unlink(name, dir_fd=directory_fd)
     except OSError:
-        pass  # an empty segment: the reader takes it for a torn one and goes on
+        pass  # the reader skips an empty segment

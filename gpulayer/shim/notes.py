@@ -1,9 +1,10 @@
-"""runs/NNNNNN: one file per run. Its first half, the marker, is durable before the run is executed; its second half,
-the exit note, before the exit is reported.
+"""Read and write runs/NNNNNN, the durable record of one run.
 
-The file has its full size from the start, so that a disk that fills up meanwhile cannot swallow the exit. A marker
-without an exit note, whose process is gone, is a run that was interrupted (the shim died with it, or the host did). A
-file without a marker is a run that was never executed: mostly the next one, prepared while there is time.
+The first half, the marker, is durable before the command is executed. The second half, the exit note, is durable before
+the exit is reported. The whole file is preallocated, so a full disk cannot lose the exit.
+
+A marker with no exit note and no live process means that the shim or the host died during the run. A file with no
+marker belongs to a run that was never executed, usually the next one, prepared in advance.
 """
 
 from __future__ import annotations
@@ -15,8 +16,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 Json: TypeAlias = dict[str, Any]
 
-# A half is one block of the usual file systems: the note lies in a block of its own, and overwriting it needs no new
-# one. (A copy-on-write file system may need one all the same; there the reservation is worth less.)
+# One file system block, so writing the exit note allocates nothing, except on copy-on-write file systems.
 HALF_BYTES = 4096
 RUNS_KEPT = 20
 
@@ -28,8 +28,7 @@ class RunRecord(NamedTuple):
 
 
 def prepare(runs_fd: int, run: int) -> int:
-    """The file of the next run, reserved and durable but without a marker: a restart then waits for one sync less.
-    OSError: nothing was left behind."""
+    """Durably create the next run's file without a marker, which saves the restart one sync. Cleans up on OSError."""
     name = _name(run)
     fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=runs_fd)
     try:
@@ -43,12 +42,12 @@ def prepare(runs_fd: int, run: int) -> int:
 
 
 def create(runs_fd: int, run: int, marker: Json, prepared_fd: int | None = None) -> int:
-    """Makes the file of a run durable, marker included, and gives its descriptor. OSError: nothing was left behind.
+    """Durably write a run's marker, and return the file's descriptor. Cleans up on OSError.
 
-    `prepared_fd`: what prepare() gave for this run; it belongs to the result, or is closed.
+    Takes ownership of `prepared_fd`, the result of `prepare` for this run.
     """
     if prepared_fd is not None and not _is_in_place(runs_fd, run, prepared_fd):
-        os.close(prepared_fd)  # removed by hand
+        os.close(prepared_fd)  # the file was deleted
         prepared_fd = None
     fd = prepare(runs_fd, run) if prepared_fd is None else prepared_fd
     try:
@@ -61,12 +60,12 @@ def create(runs_fd: int, run: int, marker: Json, prepared_fd: int | None = None)
 
 
 def discard(runs_fd: int, run: int, fd: int) -> None:
-    """Takes back a file that got no marker."""
+    """Close and delete a file that has no marker."""
     os.close(fd)
     try:
         os.unlink(_name(run), dir_fd=runs_fd)
     except OSError:
-        pass  # gone already; and one without a marker counts for nothing
+        pass  # a file without a marker is ignored anyway
 
 
 def _is_in_place(runs_fd: int, run: int, fd: int) -> bool:
@@ -77,7 +76,7 @@ def _is_in_place(runs_fd: int, run: int, fd: int) -> bool:
 
 
 def amend_marker(fd: int, marker: Json) -> None:
-    """What is known only after the fork (pid, start time). Not synced: the marker that counts is."""
+    """Add the pid and start time after the fork. Not synced, because the original marker is durable."""
     _write_at(fd, _half(marker), 0)
 
 
@@ -87,7 +86,7 @@ def write_exit(fd: int, note: Json) -> None:
 
 
 def read(path: str) -> RunRecord | None:
-    """None if the file is not there or has no marker."""
+    """Read one run's file. Return None if it is missing or has no marker."""
     try:
         with open(path, "rb") as file:
             content = file.read(2 * HALF_BYTES)
@@ -101,13 +100,13 @@ def read(path: str) -> RunRecord | None:
 
 
 def read_all(runs_directory: str) -> list[RunRecord]:
-    """Every run that is still noted, oldest first."""
+    """Return the recorded runs, oldest first."""
     records = (read(os.path.join(runs_directory, _name(run))) for run in numbers(runs_directory))
     return [record for record in records if record is not None]
 
 
 def numbers(runs_directory: str | int) -> list[int]:
-    """The numbers of all files, those without a marker too."""
+    """Return the sorted run numbers of all files, including those without a marker."""
     try:
         return sorted(int(name) for name in os.listdir(runs_directory) if name.isdigit())
     except OSError:
@@ -115,7 +114,7 @@ def numbers(runs_directory: str | int) -> list[int]:
 
 
 def drop_unmarked(runs_fd: int) -> None:
-    """What an earlier shim had prepared and never executed."""
+    """Delete the files that an earlier shim prepared but never used."""
     for run in numbers(runs_fd):
         if read(f"/proc/self/fd/{runs_fd}/{_name(run)}") is None:
             os.unlink(_name(run), dir_fd=runs_fd)
@@ -126,7 +125,7 @@ def prune(runs_fd: int, keep: int = RUNS_KEPT) -> None:
         try:
             os.unlink(_name(run), dir_fd=runs_fd)
         except OSError:
-            return  # housekeeping: the next run tries again
+            return  # the next run retries
 
 
 def _name(run: int) -> str:
@@ -136,18 +135,18 @@ def _name(run: int) -> str:
 def _half(content: Json) -> bytes:
     encoded = json.dumps(content, separators=(",", ":")).encode()
     if len(encoded) >= HALF_BYTES:
-        raise ValueError(f"a run's note would take {len(encoded)} bytes, and there are {HALF_BYTES}")
+        raise ValueError(f"the run's record has {len(encoded)} bytes; it must be under {HALF_BYTES}")
     return encoded.ljust(HALF_BYTES - 1) + b"\n"
 
 
-def parse(told: bytes | bytearray) -> Json | None:
-    """An object that a shim wrote or sent; None for zeros, what was torn by a power failure, and what is not a shim's.
+def parse(raw: bytes | bytearray) -> Json | None:
+    """Parse a JSON object from a shim. Return None for zeros, a torn write or other invalid data.
 
-    Its strings are text: a lone surrogate is valid JSON, but can be put neither into the log nor into a file.
+    Lone surrogates are replaced: they are valid JSON, but cannot be encoded into a log or file.
     """
     try:
-        content = json.loads(told)
-        if b"\\u" in told or not told.isascii():
+        content = json.loads(raw)
+        if b"\\u" in raw or not raw.isascii():
             content = json.loads(json.dumps(content, ensure_ascii=False).encode("utf-8", "replace"))
     except (ValueError, RecursionError):
         return None

@@ -1,6 +1,6 @@
-"""What the daemon writes (attempt.json) and asks (the fields of requests), checked: nonsense is refused with its name.
+"""Validate attempt.json and the fields of the daemon's requests.
 
-Unknown keys are those of a newer daemon, and ignored.
+Unknown keys come from a newer daemon, and are ignored.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from gpulayer.shim import launch
 Json: TypeAlias = dict[str, Any]
 
 NOTE_BYTES_MAX = 1024
-# Names of locks: those of one replica's devices, which are a handful.
+# The names are those of one replica's few device locks.
 NAMES_MAX = 64
 
 
 class BadAttempt(Exception):
-    """attempt.json is missing, or not what we can work with."""
+    """attempt.json is missing or invalid."""
 
 
 class BadRequest(Exception):
-    """A field of a request is missing or nonsense."""
+    """A request field is missing or invalid."""
 
 
 class Attempt(NamedTuple):
-    """attempt.json: what the daemon knew before there was a shim. Unknown keys are a newer daemon's, and ignored."""
+    """The contents of attempt.json."""
 
     identity: Json
     log_max_bytes: int
@@ -77,7 +77,7 @@ def command(request: Json) -> launch.Command:
         raise BadRequest("argv must be a list of one or more strings without NUL")
     for key, value in env.items():
         if not key or "=" in key or "\0" in key or not isinstance(value, str) or "\0" in value:
-            raise BadRequest(f"env: {key!r} is not a variable with a string value without NUL")
+            raise BadRequest(f"env: {key!r} must be a valid variable name with a string value without NUL")
     if not cwd.startswith("/") or "\0" in cwd:
         raise BadRequest("cwd must be an absolute path")
     return launch.Command(argv, env, cwd)
@@ -86,7 +86,7 @@ def command(request: Json) -> launch.Command:
 def field(request: Json, key: str, kind: type[Any]) -> Any:
     value = request.get(key)
     if not isinstance(value, kind) or isinstance(value, bool):
-        raise BadRequest(f"{key} must be given and be of type {kind.__name__}")
+        raise BadRequest(f"{key} is required and must be of type {kind.__name__}")
     return value
 
 
@@ -98,7 +98,7 @@ def seconds(request: Json, key: str, default: float | None = None) -> float:
 
 
 def small_note(request: Json) -> Json | None:
-    """What the daemon wants to find again in the marker; nothing of it means anything here."""
+    """Return the opaque object that the daemon stores in the run's marker."""
     note = request.get("note")
     if note is not None and (not isinstance(note, dict) or len(json.dumps(note)) > NOTE_BYTES_MAX):
         raise BadRequest(f"note must be an object of at most {NOTE_BYTES_MAX} bytes")
@@ -108,12 +108,12 @@ def small_note(request: Json) -> Json | None:
 def names(request: Json) -> list[str]:
     names = field(request, "names", list)
     if not all(isinstance(name, str) for name in names) or len(set(names)) != len(names) or len(names) > NAMES_MAX:
-        raise BadRequest(f"names must be a list of at most {NAMES_MAX} different strings")
+        raise BadRequest(f"names must be a list of at most {NAMES_MAX} distinct strings")
     return list(names)
 
 
 def signal_number(name: object) -> int:
-    """15, "15", "TERM" and "SIGTERM" are the same."""
+    """Parse a signal given as 15, "15", "TERM" or "SIGTERM"."""
     if isinstance(name, str) and not (name.isascii() and name.isdecimal()):
         full_name = name.upper() if name.upper().startswith("SIG") else f"SIG{name.upper()}"
         known = getattr(signal, full_name, None)

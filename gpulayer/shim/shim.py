@@ -1,16 +1,13 @@
-"""The shim: one process per attempt, parent of its runs, one event loop without a timer that is not needed.
+"""Supervise the runs of one attempt: execute commands, capture output, record exits and kill leftover processes.
 
-It executes what it is told to, captures the output, notes the exit, and leaves nothing of the run's tree behind. It
-decides nothing about restarts or ports: that is the daemon's, which may be killed and come back at any time. What
-must happen without a daemon is here: reading the pipes, noting exits, the attempt's timeout, the end of a stop that
-was begun.
+The daemon decides on restarts and ports, and may be killed at any time. The shim does everything that must continue
+without it: reading the pipes, recording exits, enforcing the timeout and the lease, and finishing a stop.
 
-A shim with a tether (a pipe whose other end the daemon has open as long as it lives) does not outlive its daemon: at
-the end of that it stops its run and ends, too. That is for `submit --target local`, where nobody comes back.
+A tethered shim holds a pipe from the daemon. When that closes, the shim stops its run and exits. `submit --target
+local` uses this, because no daemon will return.
 
-Whether the tree is gone is not a guess: the shim is a child subreaper, so every orphan of the tree becomes its
-child, and as long as any process of the tree lives the shim has a child. No child left (and an empty cgroup) is the
-proof.
+The shim is a child subreaper, so it has a child for as long as any process of the run is alive. No children and an
+empty cgroup therefore prove that the run is gone.
 """
 
 from __future__ import annotations
@@ -35,23 +32,22 @@ from gpulayer.shim.requests import BadAttempt, BadRequest
 Json: TypeAlias = dict[str, Any]
 
 PROTOCOL = 1
-# "Make your socket anew." Ignored by default, so an older shim takes no harm.
+# Asks the shim to recreate its socket. Ignored by default, so it is harmless to an older shim.
 LISTEN_AGAIN = signal.SIGURG
-# One read of a pipe takes all that is in it. 256 KiB is a quarter of what a user may ask for without privileges
-# (pipe-max-size), so that the pipes of dozens of replicas still fit below that user's limit (pipe-user-pages-soft).
+# One read empties a pipe. This is a quarter of pipe-max-size, so that the pipes of dozens of replicas fit in an
+# unprivileged user's pipe-user-pages-soft.
 PIPE_BYTES = 256 * 1024
-# What a run leaves behind when it ends by itself gets the stop signal and this long, or its stop grace if that is less.
+# Caps the grace period of the processes that remain after the main process exits by itself.
 LEFTOVER_GRACE_SECONDS_MAX = 10.0
-# How often a kill is repeated for what is still there; a death is noticed at once in any case.
+# The backoff between repeated kills. Exits are noticed immediately regardless.
 SWEEP_PAUSE_SECONDS = (0.01, 1.0)
-# How often one sweep looks again because new processes had appeared: a chain of forks is outrun, the socket not
-# starved.
-SWEEP_LOOKS_MAX = 64
+# Passes per sweep: enough to outrun a fork chain, without starving the socket.
+SWEEP_PASSES_MAX = 64
 UNKILLABLE_AFTER_SECONDS = 5.0
 UNKILLABLE_AGAIN_SECONDS = 30.0
 LEFT_NAMES_MAX = 5
 CAUSE_CHARACTERS_MAX = 200
-# Of which each may take twelve bytes in JSON, and all of an exit note must fit into its half (notes.HALF_BYTES).
+# A character can take twelve bytes in JSON, and the exit note must fit in notes.HALF_BYTES.
 MESSAGE_CHARACTERS_MAX = 250
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -59,11 +55,11 @@ _TIMERFD_ABSOLUTE = 1
 
 
 class AlreadyRunning(Exception):
-    """Another shim lives in this directory."""
+    """Another shim holds this directory's lock."""
 
 
 class Run:
-    """One process of the attempt, from its marker until nothing of its tree is left."""
+    """One run, from its marker until its whole process tree is gone."""
 
     def __init__(self, number: int, marker: Json, note_fd: int) -> None:
         self.number = number
@@ -76,7 +72,7 @@ class Run:
         self.report_fd = -1
         """Open until the command has been executed."""
         self.report = b""
-        self.asked_by: tuple[Connection, object] | None = None
+        self.requester: tuple[Connection, object] | None = None
         self.command: launch.Command | None = None
         self.ended_by = "itself"
         self.stopping: str | None = None
@@ -85,8 +81,7 @@ class Run:
 
 
 def serve(directory: str, ready_fd: int, *, version: str, nofile: tuple[int, int] | None, tether_fd: int = -1) -> None:
-    """The life of a shim, in a fresh process. Says on ready_fd, in one JSON object, that it listens or why it does
-    not."""
+    """Run a shim in a freshly forked process. Reports success or failure on `ready_fd` as one JSON object."""
     lock_fd = -1
     try:
         directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -94,11 +89,11 @@ def serve(directory: str, ready_fd: int, *, version: str, nofile: tuple[int, int
         shim = Shim(directory, directory_fd, lock_fd, version=version, nofile=nofile, tether_fd=tether_fd)
     except (AlreadyRunning, BadAttempt, OSError) as error:
         if lock_fd >= 0:
-            os.close(lock_fd)  # before the answer: whoever has it may try again
-        _say(ready_fd, _why_not(error, directory))
+            os.close(lock_fd)  # before replying, so that the daemon can retry
+        _send_json(ready_fd, _setup_failure(error, directory))
         return
-    if not _say(ready_fd, {"ok": True, "pid": os.getpid(), "start_time": shim.start_time}):
-        shim.leave()  # nobody waits for us any more, and nothing has been started
+    if not _send_json(ready_fd, {"ok": True, "pid": os.getpid(), "start_time": shim.start_time}):
+        shim.leave()  # the spawner is gone, and nothing has been started
         return
     os.close(ready_fd)
     shim.serve()
@@ -122,7 +117,7 @@ class Shim:
         self._attempt = requests.read_attempt(self._directory_fd, directory)
         self._nofile = self._attempt.nofile or nofile
         self._tether_fd = tether_fd
-        """-1: it has none, or that has ended."""
+        """-1 if there is no tether, or it has closed."""
         self._runs_fd = self._open_directory("runs")
         self._log = LogWriter(
             self._open_directory("logs"), max_bytes=self._attempt.log_max_bytes, keep=self._attempt.log_keep
@@ -135,17 +130,17 @@ class Shim:
         self._run: Run | None = None
         self._last_run = 0
         self._prepared: tuple[int, int] | None = None
-        """The number and the descriptor of the next run's file, made while there was time."""
+        """The number and descriptor of the next run's preallocated file."""
         self._last_exit: Json | None = None
         self._attempt_started_boottime: float | None = None
         self._timeout_seconds = self._attempt.timeout_seconds
-        self._recall()
+        self._load_previous_runs()
         self._lease_until_boottime: float | None = None
         self._held: dict[str, int] = {}
-        """Name -> descriptor: locks that the daemon shares with us, so that they outlive it."""
+        """The device lock descriptors by name, held so that they outlive the daemon."""
 
         self._kill_at: float | None = None
-        """When the stop signal's grace is over (monotonic); from then on everything is killed."""
+        """The monotonic time at which the grace period ends and SIGKILL starts."""
         self._is_killing = False
         self._sweep_at: float | None = None
         self._sweep_pause_seconds = SWEEP_PAUSE_SECONDS[0]
@@ -153,7 +148,7 @@ class Shim:
         self._leaving = False
         self._terminating = False
 
-        # Not a bytearray: these pages cost nothing until output comes.
+        # Unlike a bytearray, these pages use no memory until there is output.
         self._buffer = memoryview(mmap.mmap(-1, PIPE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
         self._epoll = select.epoll()
         self._wakeup_fd, self._wakeup_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -167,7 +162,7 @@ class Shim:
         self._channel = Channel(listen(self._directory_fd), self._epoll, self._answer)
         self._publish()
 
-    # The loop
+    # --- event loop ---
 
     def serve(self) -> None:
         while not self._leaving:
@@ -179,27 +174,27 @@ class Shim:
         self._channel.close()
 
     def _remove_traces(self) -> None:
-        """All that the next shim of this directory could stumble over."""
+        """Remove the socket, shim.json, the cgroup and the lock, so that another shim can use this directory."""
         if self._lock_fd < 0:
             return
         for name in (SOCKET_NAME, "shim.json"):
             try:
                 os.unlink(name, dir_fd=self._directory_fd)
             except OSError:
-                pass  # removed with the sandbox, or by hand
+                pass  # already deleted
         if self._attempt.cgroup is not None:
             tree.remove_cgroup(self._attempt.cgroup)
             try:
-                os.rmdir(os.path.dirname(self._attempt.cgroup))  # the daemon's, which may be dead for good
+                os.rmdir(os.path.dirname(self._attempt.cgroup))  # the daemon's base cgroup; the daemon may never return
             except OSError:
-                pass  # others are in it
+                pass  # still in use
         os.close(self._lock_fd)
         self._lock_fd = -1
 
     def _turn(self) -> None:
         ready = self._epoll.poll(self._seconds_to_wait())
         child_changed = False
-        # Signals first: if the host goes down, the run may die of the same SIGTERM that tells us why.
+        # Signals first: during a host shutdown, the run may die of the same SIGTERM that explains its exit.
         for fd, _ in ready:
             if fd == self._wakeup_fd:
                 child_changed = self._take_signals()
@@ -211,11 +206,11 @@ class Shim:
             elif self._run is not None and fd == self._run.report_fd:
                 self._read_report(self._run)
             elif fd == self._timer_fd:
-                self._timer_rang()
+                self._on_timer()
             elif fd == self._tether_fd:
-                self._tether_ended()
+                self._on_tether_closed()
         if child_changed:
-            self._look_after_children()
+            self._handle_children()
         now = time.monotonic()
         if self._kill_at is not None and not self._is_killing and now >= self._kill_at:
             self._is_killing = True
@@ -228,7 +223,7 @@ class Shim:
             self._channel.tell_all({"event": "unkillable", "pids": [stat.pid for stat in self._tree()]})
 
     def _seconds_to_wait(self) -> float | None:
-        """None, for ever, unless something is being stopped: an idle shim never wakes up."""
+        """Return the poll timeout: None unless a stop is in progress, so that an idle shim never wakes."""
         times = [at for at in (self._sweep_at, self._unkillable_at) if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
@@ -237,19 +232,19 @@ class Shim:
     def _take_signals(self) -> bool:
         numbers = set(os.read(self._wakeup_fd, 4096))
         if numbers & {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}:
-            self._terminate("the supervisor was told to end")
+            self._terminate("the shim received a termination signal")
         if LISTEN_AGAIN in numbers:
             self._listen_again()
         return signal.SIGCHLD in numbers
 
-    def _tether_ended(self) -> None:
+    def _on_tether_closed(self) -> None:
         self._epoll.unregister(self._tether_fd)
         os.close(self._tether_fd)
         self._tether_fd = -1
-        self._terminate("the daemon that it belongs to has ended")
+        self._terminate("the daemon has exited")
 
     def _terminate(self, why: str) -> None:
-        """Stops the run as its job says, and ends when nothing of it is left."""
+        """Stop the run with its job's signal and grace period, and exit once it is gone."""
         if self._terminating:
             return
         self._terminating = True
@@ -258,15 +253,15 @@ class Shim:
         self._leaving = self._is_tree_gone()
 
     def _listen_again(self) -> None:
-        """The daemon knows that we live and does not reach us: someone removed the socket or shim.json by hand."""
+        """Recreate the socket and shim.json, which the daemon found to be missing."""
         try:
             if not os.path.exists(f"/proc/self/fd/{self._directory_fd}/{SOCKET_NAME}"):
                 self._channel.listen_on(listen(self._directory_fd))
             self._publish()
         except OSError:
-            pass  # a full disk, or the sandbox is gone too: we shall be asked again
+            pass  # a full disk or a deleted sandbox; the daemon will ask again
 
-    # Requests
+    # --- requests ---
 
     def _answer(self, connection: Connection, request: Json) -> Json | None:
         try:
@@ -298,11 +293,11 @@ class Shim:
                 case "quit":
                     return self._quit()
                 case unknown:
-                    return failure("unknown_op", f"this shim (protocol {PROTOCOL}) does not know {unknown!r:.100}")
+                    return failure("unknown_op", f"unknown operation {unknown!r:.100} (shim protocol {PROTOCOL})")
         except BadRequest as error:
             return failure("bad_request", str(error))
         except Exception as error:  # noqa: BLE001
-            # The edge of one request: a mistake of ours in one must not take the run's parent away.
+            # A bug in one request must not kill the run's parent.
             return failure("internal", f"{type(error).__name__}: {error}")
 
     def _hello(self) -> Json:
@@ -329,30 +324,32 @@ class Shim:
         command = requests.command(request)
         number = requests.field(request, "run", int)
         if self._terminating:
-            return failure("stopping", "the supervisor has been told to end")
-        self._look_after_children()
+            return failure("stopping", "the shim is shutting down")
+        self._handle_children()
         if self._run is not None or not self._is_tree_gone():
-            return failure("busy", f"processes of run {self._last_run} are still there")
+            return failure("busy", f"processes of run {self._last_run} are still alive")
         if number <= self._last_run:
-            return failure("stale_run", f"run {number} is not newer than the last one, {self._last_run}")
+            return failure("stale_run", f"run {number} is not newer than the last run, {self._last_run}")
         if request.get("timeout_seconds") is not None:
             self._timeout_seconds = requests.seconds(request, "timeout_seconds")
         if _is_over(self._deadline_boottime()):
-            return failure("timed_out", f"the attempt's {self._timeout_seconds:g} s are over")
+            return failure("timed_out", f"the attempt's timeout of {self._timeout_seconds:g} s has expired")
         if _is_over(self._lease_until_boottime):
-            return failure("lease_expired", "no current orders: the lease is over, and has not been renewed")
+            return failure("lease_expired", "the lease has expired and was not renewed")
         try:
-            self._make_directories_again()
+            self._recreate_directories()
             run = self._mark(number, request)
         except ValueError as error:
             return failure("bad_request", str(error))
         except OSError as error:
             code = "disk_full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "spawn_failed"
             return failure(
-                code, f"cannot write the run's marker, so it was not executed: {error.strerror}", error.errno
+                code,
+                f"the command was not executed, because its run marker could not be written: {error.strerror}",
+                error.errno,
             )
         self._last_run, self._last_exit, self._run = number, None, run
-        run.command, run.asked_by = command, (connection, request.get("id"))
+        run.command, run.requester = command, (connection, request.get("id"))
         self._log.note(log_format.RUN_STARTED, number, json.dumps(_started_for_log(run.marker)))
         return self._execute(run, command)
 
@@ -368,7 +365,7 @@ class Shim:
             "started_at_utc": time.time(),
             "started_boottime": started_boottime,
             "note": requests.small_note(request),
-            # In every marker, since that of the first run may be pruned: what the timeout counts from.
+            # The timeout counts from here. Stored in every marker, because the first may be pruned.
             "attempt_started_boottime": self._attempt_started_boottime or started_boottime,
             "pid": None,
             "start_time": None,
@@ -379,15 +376,15 @@ class Shim:
         return Run(number, marker, notes.create(self._runs_fd, number, marker, prepared))
 
     def _prepare_next(self) -> None:
-        """While nobody waits: what a restart would have to wait for."""
+        """Preallocate the next run's file now, so that a restart does not wait for it."""
         try:
             notes.prune(self._runs_fd)
             self._prepared = self._last_run + 1, notes.prepare(self._runs_fd, self._last_run + 1)
         except OSError:
-            pass  # then the start makes it, or says why it cannot
+            pass  # the next start creates it, or reports the error
 
     def _take_prepared(self, number: int) -> int | None:
-        """The descriptor of the file that was prepared for this run, if it was for this one."""
+        """Return the preallocated file's descriptor if it is for run `number`; otherwise discard the file."""
         if self._prepared is None:
             return None
         run, fd = self._prepared
@@ -397,8 +394,8 @@ class Shim:
         notes.discard(self._runs_fd, run, fd)
         return None
 
-    def _make_directories_again(self) -> None:
-        """Someone may have removed them by hand. OSError: the sandbox itself is gone."""
+    def _recreate_directories(self) -> None:
+        """Recreate runs/ and logs/ if they were deleted. Raises OSError if the sandbox itself is gone."""
         if not self._is_in_place("runs", self._runs_fd):
             os.close(self._runs_fd)
             self._runs_fd = self._open_directory("runs")
@@ -443,10 +440,10 @@ class Shim:
         self._amend(run)
         self._attempt_started_boottime = run.marker["attempt_started_boottime"]
         self._set_timer()
-        return None  # the answer follows when the command has been executed, see _read_report()
+        return None  # _read_report replies once the command has been executed
 
     def _read_report(self, run: Run) -> None:
-        """The answer to `start`: the child has executed its command, or said why it cannot."""
+        """Read the child's report and, at its end, reply to `start`."""
         try:
             part = os.read(run.report_fd, 65536)
         except BlockingIOError:
@@ -459,22 +456,22 @@ class Shim:
         run.report_fd = -1
         report = launch.parse_report(run.report)
         assert run.command is not None
-        assert run.asked_by is not None
+        assert run.requester is not None
         if report.failed_step:
             code, message = launch.explain(run.command, report)
             answer = failure(code, message, report.failed_errno)
             if not run.has_exited:
-                os.waitpid(run.pid, 0)  # it exits right after it has said so
+                os.waitpid(run.pid, 0)  # it exits right after reporting
             self._not_executed(run, code, message)
         else:
             answer = {"ok": True, "pid": run.pid, "start_time": run.start_time}
         if report.cgroup_errno:
             answer["cgroup_error"] = f"{self._attempt.cgroup}: {os.strerror(report.cgroup_errno)}"
-        self._channel.reply(*run.asked_by, answer)
-        run.command = run.asked_by = None
+        self._channel.reply(*run.requester, answer)
+        run.command = run.requester = None
 
     def _not_executed(self, run: Run, code: str, message: str) -> None:
-        """Noted like an exit, so that nobody takes the marker for a run that was interrupted."""
+        """Record a failed exec as an exit, so that its marker is not mistaken for an interrupted run."""
         if run.marker["attempt_started_boottime"] == run.marker["started_boottime"]:
             self._attempt_started_boottime = run.marker["attempt_started_boottime"] = None
             self._amend(run)
@@ -492,26 +489,26 @@ class Shim:
         return {"ok": True}
 
     def _quit(self) -> Json:
-        self._look_after_children()
+        self._handle_children()
         if self._run is not None or not self._is_tree_gone():
-            return failure("busy", f"processes of run {self._last_run} are still there")
+            return failure("busy", f"processes of run {self._last_run} are still alive")
         self._leaving = True
         self._take_prepared(0)
-        self._remove_traces()  # before the answer: whoever has it may start the next shim
+        self._remove_traces()  # before replying, so that the daemon can start the next shim
         return {"ok": True}
 
     def _renew_lease(self, request: Json) -> Json:
-        """`--stop-after`: from then on the run is stopped, unless the lease is renewed; null ends it."""
+        """Set the time at which a `--stop-after` run is stopped. Null removes the lease."""
         until = request.get("until_boottime")
         self._lease_until_boottime = None if until is None else requests.seconds(request, "until_boottime")
         self._set_timer()
         return {"ok": True}
 
     def _hold(self, connection: Connection, request: Json) -> Json:
-        """Keeps the descriptors that came with the request, one per name, until they are released or this shim ends."""
+        """Keep the request's descriptors, one per name, until they are released or the shim exits."""
         names = requests.names(request)
         if len(connection.received_fds) < len(names):
-            return failure("bad_request", f"{len(names)} names, and {len(connection.received_fds)} descriptors")
+            return failure("bad_request", f"got {len(names)} names but only {len(connection.received_fds)} descriptors")
         self._release(names)
         for name in names:
             self._held[name] = connection.received_fds.pop(0)
@@ -523,10 +520,10 @@ class Shim:
                 os.close(self._held.pop(name))
         return {"ok": True}
 
-    # Output
+    # --- output ---
 
     def _read_pipe(self, run: Run, fd: int) -> int:
-        """What is in a pipe now, at most a buffer full; the number of bytes. The descriptor is closed at the end."""
+        """Log one buffer of a pipe's output, and return its size. Closes the pipe at EOF."""
         try:
             size = os.readv(fd, [self._buffer])
         except BlockingIOError:
@@ -538,8 +535,7 @@ class Shim:
         return 0
 
     def _drain(self, run: Run) -> None:
-        """What the main process wrote before it ended: no more than the pipes hold, however much others go on
-        writing."""
+        """Log the main process's last output. Reads at most one pipe capacity, as other processes may keep writing."""
         for fd in list(run.pipes):
             unread = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
             while unread > 0 and fd in run.pipes:
@@ -551,11 +547,10 @@ class Shim:
         os.close(fd)
         del run.pipes[fd]
 
-    # Exits
+    # --- exits ---
 
-    def _look_after_children(self) -> None:
-        """Reaps what has ended, notes the run's exit, goes on killing where that has begun, and sees whether all is
-        gone."""
+    def _handle_children(self) -> None:
+        """Reap children, continue any kill in progress, and finish the run if its tree is gone."""
         self._reap()
         if self._is_killing and not self._is_tree_gone():
             self._sweep()
@@ -576,11 +571,11 @@ class Shim:
     def _main_ended(self, run: Run, status: int) -> None:
         run.has_exited = True
         if run.report_fd >= 0:
-            os.set_blocking(run.report_fd, True)  # its end has come: the only other copy was the dead child's
+            os.set_blocking(run.report_fd, True)  # EOF is certain: the dead child held the only write end
         while run.report_fd >= 0:
             self._read_report(run)
         if self._run is not run:
-            return  # it had not been executed
+            return  # the exec failed
         left = [stat for stat in self._tree() if not stat.is_zombie]
         self._drain(run)
         is_signal = os.WIFSIGNALED(status)
@@ -594,9 +589,9 @@ class Shim:
         assert self._last_exit is not None
         self._channel.tell_all({"event": "exited", **self._last_exit})
         if left and not self._is_killing:
-            # Where a stop had begun, those of the main process's group have had the signal; twice may mean "at once".
-            uninformed = [stat for stat in left if run.stopping is None or stat.pgrp != run.pid]
-            self._send_signal(run.stop_signal or self._attempt.stop_signal, uninformed)
+            # During a stop, the main process's group already got the signal, and a second one may force an exit.
+            unsignalled = [stat for stat in left if run.stopping is None or stat.pgrp != run.pid]
+            self._send_signal(run.stop_signal or self._attempt.stop_signal, unsignalled)
             if self._kill_at is None:
                 grace = min(self._attempt.stop_grace_seconds, LEFTOVER_GRACE_SECONDS_MAX)
                 self._kill_at = time.monotonic() + grace
@@ -628,13 +623,12 @@ class Shim:
         try:
             notes.write_exit(run.note_fd, note)
         except (OSError, ValueError) as error:
-            # Reserved, so a full disk is no reason; a broken one is. Whoever is connected hears of the exit all the
-            # same.
+            # The space is reserved, so the disk is broken. Connected clients still receive the exit.
             note["not_noted"] = str(error)
         self._last_exit = note
 
     def _settle(self) -> None:
-        """The end of a run, and of a stop: nothing of the tree is left."""
+        """Finish the run and any stop in progress, if the whole tree is gone."""
         if not self._is_tree_gone() or (self._run is not None and not self._run.has_exited):
             return
         was_stopping = self._kill_at is not None
@@ -653,18 +647,20 @@ class Shim:
             self._prepare_next()
 
     def _close_run(self, run: Run) -> None:
-        # A pipe may still be open in a process outside of the tree that was handed it; that one writes into the void.
+        # A process outside the tree may still hold a pipe; its output is discarded.
         for fd in list(run.pipes):
             self._close_pipe(run, fd)
         os.close(run.note_fd)
         self._run = None
         self._set_timer()
 
-    # Stopping
+    # --- stopping ---
 
     def _stop(self, ended_by: str, signal_number: int, grace_seconds: float, reason: str) -> None:
-        """The signal now, to the run's group and main process; what is left after the grace is killed. A second stop
-        may shorten the grace, not lengthen it."""
+        """Signal the run's main process and group, and kill the tree after the grace period.
+
+        A second stop can shorten the grace period, but not extend it.
+        """
         self._reap()
         self._settle()
         if self._is_tree_gone():
@@ -686,9 +682,9 @@ class Shim:
             tree.signal_own_tree(number, members=to, cgroup=self._attempt.cgroup)
 
     def _sweep(self) -> None:
-        """SIGKILL to all there is, and again to what appeared meanwhile, in bounded steps."""
+        """Send SIGKILL to the whole tree, repeating a bounded number of times for new processes."""
         signalled: set[tuple[int, int]] = set()
-        for _ in range(SWEEP_LOOKS_MAX):
+        for _ in range(SWEEP_PASSES_MAX):
             if self._attempt.cgroup is not None:
                 tree.kill_cgroup(self._attempt.cgroup)
             alive = [stat for stat in self._tree() if not stat.is_zombie]
@@ -720,7 +716,7 @@ class Shim:
         except ChildProcessError:
             return self._attempt.cgroup is None or not tree.cgroup_pids(self._attempt.cgroup)
 
-    # What ends a run by itself: the attempt's timeout, and the lease
+    # --- timeout and lease ---
 
     def _deadline_boottime(self) -> float | None:
         if self._timeout_seconds is None or self._attempt_started_boottime is None:
@@ -728,36 +724,36 @@ class Shim:
         return self._attempt_started_boottime + self._timeout_seconds
 
     def _set_timer(self) -> None:
-        """On CLOCK_BOOTTIME, so that a suspended host's sleep counts, and without a wakeup before it is due."""
+        """Arm the timer for the next deadline. It uses CLOCK_BOOTTIME, so time spent suspended counts."""
         is_running = self._run is not None and not self._run.has_exited and self._run.stopping is None
         deadlines = [
             at for at in (self._deadline_boottime(), self._lease_until_boottime) if at is not None and is_running
         ]
         fraction, whole = math.modf(max(min(deadlines), 0.001)) if deadlines else (0.0, 0.0)
-        # struct itimerspec: interval (none), then the instant; all zero disarms.
+        # struct itimerspec: the interval (none), then the expiry time. All zeros disarm the timer.
         setting = (ctypes.c_long * 4)(0, 0, int(whole), int(fraction * 1e9))
         if _LIBC.timerfd_settime(self._timer_fd, _TIMERFD_ABSOLUTE, ctypes.byref(setting), None) != 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime: " + os.strerror(ctypes.get_errno()))
 
-    def _timer_rang(self) -> None:
+    def _on_timer(self) -> None:
         try:
             os.read(self._timer_fd, 8)
         except BlockingIOError:
-            return  # set anew meanwhile
+            return  # the timer was rearmed
         run = self._run
         if run is None or run.has_exited or run.stopping is not None:
             return
         grace_seconds = self._attempt.stop_grace_seconds
         if _is_over(self._deadline_boottime()):
             text, ended_by, reason = (
-                f"the attempt's timeout of {self._timeout_seconds:g} s is over",
+                f"the attempt's timeout of {self._timeout_seconds:g} s has expired",
                 "timeout",
                 "timeout",
             )
         elif _is_over(self._lease_until_boottime):
             text, ended_by, reason = "the lease was not renewed in time", "stop:lease_expired", "lease_expired"
             assert self._lease_until_boottime is not None
-            # After a sleep of the host its goodbye is over, too: it may run elsewhere by now.
+            # The grace period counts from the lease's end: after a suspension, the replica may be running elsewhere.
             grace_seconds = max(0.0, self._lease_until_boottime + grace_seconds - _boottime())
         else:
             self._set_timer()
@@ -765,7 +761,7 @@ class Shim:
         self._log.note(log_format.SUPERVISOR, run.number, f"{text}: stopping the run")
         self._stop(ended_by, self._attempt.stop_signal, grace_seconds, reason)
 
-    # Set-up
+    # --- setup ---
 
     def _open_directory(self, name: str) -> int:
         try:
@@ -775,8 +771,8 @@ class Shim:
         flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
         return os.open(name, flags, dir_fd=self._directory_fd)
 
-    def _recall(self) -> None:
-        """What an earlier shim of this attempt left: run numbers go on, and so does the timeout within one boot."""
+    def _load_previous_runs(self) -> None:
+        """Resume from an earlier shim's records: run numbers continue, and so does the timeout within one boot."""
         notes.drop_unmarked(self._runs_fd)
         numbers = notes.numbers(self._runs_fd)
         self._last_run = numbers[-1] if numbers else 0
@@ -805,14 +801,14 @@ class Shim:
     def _watch_signals(self) -> None:
         signal.set_wakeup_fd(self._wakeup_write, warn_on_full_buffer=False)
         for number in launch.HANDLED:
-            signal.signal(number, _noted_by_the_wakeup_pipe)
+            signal.signal(number, _wakeup_only)
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
     def _amend(self, run: Run) -> None:
         try:
             notes.amend_marker(run.note_fd, run.marker)
         except OSError:
-            pass  # the marker itself is safe; the pid is a convenience
+            pass  # the marker is already durable, and the pid is optional
 
 
 def _lock(directory_fd: int) -> int:
@@ -824,7 +820,7 @@ def _lock(directory_fd: int) -> int:
     return lock_fd
 
 
-def _why_not(error: Exception, directory: str) -> Json:
+def _setup_failure(error: Exception, directory: str) -> Json:
     if isinstance(error, AlreadyRunning):
         return failure("already_running", str(error))
     if isinstance(error, OSError):
@@ -857,21 +853,22 @@ def _started_for_log(marker: Json) -> Json:
 
 
 def _signal_group_of(main_pid: int, signal_number: int) -> None:
-    """To the group that the main process began, and to itself wherever it is now, once. It is our child and not
-    reaped, so neither number can have gone to others. SIGCONT after it: a stopped process takes a signal only when
-    it goes on."""
+    """Signal the main process and its original group once each, then send SIGCONT in case they are stopped.
+
+    The process is an unreaped child, so neither id can have been reused.
+    """
     for number in (signal_number, signal.SIGCONT):
         is_in_group = False
         try:
             is_in_group = os.getpgid(main_pid) == main_pid
             os.killpg(main_pid, number)
         except OSError:
-            pass  # an empty group, or one with processes of other users only
+            pass  # the group is empty, or has only other users' processes
         if not is_in_group:
             try:
                 os.kill(main_pid, number)
             except OSError:
-                pass  # of another user
+                pass  # owned by another user
 
 
 def _pipe(opened: list[int]) -> tuple[int, int]:
@@ -881,7 +878,7 @@ def _pipe(opened: list[int]) -> tuple[int, int]:
     try:
         fcntl.fcntl(read_fd, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     except OSError:
-        pass  # beyond the user's limit of pipe pages: 64 KiB do as well, with more wakeups
+        pass  # over the user's pipe limit; the default 64 KiB only costs more wakeups
     return read_fd, write_fd
 
 
@@ -891,7 +888,7 @@ def _boot_id() -> str:
 
 
 def _is_over(deadline_boottime: float | None) -> bool:
-    # The timer's own instant was cut to nanoseconds, a float's rounding further down.
+    # Allow for the rounding of the timer's deadline to nanoseconds.
     return deadline_boottime is not None and _boottime() >= deadline_boottime - 1e-6
 
 
@@ -899,7 +896,7 @@ def _boottime() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def _say(fd: int, message: Json) -> bool:
+def _send_json(fd: int, message: Json) -> bool:
     try:
         os.write(fd, json.dumps(message).encode() + b"\n")
         return True
@@ -907,5 +904,5 @@ def _say(fd: int, message: Json) -> bool:
         return False
 
 
-def _noted_by_the_wakeup_pipe(number: int, frame: object) -> None:
-    """A handler must exist for the signal's number to be written to the wakeup pipe; the loop does the rest."""
+def _wakeup_only(number: int, frame: object) -> None:
+    """Do nothing. Python writes a signal to the wakeup pipe only if it has a handler."""

@@ -1,15 +1,14 @@
-"""The spawner: forks shims. One small process per daemon, which has imported everything a shim will ever need.
+"""Fork shims on request, from one small process per daemon that has already imported all of their code.
 
-A forked shim is there in 3 ms and shares its memory with its siblings; an executed one would take 15 ms and twice the
-memory (docs/decisions/0001). That all is imported here also means that a shim never reads a file of this package
-again: an upgrade may replace them while it runs.
+A forked shim starts in 3 ms and shares memory with its siblings; exec would take 15 ms and twice the memory
+(docs/decisions/0001). A shim never reads this package's files, so an upgrade can replace them while it runs.
 
     request  {"op": "spawn", "dir": <attempt directory>, "nofile": [soft, hard]?}
-    answer   {"ok": true, "pid", "start_time"}, once the shim listens, or {"ok": false, "error": {"code", "message",
-    "errno"}}
+    reply    {"ok": true, "pid", "start_time"} once the shim listens
+             {"ok": false, "error": {"code", "message", "errno"}}
 
-One JSON object per SEQPACKET message, answered in order; any `id` comes back. It ends when the daemon's end of the
-pair is closed; the shims go on, unless they were given a tether (shim.py).
+Each SEQPACKET message is one JSON object. Replies are sent in order and echo any `id`. The spawner exits when the
+daemon closes the socket; untethered shims keep running.
 """
 
 from __future__ import annotations
@@ -30,25 +29,25 @@ from gpulayer.shim.channel import failure
 Json: TypeAlias = dict[str, Any]
 
 REQUEST_BYTES_MAX = 128 * 1024
-# A shim makes a few small files before it listens; a disk that takes longer than this is in trouble.
+# A shim only creates a few small files before it listens, so a longer wait means a failing disk.
 READY_SECONDS_MAX = 20.0
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
-class _Wanted(NamedTuple):
-    """A shim that is to be made."""
+class _ShimSpec(NamedTuple):
+    """The parameters of a new shim."""
 
     directory: str
     version: str
     nofile: tuple[int, int] | None
     tether_fd: int
-    """-1: it has none."""
+    """-1 for no tether."""
 
 
 def serve(fd: int, *, version: str, tether_fd: int = -1) -> None:
-    """Answers requests until the daemon's end is closed. Every shim keeps a copy of `tether_fd`, if there is one."""
+    """Serve requests until the daemon closes the socket. Every shim inherits `tether_fd`, if given."""
     _set_name(b"gpulayer-spawn")
     daemon = socket.socket(fileno=fd)
     os.set_inheritable(fd, False)
@@ -56,8 +55,8 @@ def serve(fd: int, *, version: str, tether_fd: int = -1) -> None:
         os.set_inheritable(tether_fd, False)
     daemon.setblocking(True)
     _leave_terminal()
-    # What is there now is there for good: no collector should touch, and so copy, these pages in a shim. (Not collected
-    # first: that would leave holes, which each shim would fill, and so copy, for itself.)
+    # Freeze all objects, so that a shim's garbage collector does not dirty the shared pages. Collecting first would
+    # leave holes, which each shim would fill and so copy.
     gc.disable()
     gc.freeze()
     while True:
@@ -70,11 +69,11 @@ def serve(fd: int, *, version: str, tether_fd: int = -1) -> None:
         try:
             daemon.send(json.dumps(_answer(message, version, tether_fd)).encode())
         except OSError:
-            return  # the daemon is gone; its successor finds the shim by its directory
+            return  # the daemon is gone; its successor finds the shim in the sandbox
 
 
 def _is_closed(daemon: socket.socket) -> bool:
-    """Nobody waits for an answer any more: we were stopped, and a shim made now would be nobody's."""
+    """Return whether the daemon has disconnected since sending the request, so that a new shim would have no owner."""
     poll = select.poll()
     poll.register(daemon, 0)
     return bool(poll.poll(0))
@@ -93,7 +92,7 @@ def _answer(message: bytes, version: str, tether_fd: int) -> Json:
 def _spawn_on_request(request: Json, version: str, tether_fd: int) -> Json:
     directory, nofile = request.get("dir"), request.get("nofile")
     if request.get("op") != "spawn":
-        return failure("unknown_op", f"the spawner does not know {request.get('op')!r:.100}")
+        return failure("unknown_op", f"unknown spawner operation {request.get('op')!r:.100}")
     if not isinstance(directory, str) or not directory.startswith("/") or "\0" in directory:
         return failure("bad_request", "dir must be an absolute path")
     if nofile is not None and not (
@@ -102,18 +101,18 @@ def _spawn_on_request(request: Json, version: str, tether_fd: int) -> Json:
         return failure("bad_request", "nofile must be [soft, hard]")
     try:
         limits = None if nofile is None else (nofile[0], nofile[1])
-        return _spawn(_Wanted(directory, version, limits, tether_fd))
+        return _spawn(_ShimSpec(directory, version, limits, tether_fd))
     except OSError as error:
         return failure("spawn_failed", f"cannot fork a shim: {error.strerror}", error.errno)
 
 
-def _spawn(wanted: _Wanted) -> Json:
+def _spawn(spec: _ShimSpec) -> Json:
     ready_read, ready_write = os.pipe2(os.O_CLOEXEC)
     try:
-        # Twice, so that the shim is a child of init (or of whoever reaps for it) and not of a daemon that may go away.
+        # Fork twice, so that the shim is reparented to init or the nearest subreaper.
         between = os.fork()
         if between == 0:
-            _fork_shim(wanted, ready_write)
+            _fork_shim(spec, ready_write)
     except BaseException:
         os.close(ready_read)
         raise
@@ -130,41 +129,41 @@ def _wait_until_ready(ready_fd: int) -> Json:
     deadline = time.monotonic() + READY_SECONDS_MAX
     poll = select.poll()
     poll.register(ready_fd, select.POLLIN)
-    said = b""
-    while not said.endswith(b"\n"):
+    reply = b""
+    while not reply.endswith(b"\n"):
         if not poll.poll(max(deadline - time.monotonic(), 0) * 1000):
-            return failure("timeout", f"the shim was not ready after {READY_SECONDS_MAX:g} s: is the disk in trouble?")
+            return failure("timeout", f"the shim was not ready after {READY_SECONDS_MAX:g} s; check the disk")
         part = os.read(ready_fd, 65536)
         if not part:
-            return failure("shim_failed", "the shim ended before it was ready; see shim.crash in its directory")
-        said += part
-    answer: Json = json.loads(said)
+            return failure("shim_failed", "the shim exited before it was ready; see shim.crash in its sandbox")
+        reply += part
+    answer: Json = json.loads(reply)
     return answer
 
 
-def _fork_shim(wanted: _Wanted, ready_fd: int) -> NoReturn:
+def _fork_shim(spec: _ShimSpec, ready_fd: int) -> NoReturn:
     try:
         if os.fork() == 0:
-            _become_shim(wanted, ready_fd)
+            _become_shim(spec, ready_fd)
     except OSError as error:
         os.write(ready_fd, json.dumps(failure("spawn_failed", "cannot fork a shim", error.errno)).encode() + b"\n")
     finally:
         os._exit(0)
 
 
-def _become_shim(wanted: _Wanted, ready_fd: int) -> NoReturn:
+def _become_shim(spec: _ShimSpec, ready_fd: int) -> NoReturn:
     try:
         os.setsid()
         gc.enable()
         _set_name(b"gpulayer-shim")
         _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-        _keep_only(ready_fd, wanted.tether_fd)
+        _keep_only(ready_fd, spec.tether_fd)
         os.umask(0o077)
-        os.chdir("/")  # not the sandbox: it may be removed
-        _prefer_to_live()
-        shim.serve(wanted.directory, ready_fd, version=wanted.version, nofile=wanted.nofile, tether_fd=wanted.tether_fd)
+        os.chdir("/")  # the sandbox may be deleted
+        _lower_oom_score()
+        shim.serve(spec.directory, ready_fd, version=spec.version, nofile=spec.nofile, tether_fd=spec.tether_fd)
     except BaseException as error:  # noqa: BLE001
-        _leave_trace(wanted.directory, error)
+        _write_crash_file(spec.directory, error)
         os._exit(1)
     finally:
         os._exit(0)
@@ -177,18 +176,17 @@ def _keep_only(*kept: int) -> None:
             try:
                 os.close(fd)
             except OSError:
-                pass  # the listing's own
-    # In order, so that they get 0, 1 and 2: nothing that is opened later may be taken for them. (What is kept is above
-    # 2, since the spawner has all three.)
+                pass  # listdir's own descriptor
+    # Occupy descriptors 0, 1 and 2, in order. The kept ones are above 2, because the spawner holds all three.
     for flags in (os.O_RDONLY, os.O_WRONLY, os.O_WRONLY):
-        os.set_inheritable(os.open("/dev/null", flags), True)  # 0 is the run's, too
+        os.set_inheritable(os.open("/dev/null", flags), True)  # the run inherits 0
 
 
 def _leave_terminal() -> None:
-    """Ctrl-C at a daemon in the foreground is for the daemon; and 0, 1 and 2 are occupied, whatever we were given."""
+    """Ignore the terminal's signals, which are meant for the daemon, and make sure that descriptors 0 to 2 are open."""
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP):
         signal.signal(number, signal.SIG_IGN)
-    # Whoever started the daemon may have ignored it, and then there would be no child to wait for.
+    # An inherited SIG_IGN would make waitpid fail.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     for fd in range(3):
@@ -200,8 +198,8 @@ def _leave_terminal() -> None:
         os.close(null)
 
 
-def _prefer_to_live() -> None:
-    """When memory runs out the run should be killed, not its parent: without it nobody would note the exit."""
+def _lower_oom_score() -> None:
+    """Make the OOM killer prefer the run to the shim, which must record the exit."""
     try:
         fd = os.open("/proc/self/oom_score_adj", os.O_WRONLY | os.O_CLOEXEC)
     except OSError:
@@ -218,8 +216,8 @@ def _set_name(name: bytes) -> None:
     _LIBC.prctl(_PR_SET_NAME, name, 0, 0, 0)
 
 
-def _leave_trace(directory: str, error: BaseException) -> None:
-    """A mistake of ours, for the next reader of the sandbox. (traceback would be a late import.)"""
+def _write_crash_file(directory: str, error: BaseException) -> None:
+    """Write the traceback to shim.crash, without the traceback module, which would be a late import."""
     lines = [f"{type(error).__name__}: {error}"]
     step = error.__traceback__
     while step is not None:
@@ -230,4 +228,4 @@ def _leave_trace(directory: str, error: BaseException) -> None:
         os.write(fd, "\n".join(lines).encode("utf-8", "replace") + b"\n")
         os.close(fd)
     except OSError:
-        pass  # nowhere to say it
+        pass  # nowhere left to report it

@@ -1,9 +1,8 @@
-"""Processes as /proc shows them: who belongs to a replica, and how to end them all without touching anyone else.
+"""Find a replica's processes through /proc, and signal them without hitting unrelated processes.
 
-The shim asks about its own descendants, the daemon about what a killed shim left. Nothing here waits, but kill_all().
-Processes are never found by name; a pid alone is never trusted, since it may belong to another program by now: a signal
-goes through a pidfd that was opened first and checked (start time, parentage) afterwards. The exception are the
-caller's own children: as long as they are not reaped their pid cannot be given to anyone else.
+Processes are never matched by name, and a pid alone is never trusted: a pidfd is opened first, and the start time and
+parent are verified before it is signalled. The caller's own unreaped children are the exception, because their pids
+cannot be reused. Only `kill_all` waits.
 """
 
 from __future__ import annotations
@@ -17,8 +16,7 @@ from typing import NamedTuple
 
 
 class ProcessStat(NamedTuple):
-    """What identifies a process, and where it stands. (A tuple: dataclasses would cost each shim 1.5 MiB of
-    imports.)"""
+    """A process's identity and place in the tree. A tuple, because importing dataclasses costs a shim 1.5 MiB."""
 
     pid: int
     ppid: int
@@ -26,7 +24,7 @@ class ProcessStat(NamedTuple):
     session: int
     state: str
     start_time: int
-    """Field 22 of /proc/<pid>/stat: clock ticks since boot. With the pid it names a process for good."""
+    """Clock ticks since boot (field 22 of /proc/<pid>/stat). With the pid, it identifies a process uniquely."""
     comm: str
 
     @property
@@ -35,7 +33,7 @@ class ProcessStat(NamedTuple):
 
 
 def parse_stat(raw: bytes) -> ProcessStat:
-    """A line of /proc/<pid>/stat. The name stands in parentheses and may itself hold any byte, parentheses too."""
+    """Parse /proc/<pid>/stat. The name is in parentheses and may contain any byte, including parentheses."""
     name_start, name_end = raw.index(b"("), raw.rindex(b")")
     fields = raw[name_end + 1 :].split()
     return ProcessStat(
@@ -45,7 +43,7 @@ def parse_stat(raw: bytes) -> ProcessStat:
         session=int(fields[3]),
         state=fields[0].decode("ascii"),
         start_time=int(fields[19]),
-        # It stands in reasons and log lines, which are one line each.
+        # The name goes into one-line messages.
         comm=printable(raw[name_start + 1 : name_end].decode("utf-8", "replace")),
     )
 
@@ -55,13 +53,13 @@ def printable(text: str) -> str:
 
 
 def process_stat(pid: int) -> ProcessStat | None:
-    """None if there is no such process (any more), or none that we may see."""
+    """Return a process's stat, or None if it does not exist or is not visible."""
     raw = _read(f"/proc/{pid}/stat")
     return parse_stat(raw) if raw else None
 
 
 def children(pid: int) -> list[int]:
-    """The direct children of a process, zombies too."""
+    """Return the direct children of a process, including zombies."""
     if not _HAS_CHILDREN_FILES:
         return [stat.pid for stat in all_processes() if stat.ppid == pid]
     try:
@@ -75,7 +73,7 @@ def children(pid: int) -> list[int]:
 
 
 def descendants(pid: int) -> list[ProcessStat]:
-    """Everything below a process, nearest first, zombies too. One look: what forks meanwhile may be missing."""
+    """Return all descendants breadth first, including zombies. Concurrent forks may be missed."""
     if not _HAS_CHILDREN_FILES:
         return _descendants_by_scan(pid)
     found: dict[int, ProcessStat] = {}
@@ -98,7 +96,7 @@ def all_processes() -> Iterable[ProcessStat]:
 
 
 def cgroup_pids(path: str) -> list[int]:
-    """The processes of a cgroup (v2) and of those below it; none if it does not exist."""
+    """Return the pids in a v2 cgroup and its descendants, or [] if it does not exist."""
     pids = list(map(int, _read(f"{path}/cgroup.procs").split()))
     try:
         with os.scandir(path) as entries:
@@ -107,11 +105,11 @@ def cgroup_pids(path: str) -> list[int]:
         return pids
     for directory in below:
         pids.extend(cgroup_pids(directory))
-    return [pid for pid in pids if pid != 0]  # 0: a process of a pid namespace that we cannot see into
+    return [pid for pid in pids if pid != 0]  # 0 stands for a process in another pid namespace
 
 
 def kill_cgroup(path: str) -> bool:
-    """SIGKILL to all of a cgroup in one step that no fork escapes (Linux 5.14). False where the kernel cannot."""
+    """Kill a whole cgroup atomically (Linux 5.14). Return False if unsupported, or if the caller is in it."""
     if os.getpid() in cgroup_pids(path):
         return False
     try:
@@ -122,7 +120,7 @@ def kill_cgroup(path: str) -> bool:
 
 
 def remove_cgroup(path: str) -> bool:
-    """Removes a cgroup and those below it, if they are empty."""
+    """Remove a cgroup and its descendants. Return False if they are not all empty."""
     try:
         with os.scandir(path) as entries:
             below = [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
@@ -135,19 +133,18 @@ def remove_cgroup(path: str) -> bool:
 
 
 def renew_cgroup(path: str) -> None:
-    """The same cgroup, if it is empty, without its past: what is born in one that was ever killed is killed as well
-    (seen on Linux 6.18; docs/decisions/0006)."""
+    """Recreate an empty cgroup. On Linux 6.18, a process cloned into a once-killed cgroup dies (decision 0006)."""
     if remove_cgroup(path):
         try:
-            os.makedirs(path, 0o755, exist_ok=True)  # its parent may have gone meanwhile, as an empty one
+            os.makedirs(path, 0o755, exist_ok=True)  # its empty parent may have been removed
         except OSError:
-            pass  # the run will say that it has none
+            pass  # the run will report that it has no cgroup
 
 
 def signal_process(
     stat: ProcessStat, signal_number: int, *, is_still_ours: Callable[[ProcessStat], bool] | None = None
 ) -> bool:
-    """Sends a signal to exactly this process; False if it is gone, if it is no longer ours, or if we may not."""
+    """Signal exactly this process. Return False if it is gone, is no longer ours, or may not be signalled."""
     try:
         pidfd = os.pidfd_open(stat.pid)
     except ProcessLookupError:
@@ -155,7 +152,7 @@ def signal_process(
     except OSError as error:
         if error.errno not in (errno.ENOSYS, errno.EPERM, errno.EMFILE, errno.ENFILE):
             return False
-        pidfd = -1  # an old kernel, a seccomp filter or no descriptor left: the check is all there is
+        pidfd = -1  # an old kernel, a seccomp filter or no free descriptor: rely on the check alone
     try:
         now = process_stat(stat.pid)
         if now is None or now.start_time != stat.start_time or (is_still_ours is not None and not is_still_ours(now)):
@@ -175,11 +172,10 @@ def signal_process(
 def signal_own_tree(
     signal_number: int, *, members: Iterable[ProcessStat], whole_groups: bool = False, cgroup: str | None = None
 ) -> None:
-    """Signals members: descendants of the calling process, which must be their reaper and not reap meanwhile, or
-    processes of the cgroup.
+    """Signal `members`, which are in the cgroup or descend from the caller. The caller must not reap meanwhile.
 
-    With whole_groups each process group that a child leads or is in gets the signal as well: the kernel does that in
-    one step against fork(), so that a group that multiplies faster than we can look is ended all the same.
+    `whole_groups` also signals each child's process group. That is atomic with respect to fork(), so it stops a fork
+    bomb.
     """
     me = os.getpid()
     known = {stat.pid for stat in members if stat.ppid != 1} | {me}
@@ -195,8 +191,7 @@ def signal_own_tree(
         if stat.ppid != me:
             signal_process(stat, signal_number, is_still_ours=is_still_ours)
             continue
-        # A child of ours: pinned, and its group with it, until we reap it. A group can hold nobody from outside of the
-        # tree: it lies in one session, and the run began its own.
+        # An unreaped child pins its pid and group id. The group has no outsiders, because the run has its own session.
         if whole_groups and stat.pgrp not in groups_done and stat.pgrp not in (0, own_group):
             groups_done.add(stat.pgrp)
             _ignore_missing(os.killpg, stat.pgrp, signal_number)
@@ -210,10 +205,9 @@ def kill_all(
     timeout_seconds: float = 5.0,
     cgroup: str | None = None,
 ) -> list[ProcessStat]:
-    """Signals what find() gives, again and again, until it gives nothing or the time is over; returns what is left.
+    """Signal the results of `find` until none remain or the timeout expires, and return the survivors.
 
-    For the tree of a shim that died. Blocks: call it in a thread. Zombies count as gone: they are their parent's to
-    reap.
+    Blocks. Zombies count as gone.
     """
     deadline = time.monotonic() + timeout_seconds
     pause_seconds = 0.002
@@ -247,7 +241,7 @@ def _descendants_by_scan(pid: int) -> list[ProcessStat]:
 
 
 def _read(path: str) -> bytes:
-    """The whole of a /proc or cgroup file; empty if it cannot be read: its process may end at any time."""
+    """Read a /proc or cgroup file. Return b"" on any error, because its process may exit at any time."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -275,8 +269,8 @@ def _ignore_missing(send: Callable[[int, int], None], target: int, signal_number
     try:
         send(target, signal_number)
     except (ProcessLookupError, PermissionError):
-        pass  # gone meanwhile, or of another user (setuid): the next look tells which
+        pass  # exited, or setuid; the next scan shows which
 
 
-# CONFIG_PROC_CHILDREN: in every distribution kernel; without it, all of /proc is searched instead.
+# CONFIG_PROC_CHILDREN, which all distribution kernels have. Without it, all of /proc is scanned.
 _HAS_CHILDREN_FILES = os.path.exists(f"/proc/self/task/{os.getpid()}/children")

@@ -1,20 +1,16 @@
-"""Frozen structs (msgspec) to canonical CBOR and back, driven by their type hints. Pure, strict and bounded.
+"""Encode frozen msgspec structs as canonical CBOR and decode them, by their type hints. Pure, strict and bounded.
 
-It knows no message of its own: whoever sends, stores or compares something calls `encode`, `decode` or `digest`. JSON
-for people is not made here.
+The format is shared between the peers and logs of different versions:
 
-The format, which is what peers and logs of different versions share:
+- A struct is a map from field name to value. Fields that equal their default are omitted, unknown fields are ignored,
+  and missing fields take their default, so a field with a default can be added or removed compatibly.
+- At the top level and in a union of several structs, the map holds the class name under the key "".
+- A mapping with text keys is a map; any other is an array of [key, value]. Both are sorted by encoded key.
+- A tuple is an array, and a frozenset is an array sorted by encoded item.
+- None, bool, int, float, str and bytes are native CBOR. Floats are finite and take nine bytes.
 
-- a struct is a map from field name to value. Fields equal to their default are left out, unknown fields are ignored,
-  missing ones take their default: a field with a default may be added or removed without breaking either side;
-- where more than one class is possible (a union), and at the top, the map carries the class's name under the key "";
-- a mapping with text keys is a map, one with other keys an array of [key, value]; both sorted by the encoded key;
-- a tuple is an array, a frozenset one that is sorted by the encoded item; None, bool, int, float, str and bytes are
-  themselves. Floats are finite, and take nine bytes.
-
-Class and field names are wire names (model/wire_names.py), which default to the Python names.
-
-Equal values give equal bytes, whatever the order of insertion and the hash seed; no tags, no indefinite lengths.
+Class and field names are wire names (model/wire_names.py), which default to the Python names. Equal values give equal
+bytes, regardless of insertion order and hash seed. CBOR tags and indefinite lengths are not allowed.
 """
 
 from __future__ import annotations
@@ -36,9 +32,9 @@ from gpulayer.model.wire_names import wire_fields, wire_name
 T = TypeVar("T")
 _Coder = Callable[[Any], Any]
 
-# Many times what is sent or stored at once (1 MiB of entries); an end to what a peer can make us read.
+# Limits what a peer can make this node read; a normal message has at most 1 MiB of entries.
 BYTES_MAX = 16 * 1024 * 1024
-# The deepest thing there is, a cluster's state down to a replica's exit, takes about twelve levels.
+# The deepest value, from the cluster state down to a replica's exit, has about twelve levels.
 DEPTH_MAX = 32
 INT_MIN = -(2**63)
 INT_MAX = 2**64 - 1
@@ -48,27 +44,26 @@ _ENTRIES_AT_ONCE = 64
 
 
 class DecodeError(ValueError):
-    """These bytes are not what was expected. The only thing that `decode` raises, whatever the bytes."""
+    """The bytes are invalid. `decode` raises nothing else for any input."""
 
 
 class EncodeError(ValueError):
-    """The value breaks its own type hints: our mistake, found before it is sent or stored."""
+    """The value violates its type hints, which is a local bug."""
 
 
 def encode(value: Any) -> bytes:
-    """The bytes of a struct, tagged with its class: `decode` can be told the class, or a union it is in."""
+    """Encode a struct, tagged with its class."""
     if not isinstance(value, Struct):
-        raise EncodeError(f"{type(value).__name__} is no struct")
+        raise EncodeError(f"{type(value).__name__} is not a struct")
     try:
         record = _record(type(value))
         return cbor2.dumps({_TAG: record.name, **record.encode(value)})
     except UnicodeEncodeError as exc:
-        raise EncodeError(f"{type(value).__name__}: text that is not valid Unicode: {exc.reason}") from exc
+        raise EncodeError(f"{type(value).__name__}: invalid Unicode: {exc.reason}") from exc
 
 
 def encode_large(value: Any) -> bytes:
-    """The bytes of `encode`, for a value whose mappings may have thousands of entries. A few are written at a time:
-    what is made on the way is small, and other threads have their turn between two of them."""
+    """Return the same bytes as `encode`, but encode large mappings in chunks, to save memory and yield the GIL."""
     record = _record(type(value))
     fields_written = record.encode_parts(value)
     name = cbor2.dumps(_TAG) + cbor2.dumps(record.name)
@@ -76,7 +71,7 @@ def encode_large(value: Any) -> bytes:
 
 
 def digest(value: Any) -> str:
-    """sha256 of the encoded value, in hex: equal for equal values on every node."""
+    """Return the hex SHA-256 of the encoded value, which is the same on every node."""
     return sha256(encode_large(value)).hexdigest()
 
 
@@ -85,10 +80,10 @@ def decode(kind: type[T], data: bytes, *, bytes_max: int = BYTES_MAX) -> T: ...
 @overload
 def decode(kind: object, data: bytes, *, bytes_max: int = BYTES_MAX) -> Any: ...
 def decode(kind: Any, data: bytes, *, bytes_max: int = BYTES_MAX) -> Any:
-    """The value of struct `kind`, or of a member where `kind` is a union of structs; else DecodeError."""
+    """Decode a struct of class `kind`, or of a member if `kind` is a union. Raises DecodeError."""
     chosen = _choices(kind)
     if len(data) > bytes_max:
-        raise DecodeError(f"{len(data)} bytes, {bytes_max} at most")
+        raise DecodeError(f"message has {len(data)} bytes; the limit is {bytes_max}")
     raw = parse(data)
     if type(raw) is not dict:
         raise DecodeError(f"expected a map, found {_found(raw)}")
@@ -96,9 +91,9 @@ def decode(kind: Any, data: bytes, *, bytes_max: int = BYTES_MAX) -> Any:
 
 
 def parse(data: bytes) -> Any:
-    """Exactly one CBOR value, not yet compared with anything; else DecodeError. The caller bounds the length."""
+    """Parse exactly one CBOR value, without type checks. Raises DecodeError. The caller limits the length."""
     stream = BytesIO(data)
-    # Outside of the try: options that cbor2 (before 6.2) does not know are no fault of the message.
+    # Outside the try: an option that cbor2 before 6.2 lacks is not the message's fault.
     decoder = cbor2.CBORDecoder(
         stream,
         tag_hook=_refuse_tag,
@@ -111,7 +106,7 @@ def parse(data: bytes) -> Any:
     try:
         raw = decoder.decode()
     except Exception as exc:
-        # It documents CBORDecodeError; whatever else a broken message provokes in it is the message's fault too.
+        # cbor2 documents CBORDecodeError, but malformed input can raise other exceptions too.
         raise DecodeError(_shortened(str(exc.__cause__ or exc) or type(exc).__name__)) from exc
     if stream.tell() != len(data):
         raise DecodeError(f"{len(data) - stream.tell()} bytes follow the value")
@@ -123,7 +118,7 @@ def _refuse_tag(*_: object) -> NoReturn:
 
 
 class _EveryTag(dict[int, Callable[..., Any]]):
-    """Answers for any tag. cbor2 knows some that compile patterns, divide big numbers, build cycles; none is ours."""
+    """Rejects every tag, including cbor2's built-in ones, which compile regexes, divide bignums or build cycles."""
 
     def get(self, key: int, default: object = None) -> Any:
         return _refuse_tag
@@ -152,13 +147,13 @@ def _map_parts(content: Mapping[str, Any], write: _Coder) -> list[bytes]:
 
 
 def _map_head(size: int) -> bytes:
-    """RFC 8949 §3.1, major type 5."""
+    """Return the head of a CBOR map (RFC 8949 §3.1, major type 5)."""
     if size < 24:
         return bytes([0xA0 | size])
     for code, width in ((0xB8, 1), (0xB9, 2), (0xBA, 4)):
         if size < 1 << 8 * width:
             return bytes([code]) + size.to_bytes(width, "big")
-    raise EncodeError(f"a map of {size}")
+    raise EncodeError(f"a map of {size} entries is too large")
 
 
 def _found(raw: object) -> str:
@@ -181,11 +176,11 @@ def _shortened(text: str) -> str:
     return text if len(text) <= 400 else text[:400] + "…"
 
 
-# Per class: compiled once --------------------------------------------------------------------------------------------
+# --- classes ---
 
 
 class _Record:
-    """How one struct is written and read. Put together in two steps, because classes may contain themselves."""
+    """The encoder and decoder of one struct. `compile` is a separate step, because a class may contain itself."""
 
     __slots__ = ("_readers", "_required", "_writers", "kind", "name")
 
@@ -206,7 +201,7 @@ class _Record:
             written_default = UNSET if default is UNSET else write(default)
             self._writers.append((field.name, field.attribute, write, default, written_default))
             self._readers[field.name] = field.attribute, read
-        # The order of canonical CBOR: shorter keys first, then by bytes. Done here, it costs nothing per message.
+        # Sort once into canonical CBOR order: by length, then by bytes.
         self._writers.sort(key=lambda writer: (len(writer[0].encode()), writer[0].encode()))
         self._required = tuple(required)
 
@@ -222,13 +217,13 @@ class _Record:
                 raw = write(content)
             except EncodeError as exc:
                 raise EncodeError(f"{self.name}.{name}: {exc}") from None
-            # Compared as written: a frozen mapping and a dict, or -0.0 and 0.0, are the same default to a reader.
+            # Compare encoded values, so that a frozen mapping equals a dict and -0.0 equals 0.0.
             if raw != written_default:
                 written[name] = raw
         return written
 
     def encode_parts(self, value: object) -> list[list[bytes]]:
-        """Of each field that `encode` would write, name and content in pieces of CBOR."""
+        """Return the CBOR chunks of each field that `encode` would write."""
         if type(value) is not self.kind:
             raise EncodeError(f"expected {self.name}, found {type(value).__name__}")
         written = []
@@ -267,7 +262,7 @@ class _Record:
         try:
             return self.kind(**arguments)
         except Exception as exc:
-            # __post_init__ refuses in its own words (InvalidRequest, ValueError, an assert): here it is one thing.
+            # __post_init__ may raise InvalidRequest, ValueError or AssertionError.
             raise DecodeError(_shortened(f"{self.name}: {exc}")) from exc
 
 
@@ -289,7 +284,7 @@ def _record(kind: type[Struct]) -> _Record:
         record = _compiling[kind] = _Record(kind)
         try:
             record.compile()
-            if outermost:  # only now is every class that takes part complete, and other threads may use it
+            if outermost:  # publish to other threads only once every nested class is complete
                 _compiled.update(_compiling)
         finally:
             if outermost:
@@ -298,7 +293,7 @@ def _record(kind: type[Struct]) -> _Record:
 
 
 def _choices(kind: Any) -> _Coder:
-    """What reads the top of a message: every class that it may be, by name."""
+    """Return the decoder for a top-level message of a class or union."""
     chosen = _compiled_choices.get(kind)
     if chosen is None:
         members = _members(kind) if _is_union(kind) else (kind,)
@@ -335,11 +330,11 @@ def _tagged(records: list[_Record]) -> tuple[_Coder, _Coder]:
     return write, read
 
 
-# Per type hint -------------------------------------------------------------------------------------------------------
+# --- type hints ---
 
 
 def _coders(hint: Any, where: str) -> tuple[_Coder, _Coder]:
-    """A writer and a reader for a type hint; TypeError, when a class is first used, for one that has no format."""
+    """Return the encoder and decoder for a type hint. Raises TypeError on first use if it is unsupported."""
     if isinstance(hint, NewType):
         return _coders(hint.__supertype__, where)
     if hint in _SCALARS:
@@ -358,7 +353,7 @@ def _coders(hint: Any, where: str) -> tuple[_Coder, _Coder]:
         return _mapping(typing.get_args(hint), where)
     if _is_union(hint):
         return _union(_members(hint), where)
-    raise TypeError(f"{where}: {hint} has no format")
+    raise TypeError(f"{where}: unsupported type {hint}")
 
 
 def _is_union(hint: Any) -> bool:
@@ -370,7 +365,7 @@ def _members(union: Any) -> tuple[Any, ...]:
 
 
 def _scalar(kind: type) -> tuple[_Coder, _Coder]:
-    # Exact types: bool is an int to isinstance, and an Enum or a str subclass would come back as something else.
+    # Require exact types: bool is an int to isinstance, and a subclass would decode as its base.
     def write(value: Any) -> Any:
         if type(value) is not kind:
             raise EncodeError(f"expected {kind.__name__}, found {type(value).__name__}")
@@ -386,18 +381,18 @@ def _scalar(kind: type) -> tuple[_Coder, _Coder]:
 
 def _write_int(value: Any) -> int:
     if type(value) is not int or not INT_MIN <= value <= INT_MAX:
-        raise EncodeError(f"expected an int of 64 bits, found {type(value).__name__}")
+        raise EncodeError(f"expected a 64-bit integer, found {type(value).__name__}")
     return value
 
 
 def _read_int(raw: Any) -> int:
     if type(raw) is not int or not INT_MIN <= raw <= INT_MAX:
-        raise DecodeError(f"expected an int of 64 bits, found {_found(raw)}")
+        raise DecodeError(f"expected a 64-bit integer, found {_found(raw)}")
     return raw
 
 
 def _write_float(value: Any) -> float:
-    # An int is a float to the type checker, so it may be one here; what is written is a float.
+    # Type checkers accept an int as a float, so accept it and encode it as one.
     if type(value) is not float and type(value) is not int:
         raise EncodeError(f"expected float, found {type(value).__name__}")
     found = float(value)
@@ -407,7 +402,7 @@ def _write_float(value: Any) -> float:
 
 
 def _read_float(raw: Any) -> float:
-    # NaN and the infinities have no JSON: one of a peer would spoil every answer that it is in.
+    # JSON has no NaN or infinity, so one from a peer would break every API response that includes it.
     if type(raw) is not float or not math.isfinite(raw):
         raise DecodeError(f"expected a finite float, found {_found(raw)}")
     return raw
@@ -424,7 +419,7 @@ _SCALARS: dict[Any, tuple[_Coder, _Coder]] = {
 
 
 def _literal(allowed: tuple[Any, ...]) -> tuple[_Coder, _Coder]:
-    # Read as the constant itself: thousands of jobs share it.
+    # Decode to the shared constant, which saves memory across thousands of jobs.
     known = {(type(value), value): value for value in allowed}
     hashable = frozenset(type(value) for value in allowed)
     what = "one of " + ", ".join(repr(value) for value in allowed)
@@ -487,7 +482,7 @@ def _set(item: Any, where: str) -> tuple[_Coder, _Coder]:
             raise DecodeError(f"expected an array, found {_found(raw)}")
         found = frozenset(read_item(each) for each in raw)
         if len(found) != len(raw):
-            raise DecodeError("an item occurs twice")
+            raise DecodeError("duplicate set item")
         return found
 
     return write, read
@@ -532,7 +527,7 @@ def _mapping(arguments: tuple[Any, ...], where: str) -> tuple[_Coder, _Coder]:
                 raise DecodeError(f"expected a pair, found {_found(pair)}")
             found[read_key(pair[0])] = read_item(pair[1])
         if len(found) != len(raw):
-            raise DecodeError("a key occurs twice")
+            raise DecodeError("duplicate key")
         return found
 
     return (write_map, read_map) if _is_text(key) else (write_pairs, read_pairs)
@@ -544,7 +539,7 @@ def _by_encoded_text(entry: tuple[str, Any]) -> tuple[int, bytes]:
 
 
 def _union(members: tuple[Any, ...], where: str) -> tuple[_Coder, _Coder]:
-    """Told apart by what CBOR itself tells: None, the scalar's type, array, or map; among structs by the tag."""
+    """Return the coders of a union. Members are distinguished by CBOR type, and structs by their tag."""
     writers: dict[type, _Coder] = {}
     readers: dict[type, _Coder] = {}
     records: list[_Record] = []
@@ -564,11 +559,11 @@ def _union(members: tuple[Any, ...], where: str) -> tuple[_Coder, _Coder]:
         else:
             python_type = raw_type = plain
         if raw_type in readers:
-            raise TypeError(f"{where}: two members of the union look alike in CBOR")
+            raise TypeError(f"{where}: two members of the union have the same CBOR type")
         writers[python_type], readers[raw_type] = _coders(plain, where)
-    # As written, 1, True and 1.0 are equal, so a default among them could be mistaken for another.
+    # 1, True and 1.0 compare equal, so one could be mistaken for another's default.
     if len({bool, int, float} & readers.keys()) > 1:
-        raise TypeError(f"{where}: a union of bool, int and float would not keep them apart")
+        raise TypeError(f"{where}: a union may contain only one of bool, int and float")
     if len(records) == 1:
         write_record, read_record = cast(_Coder, records[0].encode), cast(_Coder, records[0].decode)
     elif records:

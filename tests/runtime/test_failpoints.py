@@ -45,7 +45,7 @@ def test_every_form_is_read() -> None:
 
 @pytest.mark.parametrize("text", ["a", "=kill", "a=die", "a=kill:x", "a=sleep", "a=sleep:"])
 def test_a_typo_is_an_error_and_not_a_passing_test(text: str) -> None:
-    with pytest.raises(ValueError, match="cannot read"):
+    with pytest.raises(ValueError, match=f"'{text}'"):
         parse(text)
 
 
@@ -66,4 +66,4 @@ def test_an_error_stays_once_it_has_come() -> None:
 def test_the_daemon_does_not_start_with_a_typo() -> None:
     done = run("here=explode")
     assert done.returncode != 0
-    assert "cannot read 'here=explode'" in done.stderr
+    assert "'here=explode'" in done.stderr

@@ -23,6 +23,7 @@ from gpulayer.runtime.process.replica_logs import (
 from gpulayer.shim import log_format
 from gpulayer.shim.log_format import RUN_ENDED, RUN_STARTED, STDERR, STDOUT, SUPERVISOR
 from gpulayer.shim.log_writer import LogWriter
+from tests.wording import pin
 
 
 class Log:
@@ -111,15 +112,10 @@ def test_runs_and_the_supervisor_have_their_own_kinds(log: Log) -> None:
     log.writer.note(SUPERVISOR, 4, "restarts in 4 s\nand says so")
     log.writer.note(RUN_ENDED, 4, '{"signal": 11, "core_dumped": true, "uptime_seconds": 0.25, "left_background": 1}')
     lines = list(read(log.path))
-    assert [(line.kind, line.text) for line in lines] == [
-        ("run_started", "run 4 started (crashed, port 20000)"),
-        ("supervisor", "restarts in 4 s"),
-        ("supervisor", "and says so"),
-        (
-            "run_ended",
-            "run 4 was ended by SIGSEGV (core dumped) after 0.2 s; 1 process was left in the background",
-        ),
-    ]
+    assert [line.kind for line in lines] == ["run_started", "supervisor", "supervisor", "run_ended"]
+    assert [line.text for line in lines[1:3]] == ["restarts in 4 s", "and says so"]
+    pin(lines[0].text)
+    pin(lines[3].text)
     assert {line.stream for line in lines} == {"supervisor"}
 
 
@@ -220,9 +216,9 @@ def test_a_torn_end_is_the_end_until_the_next_segment(log: Log) -> None:
         assert texts(reader.read_available()) == ["whole"]
         other = Log(log.path)
         other.out(b"new shim\n")
-        assert [(line.kind, line.text) for line in reader.read_available()] == [
-            ("gap", "26 bytes of the log cannot be read"), ("output", "new shim")
-        ]  # fmt: skip
+        gap, output = reader.read_available()
+        assert (gap.kind, gap.lost_bytes, output.kind, output.text) == ("gap", 26, "output", "new shim")
+        pin(gap.text)
         other.writer.close()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 
 from gpulayer.shim import notes
+from tests.wording import pin
 
 # Prints facts about itself as JSON into a file.
 SELF_PORTRAIT = """
@@ -196,27 +198,13 @@ def test_a_command_that_cannot_be_executed_says_why(attempt: Any) -> None:
     executable(work / "moved", b"#!/no/such/venv/bin/python3\nprint()\n")
     executable(work / "bare.py", b"print()\n")
     executable(work / "bare", b"echo hello\n")
-    commands = {
-        "no-such-program": "was not found in PATH",
-        "python serve.py": "was not found in PATH: it is one word with a blank in it",
-        "FOO=1": "was not found in PATH: no shell reads the command, so that it sets no variable; --env does",
-        "export": "was not found in PATH: it is a word of the shell",
-        "/no/such/program": "No such file or directory",
-        "./plain": "is not executable (mode 0644): chmod +x it",
-        "./run.sh": "is not executable (mode 0644): chmod +x it, or write /bin/sh ./run.sh",
-        "./windows.sh": "interpreter /bin/sh is not found: sed -i 's/\\r$//' ./windows.sh",
-        "./orphan": "begins with #!/no/such/interpreter, and there is no such interpreter",
-        "./moved": "there is no such interpreter (is its environment moved, or gone?)",
-        "./bare.py": "has no #! line, so that only a shell would run it: write python ./bare.py",
-        "./bare": "has no #! line, so that only a shell would run it: write sh ./bare",
-        "./noise": "is not a program for this host",
-        "/": "is a directory",
-    }
-    for command, sentence in commands.items():
+    commands = ["no-such-program", "python serve.py", "FOO=1", "export", "/no/such/program", "/"]
+    commands += ["./plain", "./run.sh", "./windows.sh", "./orphan", "./moved", "./bare.py", "./bare", "./noise"]
+    for command in commands:
         answer = attempt.start(command)
         assert answer["ok"] is False
         assert answer["error"]["code"] == "bad_command", answer
-        assert sentence in answer["error"]["message"]
+        pin(answer["error"]["message"])
         assert command in answer["error"]["message"]
         assert answer["error"]["errno"] > 0
     hello = attempt.client.ask("hello")
@@ -321,7 +309,8 @@ def test_a_run_may_begin_with_a_thousand_variables_and_arguments(attempt: Any) -
     assert attempt.start(sys.executable, "-c", "", *(["argument"] * 1000), env=variables)["ok"]
     assert attempt.client.wait_for("exited")["code"] == 0
     answer = attempt.start("/bin/true", "x" * 1_000_000)
-    assert "too long" in answer["error"]["message"]
+    assert answer["error"]["errno"] == errno.E2BIG
+    pin(answer["error"]["message"])
 
 
 def test_a_run_that_was_not_executed_is_noted_with_its_reason(attempt: Any) -> None:

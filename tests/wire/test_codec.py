@@ -24,6 +24,7 @@ from gpulayer.model.node import Accelerator, Capabilities, NumaNode
 from gpulayer.model.replica import Reason
 from gpulayer.wire.codec import INT_MAX, INT_MIN, DecodeError, EncodeError, decode, digest, encode, encode_large
 from tests.core.cluster.states import states
+from tests.wording import pin
 
 Host = NewType("Host", str)
 
@@ -246,8 +247,9 @@ def test_a_device_that_contradicts_itself_is_refused(change: dict[str, Any]) -> 
 
 
 def test_a_missing_field_without_a_default_is_named() -> None:
-    with pytest.raises(DecodeError, match=r"Ping\.seq is missing"):
+    with pytest.raises(DecodeError) as caught:
         decode(Ping, cbor2.dumps({"": "Ping"}))
+    pin(caught.value)
 
 
 def test_a_union_is_told_apart_by_the_class_name() -> None:
@@ -300,8 +302,9 @@ def test_it_is_refused(change: Callable[[dict[str, Any]], Any]) -> None:
 
 
 def test_bytes_after_the_value_are_refused() -> None:
-    with pytest.raises(DecodeError, match="2 bytes follow"):
+    with pytest.raises(DecodeError) as caught:
         decode(Ping, encode(Ping(seq=1)) + b"\0\0")
+    pin(caught.value)
 
 
 def test_a_key_twice_in_a_map_is_refused() -> None:
@@ -316,8 +319,9 @@ def test_an_indefinite_length_is_refused() -> None:
 
 def test_more_than_the_limit_is_refused_before_it_is_read() -> None:
     data = encode(Ping(seq=1, note="x" * 100))
-    with pytest.raises(DecodeError, match="at most"):
+    with pytest.raises(DecodeError) as caught:
         decode(Ping, data, bytes_max=100)
+    pin(caught.value)
 
 
 def test_a_class_that_refuses_its_values_is_a_decode_error() -> None:
@@ -341,8 +345,9 @@ def test_a_number_that_json_cannot_say_is_neither_read_nor_written(value: float)
 
 def test_an_error_says_where() -> None:
     raw = cbor2.loads(encode(SPEC))
-    with pytest.raises(DecodeError, match=r"JobSpec\.requirements: Requirements\.gpus_milli: expected an int .* 'x'"):
+    with pytest.raises(DecodeError) as caught:
         decode(JobSpec, cbor2.dumps({**raw, "requirements": {"gpus_milli": "x"}}))
+    pin(caught.value)
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,12 @@
-"""Which devices of this host gpulayer has in use, whoever runs it: a lock file for each device (decision 0008).
+"""Lock devices across all gpulayer processes on a host, with one lock file per device (docs/decisions/0008).
 
-A byte of the first thousand is a milli-GPU. A hold has write locks on as many of them as it has milli-GPUs, any that
-are free; a whole device is all of them. What holds a MIG instance also has a read lock on all bytes of its GPU's file:
-so the GPU and its instances exclude one another, and the instances do not.
+Each of a file's first 1000 bytes stands for one milli-GPU. A hold write-locks as many free bytes as it has milli-GPUs.
+A hold on a MIG instance also read-locks the parent GPU's whole file, so a GPU and its instances exclude each other, but
+the instances do not exclude one another.
 
-The locks are those of open file descriptions (fcntl(2), F_OFD_SETLK), a new one for each hold: two holds of one process
-exclude one another as well, and a shim that is given the descriptor shares the hold, which lasts as long as either has
-it open. Nobody waits here for a lock. Knows files and locks; who may have what, and what is to be said about it, is
-decided by the callers (devices.py, the local run). docs/decisions/0008 has the reasons.
+Each hold uses its own open file description (fcntl(2), F_OFD_SETLK). Two holds in one process therefore exclude each
+other, and a shim that receives the descriptor shares the hold until both sides close it. Nothing here waits for a lock,
+and policy belongs to the callers.
 """
 
 from __future__ import annotations
@@ -33,36 +32,35 @@ from gpulayer.model.units import MILLI
 from gpulayer.shim.tree import printable
 
 Range: TypeAlias = tuple[int, int]
-"""The first byte, and the one after the last."""
+"""A half-open byte range."""
 FileId: TypeAlias = tuple[int, int]
-"""Device and inode: names a file as long as somebody has it open."""
+"""Device and inode; identifies a file while it is open."""
 
 SHARED_DIRECTORIES = ("/run/lock", "/dev/shm")
-# A new try means that somebody else was faster, or that the file was removed just then: not a hundred times in a row.
+# A retry follows a lost race or a concurrent removal, which does not happen a hundred times in a row.
 TRIES_MAX = 100
-# A file's name has 255 bytes at most.
+# File names are limited to 255 bytes.
 NAME_CHARACTERS_MAX = 200
 COMMAND_CHARACTERS_MAX = 80
 HOLDERS_NAMED_MAX = 3
 
 _WHOLE: Final[Range] = (0, MILLI)
-# struct flock with 64-bit offsets, as the platform aligns it: type, whence, start, length, pid, and what pads it to the
-# alignment of the offsets.
+# struct flock with 64-bit offsets and native alignment: type, whence, start, length, pid, padding.
 _FLOCK = struct.Struct("@hhqqi0q")
-# Not blocking: the owner of a file could make others wait in open(), by a lease.
+# O_NONBLOCK, because a file's owner could block open() with a lease.
 _OPEN_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
-# The beginning of a descriptor's name where it is of a declared device; no quoted UUID has a colon.
+# The prefix of a declared device's descriptor name. Quoted UUIDs contain no colon.
 _DECLARED = "declared:"
 _SHIM = "gpulayer shim"
-# How a local run's node is started, and what people call it.
+# The module that runs the node of a local run, and its display name.
 _PRIVATE_NODE = "gpulayer.node.private"
 _LOCAL_RUN = "gpulayer submit --target local"
 
 
 def shared_directory(candidates: Sequence[str] = SHARED_DIRECTORIES) -> Path:
-    """The directory that all users of this host have in common: the first that is sticky and writable by everyone.
+    """Return the first candidate that is sticky and world-writable. Raises StorageFailed if there is none.
 
-    What it depends on is the host alone, not who asks or who came first. StorageFailed if there is none.
+    The choice depends only on the host, so all users agree on it.
     """
     for candidate in candidates:
         try:
@@ -72,20 +70,20 @@ def shared_directory(candidates: Sequence[str] = SHARED_DIRECTORIES) -> Path:
         if stat.S_ISDIR(mode) and mode & 0o1777 == 0o1777:
             return Path(candidate)
     raise StorageFailed(
-        f"no place for device locks: neither {' nor '.join(candidates)} is a directory for everyone (mode 1777)",
-        hint=f"make one, as root: install -d -m 1777 {candidates[0]}",
+        f"no directory for device locks: neither {' nor '.join(candidates)} is a directory with mode 1777",
+        hint=f"create one as root: install -d -m 1777 {candidates[0]}",
     )
 
 
 class Holder(Struct, frozen=True, kw_only=True):
-    """A process that has a device locked, as far as it can be seen."""
+    """A process that holds a device lock."""
 
     pid: int
     user: str
     command: str
     """`gpulayer up`, `gpulayer submit --target local`, `gpulayer shim`, or another program's name."""
     data_dir: str = ""
-    """Of a daemon; empty where it cannot be seen."""
+    """The daemon's data directory; empty if unknown."""
 
     def __str__(self) -> str:
         where = f", data directory {self.data_dir}" if self.data_dir else ""
@@ -93,23 +91,23 @@ class Holder(Struct, frozen=True, kw_only=True):
 
 
 class Held(Struct, frozen=True, kw_only=True):
-    """Too much of a device is locked by others; nothing was taken."""
+    """The result of a failed acquisition: other processes hold too much of the device."""
 
     milli_free: int
     path: Path
-    """The file whose lock was in the way."""
+    """The file with the conflicting lock."""
     parent: str = ""
-    """Of a MIG instance, where that is its GPU's."""
+    """The parent GPU of a MIG instance, if the conflict is on the parent."""
 
     @property
     def text(self) -> str:
-        """What the device is: `held by pid 4711 (gpulayer up of user anna)`. Walks through /proc when it is read."""
+        """A description such as `held by pid 4711 (gpulayer up of user anna)`. Scans /proc."""
         by = _listed(who_holds(self.path))
         return f"part of {self.parent}, which is held by {by}" if self.parent else f"held by {by}"
 
 
 class _Lock:
-    """One lock file, locked through an open file description of its own; not yet, to begin with."""
+    """One lock file, with its own open file description. Initially unlocked."""
 
     def __init__(self, name: str, path: Path, kind: int, milli: int) -> None:
         self.name = name
@@ -121,21 +119,20 @@ class _Lock:
         self.ranges: tuple[Range, ...] = ()
 
     def is_in_place(self) -> bool:
-        """Whether it is locked, and in the file that others would find."""
+        """Return whether the lock is held, on the file that is currently at its path."""
         try:
             return self.file is not None and self.file == _file_at(self.path)
         except OSError:
-            return False  # take() says why
+            return False  # take() reports the error
 
     def take(self) -> int | None:
-        """Locks as much as it should in the file that is there, and makes that if need be. None: done. Else how many
-        milli-GPUs are free there, and nothing has changed."""
+        """Lock the file, creating it if needed. Return None on success, otherwise the number of free milli-GPUs."""
         for _ in range(TRIES_MAX):
             fd = _opened(self.path)
             try:
                 found = _locked(fd, self.kind, self.milli)
                 if _file_id(os.fstat(fd)) != _file_at(self.path):
-                    continue  # removed in between: nobody else would find this one
+                    continue  # removed concurrently, so other processes would not see this lock
                 if isinstance(found, int):
                     return found
                 self.close()
@@ -144,26 +141,26 @@ class _Lock:
             finally:
                 if fd != self.fd:
                     os.close(fd)
-        raise OSError(errno.EBUSY, "it is removed as often as it is made")
+        raise OSError(errno.EBUSY, "the file keeps being removed")
 
     def set(self, fd: int, ranges: tuple[Range, ...]) -> None:
         self.fd, self.file, self.ranges = fd, _file_id(os.fstat(fd)), ranges
 
     def close(self) -> None:
-        # Never unlocked: the shim that shares the description would lose it, too.
+        # Never unlock explicitly: the shim shares the description and would lose the lock too.
         if self.fd >= 0:
             os.close(self.fd)
         self.fd, self.file, self.ranges = -1, None, ()
 
 
 class Hold:
-    """A part of one device, or all of it, that nobody else can have until each copy of its descriptors is closed."""
+    """An exclusive share of one device, held until every copy of its descriptors is closed."""
 
     def __init__(self, uuid: str, locks: Sequence[_Lock], *, parent: str = "") -> None:
         self.uuid = uuid
         self.parent = parent
         self._locks = locks
-        """The device's own is the first."""
+        """The device's own lock comes first."""
 
     @property
     def milli(self) -> int:
@@ -171,23 +168,23 @@ class Hold:
 
     @property
     def ranges(self) -> tuple[Range, ...]:
-        """The milli-GPUs of the device that are held: (first, one after the last)."""
+        """The held milli-GPUs, as half-open ranges."""
         return self._locks[0].ranges
 
     @property
     def fds(self) -> dict[str, int]:
-        """The descriptors that hold it, by names that DeviceLocks.adopt() understands. They stay this object's."""
+        """The lock descriptors, named for `DeviceLocks.adopt`. The hold keeps ownership."""
         return {lock.name: lock.fd for lock in self._locks}
 
     def is_in_place(self) -> bool:
-        """False: a lock file was removed or replaced, so that others do not see this hold. Costs a stat() or two."""
+        """Return False if a lock file was removed or replaced, which hides this hold from other processes."""
         return all(lock.is_in_place() for lock in self._locks)
 
     def renew(self) -> Held | None:
-        """Locks anew what is not in place. None: others see the hold again; what was renewed has other descriptors in
-        `fds` and perhaps other `ranges`. Held: somebody else was faster and has it, too; to be tried again.
+        """Retake the locks that are not in place, which changes `fds` and possibly `ranges`.
 
-        StorageFailed: the files cannot be made or opened.
+        Returns None on success, or Held if another process got there first. Raises StorageFailed if a file cannot be
+        opened.
         """
         for lock in self._locks:
             if lock.is_in_place():
@@ -206,32 +203,31 @@ class Hold:
         return None
 
     def close(self) -> None:
-        """Gives it back, unless somebody shares the descriptors. May be called again."""
+        """Close the descriptors, which releases the hold unless it is shared. Idempotent."""
         for lock in self._locks:
             lock.close()
 
 
 class DeviceLocks:
-    """The lock files of one host. `place` is for devices that a driver reports (see shared_directory()); declared ones
-    exist only for their data directory, and have their locks there."""
+    """The lock files of one host: in `place` for detected devices, and in the data directory for declared ones."""
 
     def __init__(self, place: Path, data_dir: Path) -> None:
         self._place = place
         self._data_dir = data_dir
         self._probes: dict[Path, tuple[int, FileId]] = {}
-        """Descriptors without locks, to ask by."""
+        """Unlocked descriptors for querying locks."""
 
     def path(self, uuid: str, *, is_declared: bool = False) -> Path:
-        """The lock file of a device, whether there is one or not."""
+        """Return the path of a device's lock file, which need not exist."""
         name = _quoted(uuid)
         if len(name) > NAME_CHARACTERS_MAX:
             name = f"{name[:100]}+{sha256(name.encode()).hexdigest()}"
         return (self._data_dir / "devices" if is_declared else self._place) / f"gpulayer-{name}.lock"
 
     def acquire(self, uuid: str, milli: int, *, parent: str = "", is_declared: bool = False) -> Hold | Held:
-        """`milli` of a device, at once or not at all. `parent` is the GPU that a MIG instance is a part of.
+        """Lock `milli` of a device without waiting, all or nothing. `parent` is the GPU of a MIG instance.
 
-        StorageFailed: the lock files cannot be made or opened; says which, why, and what to do.
+        Raises StorageFailed if a lock file cannot be created or opened.
         """
         assert uuid
         assert 0 < milli <= MILLI
@@ -254,17 +250,17 @@ class DeviceLocks:
         return held
 
     def adopt(self, fds: Mapping[str, int]) -> list[Hold]:
-        """The holds that these descriptors are: what a daemon before us has shared, by the names of Hold.fds.
+        """Rebuild holds from descriptors that a previous daemon shared (see `Hold.fds`).
 
-        Takes all of them over. What is not such a hold is closed, and the log says why. One whose file was removed
-        meanwhile is adopted, and not in place.
+        Takes ownership of all descriptors; invalid ones are logged and closed. A hold whose file was removed is
+        adopted, but is not in place.
         """
         holds = []
         unused = dict(fds)
         for name in sorted(fds):
             own = name.partition("^")[0]
             if name != own and own in fds:
-                continue  # comes with its instance
+                continue  # adopted with its MIG instance
             try:
                 hold = self._adopted({each: fd for each, fd in sorted(fds.items()) if each.partition("^")[0] == own})
             except (OSError, ValueError) as error:
@@ -274,16 +270,15 @@ class DeviceLocks:
             for used in hold.fds:
                 del unused[used]
         for fd in unused.values():
-            with suppress(OSError):  # it may be none
+            with suppress(OSError):  # it may be invalid
                 os.close(fd)
         return holds
 
     def held_by_others(self, uuid: str, own: Iterable[Hold], *, parent: str = "", is_declared: bool = False) -> int:
-        """How many milli-GPUs of it are locked through other descriptions than those of `own`, which are the caller's
-        holds of whatever devices. All, where a MIG instance's GPU or a GPU's instance is.
+        """Return the milli-GPUs that are locked other than through the holds in `own`. Raises StorageFailed.
 
-        Made to be asked every second. Of instances in `own` and others' of the same GPU it cannot tell the latter: that
-        GPU is then nobody else's. StorageFailed: a file is there and cannot be read.
+        A lock on a MIG instance's parent, or on a GPU's instance, counts as the whole device. If `own` includes an
+        instance, other processes' instances of the same GPU are not seen. Cheap enough to call every second.
         """
         ours = [lock for hold in own for lock in hold._locks]
         milli = self._locked_by_others(self.path(uuid, is_declared=is_declared), fcntl.F_WRLCK, ours)
@@ -293,7 +288,7 @@ class DeviceLocks:
         return milli
 
     def close(self) -> None:
-        """What it asked by; the holds stay."""
+        """Close the query descriptors. Holds are unaffected."""
         while self._probes:
             os.close(self._probes.popitem()[1][0])
 
@@ -305,10 +300,10 @@ class DeviceLocks:
             raise _cannot_use(self._data_dir / "devices", error) from error
 
     def _adopted(self, fds: Mapping[str, int]) -> Hold:
-        """The hold of one device; its own descriptor is the first. ValueError or OSError says what is wrong with it."""
+        """Rebuild one device's hold; its own descriptor comes first. Raises ValueError or OSError."""
         own = next(iter(fds))
         if "^" in own:
-            raise ValueError("the lock of the device itself did not come along")
+            raise ValueError("the device's own lock is missing")
         is_declared = own.startswith(_DECLARED)
         uuid, parent = _unquoted(own.removeprefix(_DECLARED)), ""
         locks = []
@@ -318,9 +313,9 @@ class DeviceLocks:
             path = self.path(parent or uuid, is_declared=is_declared)
             ranges = tuple(where for found, where in _locks_of("self", fd) if found == kind)
             if not ranges or (parent and ranges != (_WHOLE,)):
-                raise ValueError(f"descriptor {fd} has not locked what it should have")
+                raise ValueError(f"descriptor {fd} does not hold the expected lock")
             if not _is_of(fd, path):
-                raise ValueError(f"descriptor {fd} is not one of {path}")
+                raise ValueError(f"descriptor {fd} does not refer to {path}")
             os.set_inheritable(fd, False)
             locks.append(_Lock(name, path, kind, _size(ranges)))
             locks[-1].set(fd, ranges)
@@ -338,7 +333,7 @@ class DeviceLocks:
             raise _cannot_use(path, error) from error
 
     def _probe(self, path: Path) -> tuple[int, FileId] | None:
-        """None: there is no file, so nobody holds anything."""
+        """Return a cached query descriptor and its file id, or None if the file does not exist."""
         file, known = _file_at(path), self._probes.get(path)
         if known is not None and known[1] == file:
             return known
@@ -359,20 +354,19 @@ class DeviceLocks:
 
 
 def _log_not_adopted(name: str, error: Exception) -> None:
-    # Costs more than the rest of this module together, and a local run or `resources detect` never comes here.
+    # Slow to import, and neither a local run nor `resources detect` needs it.
     import structlog
 
     structlog.get_logger().warning("device_lock.not_adopted", name=name, reason=str(error))
 
 
-# --- locks of a file ------------------------------------------------------------------------------------------------
+# --- byte-range locks ---
 
 
 def _locked(fd: int, kind: int, milli: int) -> tuple[Range, ...] | int:
-    """What it locked, of what was free; or how much is free, if that is too little.
+    """Lock `milli` free bytes and return their ranges, or return the free amount if it is too small.
 
-    Two who look at the same time want the same bytes, and each takes them in ascending order: whoever has the highest
-    of them gets on, so that one always does.
+    Competing processes choose the same bytes and lock them in ascending order, so one of them always succeeds.
     """
     free: list[Range] = []
     for _ in range(TRIES_MAX):
@@ -386,10 +380,9 @@ def _locked(fd: int, kind: int, milli: int) -> tuple[Range, ...] | int:
 
 
 def _free(fd: int, kind: int, within: Iterable[Range]) -> list[Range]:
-    """What of these bytes no other description has locked so that such a lock would be refused; ascending.
+    """Return the ranges in `within` on which a lock of this kind would succeed, in ascending order.
 
-    The kernel names one lock that is in the way, and not the lowest: what lies beside it is asked about again. Each
-    answer takes a byte off at least, so there are 2000 questions at most.
+    The kernel reports an arbitrary conflicting lock, so both sides of it are queried again: at most 2000 queries.
     """
     free, left = [], list(within)
     while left:
@@ -403,7 +396,7 @@ def _free(fd: int, kind: int, within: Iterable[Range]) -> list[Range]:
 
 
 def _chosen(free: Sequence[Range], milli: int) -> tuple[Range, ...]:
-    """In one piece where that fits, which is taken by one call; else the lowest bytes."""
+    """Choose one contiguous range if possible, which needs one system call, otherwise the lowest bytes."""
     for start, end in free:
         if end - start >= milli:
             return ((start, start + milli),)
@@ -417,12 +410,12 @@ def _chosen(free: Sequence[Range], milli: int) -> tuple[Range, ...]:
 
 
 def _lock_all(fd: int, kind: int, ranges: Iterable[Range]) -> bool:
-    """All or nothing; False: somebody else was faster."""
+    """Lock all ranges or none. Return False after losing a race."""
     for start, end in ranges:
         try:
             fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, end - start, 0))
         except BlockingIOError:
-            # Nobody shares this description yet, so nobody else's locks go.
+            # Unlocking is safe, because the description is not shared yet.
             fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, MILLI, 0))
             return False
     return True
@@ -433,7 +426,7 @@ def _in_the_way(fd: int, kind: int, start: int, end: int) -> Range | None:
     found, _, first, length, _ = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))
     if found == fcntl.F_UNLCK:
         return None
-    return first, first + length if length else MILLI  # no length: to the end, wherever that is
+    return first, first + length if length else MILLI  # length 0 means up to the end
 
 
 def _size(ranges: Iterable[Range]) -> int:
@@ -441,7 +434,7 @@ def _size(ranges: Iterable[Range]) -> int:
 
 
 def _gaps(ranges: Iterable[Range]) -> list[Range]:
-    """What of the whole is in none of them."""
+    """Return the complement of `ranges` within the whole device."""
     gaps, reached = [], 0
     for start, end in sorted(ranges):
         if reached < start:
@@ -452,7 +445,7 @@ def _gaps(ranges: Iterable[Range]) -> list[Range]:
     return gaps
 
 
-# --- files ----------------------------------------------------------------------------------------------------------
+# --- lock files ---
 
 
 def _quoted(uuid: str) -> str:
@@ -475,11 +468,10 @@ def _file_at(path: Path) -> FileId | None:
 
 
 def _opened(path: Path) -> int:
-    """The file, to lock it; made if there is none. OSError."""
+    """Open the lock file, creating it if needed. Raises OSError."""
     for _ in range(TRIES_MAX):
         try:
-            # Without O_CREAT: in a sticky directory that is refused for a file of somebody else's, even to root
-            # (fs.protected_regular).
+            # With O_CREAT, fs.protected_regular denies even root another user's file in a sticky directory.
             fd = os.open(path, os.O_RDWR | _OPEN_FLAGS)
         except FileNotFoundError:
             _make(path)
@@ -488,17 +480,16 @@ def _opened(path: Path) -> int:
             os.close(fd)
             raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
         return fd
-    raise OSError(errno.EBUSY, "it is removed as often as it is made")
+    raise OSError(errno.EBUSY, "the file keeps being removed")
 
 
 def _make(path: Path) -> None:
-    """An empty file that every user may lock; at once, so that nobody finds it while its mode is still that which our
-    umask gave it, and nobody for good if we die just then."""
+    """Create an empty world-writable file atomically, so that it never appears with the mode from the umask."""
     made = f"{path}.{os.urandom(8).hex()}"
     fd = os.open(made, os.O_RDWR | os.O_CREAT | os.O_EXCL | _OPEN_FLAGS, 0o666)
     try:
         os.fchmod(fd, 0o666)
-        with suppress(FileExistsError, FileNotFoundError):  # somebody else was faster, or is tidying
+        with suppress(FileExistsError, FileNotFoundError):  # created or cleaned up concurrently
             os.link(made, path)
     finally:
         os.close(fd)
@@ -507,48 +498,45 @@ def _make(path: Path) -> None:
 
 
 def _is_of(fd: int, path: Path) -> bool:
-    """Whether it is the file there, or was until that was removed."""
+    """Return whether `fd` is the file at `path`, or was until that was removed."""
     if _file_id(os.fstat(fd)) == _file_at(path):
         return True
     return os.path.basename(os.readlink(f"/proc/self/fd/{fd}")) == f"{path.name} (deleted)"
 
 
 _HINTS = {
-    errno.ENOSPC: "free some space or, on a tmpfs, some files",
-    errno.EDQUOT: "free some space",
-    errno.EMFILE: "allow more open files: ulimit -n, or LimitNOFILE= of the unit",
-    errno.ENFILE: "the host has no more open files: raise fs.file-max",
-    errno.ENOLCK: "the kernel has no memory for locks: free some",
-    errno.EROFS: "make it writable for gpulayer: ReadWritePaths= of the unit, or a bind mount",
-    errno.EAGAIN: "its owner keeps others from opening it (a lease): end that, or remove the file",
-    errno.EINVAL: "locks of open file descriptions are needed: Linux 3.15 or later",
+    errno.ENOSPC: "free up disk space or, on a tmpfs, inodes",
+    errno.EDQUOT: "free up disk space",
+    errno.EMFILE: "raise the open-file limit: ulimit -n, or LimitNOFILE= in the systemd unit",
+    errno.ENFILE: "raise the host's open-file limit, fs.file-max",
+    errno.ENOLCK: "free up memory so that the kernel can allocate locks",
+    errno.EROFS: "make the directory writable: ReadWritePaths= in the systemd unit, or a bind mount",
+    errno.EAGAIN: "release the lease that the file's owner holds on it, or remove the file",
+    errno.EINVAL: "use Linux 3.15 or later, which has open file description locks",
 }
-# What os.open() says of a symbolic link, a directory, a socket.
+# The errors of os.open() for a symlink, a directory and a socket.
 _NOT_PLAIN = (errno.ELOOP, errno.EISDIR, errno.ENXIO)
 
 
 def _cannot_use(path: Path, error: OSError) -> StorageFailed:
     what = error.strerror or str(error)
-    hint = _HINTS.get(error.errno or 0, f"check that everyone may write in {path.parent}")
+    hint = _HINTS.get(error.errno or 0, f"check that {path.parent} is writable by all users")
     if error.errno in _NOT_PLAIN:
-        what, hint = "it is not a plain file", "somebody has put it there: remove it"
+        what, hint = "not a regular file", "remove it"
     elif error.errno == errno.EACCES:
         with suppress(OSError):
             found = os.stat(path, follow_symlinks=False)
-            what += f": it is user {_user(found.st_uid)}'s, with mode {stat.S_IMODE(found.st_mode):04o}"
-            hint = "every user must be able to lock it: chmod 0666, or remove it"
+            what += f" (owner {_user(found.st_uid)}, mode {stat.S_IMODE(found.st_mode):04o})"
+            hint = "run chmod 0666 on the file, or remove it; every user must be able to lock it"
     code = "disk_full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else None
     return StorageFailed(f"cannot use device lock {path}: {what}", hint=hint, code=code)
 
 
-# --- who ------------------------------------------------------------------------------------------------------------
+# --- lock holders ---
 
 
 def who_holds(path: Path) -> tuple[Holder, ...]:
-    """The processes that have this lock file locked, as far as /proc shows them to this user; shims last.
-
-    Walks through all of /proc: for when something is refused, not for every second.
-    """
+    """Return the visible processes that hold a lock on this file, shims last. Scans /proc, so do not poll it."""
     try:
         file = _file_at(path)
         pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
@@ -559,10 +547,14 @@ def who_holds(path: Path) -> tuple[Holder, ...]:
 
 
 def _listed(holders: Sequence[Holder]) -> str:
-    # A shim holds what its daemon does; it is worth a word where the daemon is gone.
+    # A shim shares its daemon's locks, so name it only if the daemon is gone.
     named = [holder for holder in holders if holder.command != _SHIM] or list(holders)
     if not named:
-        return "another user's gpulayer" if os.geteuid() else "a process that is not seen from here, as in a container"
+        return (
+            "another user's gpulayer"
+            if os.geteuid()
+            else "a process that is not visible here, such as one in a container"
+        )
     more = f" and {len(named) - HOLDERS_NAMED_MAX} more" if len(named) > HOLDERS_NAMED_MAX else ""
     return ", ".join(str(holder) for holder in named[:HOLDERS_NAMED_MAX]) + more
 
@@ -571,23 +563,23 @@ def _has_locked(pid: int, path: Path, file: FileId) -> bool:
     try:
         return any(_is_lock(pid, int(fd), path, file) for fd in os.listdir(f"/proc/{pid}/fd"))
     except OSError:
-        return False  # it has ended, or is another user's
+        return False  # exited, or owned by another user
 
 
 def _is_lock(pid: int, fd: int, path: Path, file: FileId) -> bool:
     link = f"/proc/{pid}/fd/{fd}"
     try:
-        # The name first: to look at any file itself might wait for a file server that is gone.
+        # Compare names first: stat() on an arbitrary file could hang on a dead file server.
         if os.path.basename(os.readlink(link)) != path.name:
             return False
-        # Who only asks has it open, too.
+        # A process that only queries locks also has the file open.
         return _file_id(os.stat(link)) == file and bool(_locks_of(pid, fd))
     except OSError:
         return False
 
 
 def _locks_of(pid: int | str, fd: int) -> list[tuple[int, Range]]:
-    """What is locked through a descriptor's description: (F_WRLCK or F_RDLCK, where). OSError."""
+    """Return the type and range of each lock held through a descriptor. Raises OSError."""
     found = []
     with open(f"/proc/{pid}/fdinfo/{fd}") as file:
         for line in file:
@@ -603,7 +595,7 @@ def _holder(pid: int) -> Holder:
     try:
         uid = os.stat(f"/proc/{pid}").st_uid
     except OSError:
-        return Holder(pid=pid, user="unknown", command="it has just ended")
+        return Holder(pid=pid, user="unknown", command="exited process")
     arguments = [printable(os.fsdecode(each)) for each in _read(pid, "cmdline").split(b"\0")]
     command = _command(pid, arguments)[:COMMAND_CHARACTERS_MAX]
     data_dir = _data_dir(pid, uid, arguments) if command == "gpulayer up" else ""
@@ -619,11 +611,11 @@ def _command(pid: int, arguments: Sequence[str]) -> str:
     for place, name in enumerate(names[:-1]):
         if name == "gpulayer" or arguments[place].endswith("gpulayer/__main__.py"):
             return f"gpulayer {names[place + 1]}".strip()
-    return names[0] or "no name"
+    return names[0] or "unnamed process"
 
 
 def _data_dir(pid: int, uid: int, arguments: Sequence[str]) -> str:
-    """As the daemon was told, else what it takes by itself; empty if that cannot be seen."""
+    """Return the daemon's --data-dir or its default, or "" if neither is visible."""
     for place, argument in enumerate(arguments[:-1]):
         if argument == "--data-dir":
             return arguments[place + 1]

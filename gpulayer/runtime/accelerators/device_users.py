@@ -1,4 +1,4 @@
-"""Whose the processes are that a driver lists on a device: by their place below a shim, never by their own name."""
+"""Classify the processes on a GPU as managed or foreign, by whether they descend from a shim."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from gpulayer.core.agent.gpu_health import SeenProcess
 from gpulayer.model.inventory import Reading
 from gpulayer.shim import tree
 
-# /proc/self/ns/pid of the host's first namespace has this inode (PROC_PID_INIT_INO, include/linux/proc_ns.h).
+# The inode of the host's initial pid namespace (PROC_PID_INIT_INO in include/linux/proc_ns.h).
 _FIRST_PID_NAMESPACE = "pid:[4026531836]"
 _BLIND = (
-    "processes on the GPUs: the driver tells pids of the host, which mean nothing in a pid namespace of our own, as in "
-    "a container: foreign processes are not seen"
+    "processes on the GPUs: foreign processes cannot be detected, because the driver reports host pids and "
+    "gpulayer runs in its own pid namespace (a container)"
 )
 ANCESTORS_MAX = 64
 COMMAND_CHARACTERS_MAX = 40
 
 
 def sees_host_pids() -> bool:
-    """False in a container: the driver lists the host's pids, which mean nothing in a namespace of our own."""
+    """Return whether this process is in the host's pid namespace, whose pids the driver reports."""
     try:
         return os.readlink("/proc/self/ns/pid") == _FIRST_PID_NAMESPACE
     except OSError:
         return False
 
 
-def without_strange_pids(reading: Reading) -> Reading:
-    """The reading, without its lists of processes where those say nothing here."""
+def without_unusable_pids(reading: Reading) -> Reading:
+    """Return the reading, without its process lists if their pids belong to another namespace."""
     if sees_host_pids():
         return reading
     blind = tuple(replace(device, processes=None, process_count=0) for device in reading.devices)
@@ -49,18 +49,18 @@ class _Known(Struct, frozen=True):
 
 
 class DeviceUsers:
-    """Asked every second about mostly the same processes: what was found out is kept as long as the process lives."""
+    """Classifies processes, and caches each result while the process lives."""
 
     def __init__(self) -> None:
         self._known: dict[int, _Known] = {}
         self._users: dict[int, str] = {}
 
     def knows(self, pids: Iterable[int]) -> bool:
-        """Whether `look` finds all of them known: else it asks for the names of users, which may take long (LDAP)."""
+        """Return whether all pids are cached. Otherwise `look` resolves user names, which can be slow (LDAP)."""
         return all(pid in self._known for pid in pids)
 
     def look(self, pids: Iterable[int]) -> dict[int, SeenProcess]:
-        """May be called in a thread, one call at a time."""
+        """Classify the pids. May run in a thread, one call at a time."""
         known, now = self._known, {}
         found = {}
         for pid in pids:
@@ -72,7 +72,7 @@ class DeviceUsers:
                 continue
             if before is None or before.start_time != stat.start_time:
                 before = _Known(stat.start_time, SeenProcess(kind="managed", name=self._described(stat)))
-            # What was managed may have lost its shim since; what was foreign never gets one.
+            # A managed process can lose its shim, but a foreign process never gains one.
             if before.seen.kind == "managed":
                 shim_pid = _shim_above(stat)
                 seen = replace(before.seen, kind="foreign" if shim_pid is None else "managed", shim_pid=shim_pid)
@@ -82,12 +82,12 @@ class DeviceUsers:
         return found
 
     def was_foreign(self, pid: int) -> bool:
-        """Whether a process that is gone was somebody else's when it was last looked at."""
+        """Return whether an exited process was foreign when last seen."""
         known = self._known.get(pid)
         return known is not None and known.seen.kind == "foreign"
 
     def _described(self, stat: tree.ProcessStat) -> str:
-        """`python of user anna`."""
+        """Return a description such as `python of user anna`."""
         command = stat.comm[:COMMAND_CHARACTERS_MAX]
         try:
             uid = os.stat(f"/proc/{stat.pid}").st_uid
@@ -102,7 +102,7 @@ class DeviceUsers:
 
 
 def _without_stat(pid: int) -> SeenProcess:
-    """No entry in /proc: gone, or hidden from us (hidepid)."""
+    """Classify a process with no /proc entry, which has exited or is hidden by hidepid."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

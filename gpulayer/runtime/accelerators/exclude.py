@@ -1,11 +1,10 @@
-"""`[devices] exclude` in the configuration: devices that a driver reports and that gpulayer leaves alone. Pure.
+"""Parse and match `[devices] exclude` in the configuration, which lists detected devices to leave unused. Pure.
 
     [devices]
     exclude = ["GPU-8f2a6c1e-…", "3b:00.0", "*RTX A2000*"]
 
-Each entry is a UUID, a PCI bus id or a model, and may be a pattern (`*`, `?`, `[ab]`); upper and lower case are the
-same. A GPU that is excluded takes its MIG instances with it. An index is refused: it may be another device's after a
-reboot.
+Each entry is a case-insensitive UUID, PCI bus id or model, and may be a glob (`*`, `?`, `[ab]`). Excluding a GPU
+excludes its MIG instances. Indices are rejected, because they can change at a reboot.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ from typing import Protocol
 
 from gpulayer.model.errors import InvalidRequest
 
-# One entry for each device of the largest host, and no more text than a model's name has.
+# Enough for one entry per device on the largest host, and for any model name.
 ENTRIES_MAX = 1024
 CHARACTERS_MAX = 128
 
-_HINT = 'name devices by UUID, PCI bus id or model, like exclude = ["GPU-8f2a6c1e-…", "3b:00.0", "*A2000*"]'
-# `0000:3b:00.0` as the kernel writes it, `3b:00.0` as lspci does, `00000000:3B:00.0` as nvidia-smi does.
+_HINT = 'list devices by UUID, PCI bus id or model, such as exclude = ["GPU-8f2a6c1e-…", "3b:00.0", "*A2000*"]'
+# Matches `0000:3b:00.0` (kernel), `3b:00.0` (lspci) and `00000000:3B:00.0` (nvidia-smi).
 _PCI_BUS_ID = re.compile(r"(?:([0-9a-f]{4,8}):)?([0-9a-f]{2}:[0-9a-f]{2}\.[0-7])")
 
 
 class Named(Protocol):
-    """What an exclusion is held against: an Accelerator, or the DeviceReading it is made from."""
+    """The fields that exclusions match, of an Accelerator or a DeviceReading."""
 
     @property
     def uuid(self) -> str: ...
@@ -40,11 +39,13 @@ class Named(Protocol):
 
 
 def checked_exclusions(value: object) -> tuple[str, ...]:
-    """The value of `devices.exclude`, each entry once and in its order. InvalidRequest names the entry and says why."""
+    """Validate `devices.exclude` and return its entries without duplicates. Raises InvalidRequest."""
     if not isinstance(value, list):
         raise InvalidRequest(f"devices.exclude: {value!r:.80} is not a list", hint=_HINT)
     if len(value) > ENTRIES_MAX:
-        raise InvalidRequest(f"devices.exclude: {len(value)} entries, {ENTRIES_MAX} at most", hint="use patterns")
+        raise InvalidRequest(
+            f"devices.exclude has {len(value)} entries; the limit is {ENTRIES_MAX}", hint="use patterns"
+        )
     return tuple(dict.fromkeys(_checked(entry) for entry in value))
 
 
@@ -52,27 +53,27 @@ def _checked(entry: object) -> str:
     is_number = isinstance(entry, int) and not isinstance(entry, bool)
     if is_number or (isinstance(entry, str) and entry.strip().isdecimal()):
         raise InvalidRequest(
-            f"devices.exclude: {entry!r:.80} is an index, which may be another device's after a reboot",
-            hint="name its UUID or its PCI bus id; `gpulayer resources detect` shows both",
+            f"devices.exclude: {entry!r:.80} is an index, which can change at a reboot",
+            hint="use the UUID or the PCI bus id; `gpulayer resources detect` shows both",
         )
     if not isinstance(entry, str) or not entry.strip() or not entry.isprintable() or len(entry) > CHARACTERS_MAX:
-        raise InvalidRequest(f"devices.exclude: {entry!r:.80} names no device", hint=_HINT)
+        raise InvalidRequest(f"devices.exclude: {entry!r:.80} is not a device name", hint=_HINT)
     return entry.strip()
 
 
 def is_excluded(device: Named, patterns: Iterable[str]) -> bool:
-    """Whether one of the patterns, as `checked_exclusions` gave them, is about this device."""
+    """Return whether any validated pattern matches the device."""
     return bool(exclusion_of(device, patterns))
 
 
 def exclusion_of(device: Named, patterns: Iterable[str]) -> str:
-    """The first pattern that is about this device, as it was written; empty if none is."""
+    """Return the first pattern that matches the device, or ""."""
     names = [device.uuid.casefold(), device.parent.casefold(), device.model.casefold(), pci_bus_id(device.pci_bus_id)]
     return next((pattern for pattern in patterns if any(_fits(pattern, name) for name in names if name)), "")
 
 
 def unmatched_exclusions(devices: Sequence[Named], patterns: Iterable[str]) -> tuple[str, ...]:
-    """The patterns that are about none of these devices: typing errors, or devices that were taken out."""
+    """Return the patterns that match no device, because of a typo or a removed device."""
     return tuple(pattern for pattern in patterns if not any(is_excluded(device, (pattern,)) for device in devices))
 
 
@@ -81,6 +82,6 @@ def _fits(pattern: str, name: str) -> bool:
 
 
 def pci_bus_id(text: str) -> str:
-    """One spelling of a PCI bus id, `0000:3b:00.0`; what is none stays as it is."""
+    """Normalize a PCI bus id to the form `0000:3b:00.0`. Other text is only case-folded."""
     match = _PCI_BUS_ID.fullmatch(text.casefold())
     return f"{int(match[1] or '0', 16):04x}:{match[2]}" if match else text.casefold()

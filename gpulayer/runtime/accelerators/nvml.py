@@ -1,9 +1,8 @@
-"""NVIDIA's devices, read in a child process: a driver may hang, crash or write nonsense, and only the child suffers.
+"""Read NVIDIA devices through a child process (nvml_child.py), which isolates driver hangs, crashes and corruption.
 
-Two ways to ask the same child (nvml_child.py): `read_once` blocks and needs no event loop, for the command line;
-`NvmlChild` keeps the child between readings, for the daemon. Both give a Reading or a ReadingFailed that says what
-happened; what that means for a device is judged elsewhere (core/agent/gpu_health.py). No timer runs here: who asks,
-decides when. `driver_is_likely` and `pci_gpus` look at files only, so that a host without a driver pays for no child.
+`read_once` blocks and serves the CLI; `NvmlChild` keeps the child between the daemon's readings. Both return a Reading
+or a ReadingFailed, which core/agent/gpu_health.py interprets. `driver_is_likely` and `pci_gpus` only inspect files, so
+a host without a driver starts no child.
 """
 
 from __future__ import annotations
@@ -27,20 +26,20 @@ Json: TypeAlias = dict[str, Any]
 
 LIBRARY = "libnvidia-ml.so.1"
 CHILD = Path(__file__).with_name("nvml_child.py")
-NO_DRIVER = ReadingFailed(code="no_driver", text=f"{LIBRARY} was not found", hint="install NVIDIA's driver")
-# A healthy driver answers for eight GPUs within milliseconds.
+NO_DRIVER = ReadingFailed(code="no_driver", text=f"{LIBRARY} was not found", hint="install the NVIDIA driver")
+# A healthy driver responds within milliseconds for eight GPUs.
 READ_SECONDS_MAX = 3.0
-# The first answer of a child: where no persistence daemon keeps the GPUs awake the driver starts them one by one, a
-# second or two each. A child that has given no reading by then is given up, and a new one loads the library anew.
+# Without the persistence daemon, the driver initializes each GPU for a second or two. A child with no reading after
+# this long is replaced, which reloads the library.
 FIRST_READING_SECONDS_MAX = 30.0
-# A process that SIGKILL has not ended by then is held by the kernel (state D).
+# A process that survives SIGKILL for this long is in uninterruptible sleep (state D).
 KILL_SECONDS_MAX = 0.25
-WAITS_FOR_END = 50  # looks within that time: it takes a few milliseconds
-# Each holds 12 MiB, and perhaps a lock in the kernel, until the host is restarted.
+EXIT_POLLS = 50  # polls within that time; an exit takes a few milliseconds
+# Each unkillable child holds 12 MiB, and possibly a kernel lock, until a reboot.
 UNKILLABLE_MAX = 3
-# To start a child takes 60 ms of CPU: two thousandths of a core at this pace.
+# Starting a child costs 60 ms of CPU, which is 0.2% of a core at this interval.
 RESTART_SECONDS_MAX = 30.0
-# The child's own bound (nvml_child.py); a peer that sends more is not it.
+# The same limit as in nvml_child.py.
 ANSWER_BYTES_MAX = 4 * 1024 * 1024
 _READ_BYTES = 64 * 1024
 _TEXT_CHARACTERS_MAX = 500
@@ -48,11 +47,11 @@ _QUOTED_CHARACTERS_MAX = 200
 _NUMBER_MAX = 2**48
 UUID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/-]{0,127}")
 
-# Not for a child: whose words the daemon takes, and what systemd wants to hear from it alone.
+# The child must not inherit the daemon's settings or its systemd notification channel.
 _NOT_INHERITED = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES")
 _NOT_INHERITED_PREFIX = "GPULAYER_"
 
-# Where distributions, WSL, NixOS and NVIDIA's containers put the library; LD_LIBRARY_PATH comes before.
+# Library locations of distributions, WSL, NixOS and NVIDIA containers; searched after LD_LIBRARY_PATH.
 LIBRARY_DIRECTORIES = (
     "usr/lib/x86_64-linux-gnu",
     "usr/lib/aarch64-linux-gnu",
@@ -65,24 +64,23 @@ LIBRARY_DIRECTORIES = (
 DRIVER_SIGNS = ("proc/driver/nvidia", "dev/nvidiactl")
 
 PCI_VENDORS: dict[str, Literal["nvidia", "amd", "intel"]] = {"0x10de": "nvidia", "0x1002": "amd", "0x8086": "intel"}
-# Display controllers and processing accelerators (what AMD's MI300 are to PCI).
+# Display controllers and processing accelerators (such as the AMD MI300).
 PCI_CLASSES = ("0x03", "0x12")
 
 
 class PciGpu(NamedTuple):
-    """A card on the bus, whether or not a driver knows it."""
+    """A GPU on the PCI bus, with or without a driver."""
 
     vendor: Literal["nvidia", "amd", "intel"]
     bus_id: str
-    """As the kernel writes it: `0000:3b:00.0`."""
+    """In the kernel's format: `0000:3b:00.0`."""
 
 
-# --- without a child ----------------------------------------------------------------------------------------------
+# --- detection without a child ---
 
 
 def driver_is_likely(*, environment: Mapping[str, str] | None = None, root: str = "/") -> bool:
-    """Whether anything here looks like an NVIDIA driver: its library or its kernel module. A dozen looks at the file
-    system, no process; False spares the child, True promises nothing. `environment`: the process's own if None."""
+    """Return whether the NVIDIA library or kernel module appears to be present. True is no guarantee."""
     path = (os.environ if environment is None else environment).get("LD_LIBRARY_PATH", "")
     given = [directory for directory in re.split("[:;]", path) if directory]
     usual = [os.path.join(root, directory) for directory in LIBRARY_DIRECTORIES]
@@ -92,8 +90,7 @@ def driver_is_likely(*, environment: Mapping[str, str] | None = None, root: str 
 
 
 def pci_gpus(*, root: str = "/") -> list[PciGpu]:
-    """The GPUs that the kernel sees on the PCI bus, sorted: evidence of hardware, also where no driver is. Empty where
-    /sys cannot be read."""
+    """Return the GPUs on the PCI bus in sorted order, or [] if /sys is unreadable."""
     devices = Path(root, "sys/bus/pci/devices")
     try:
         names = sorted(os.listdir(devices))
@@ -114,14 +111,16 @@ def _first_line(path: Path) -> str:
         return ""
 
 
-# --- the two ways to ask ------------------------------------------------------------------------------------------
+# --- readers ---
 
 
 def read_once(
     timeout_seconds: float = READ_SECONDS_MAX, *, environment: Mapping[str, str] | None = None, root: str = "/"
 ) -> Reading | ReadingFailed:
-    """Starts a child, asks it once and ends it. Blocks for `timeout_seconds` at most, and KILL_SECONDS_MAX more where
-    the child does not end. `environment`: the child's, this process's own if None; `root`: where /sys and /proc are."""
+    """Start a child, take one reading and kill the child. Blocks for up to `timeout_seconds` + KILL_SECONDS_MAX.
+
+    `environment` defaults to this process's, and `root` is the directory that contains /sys and /proc.
+    """
     deadline = time.monotonic() + timeout_seconds
     try:
         child = _Child(environment, root)
@@ -153,11 +152,10 @@ def _wait_for_answer(child: _Child, deadline: float) -> Reading | ReadingFailed 
 
 
 class NvmlChild:
-    """The child that a daemon keeps. One reader at a time, in trio.
+    """The daemon's long-lived child. Supports one trio reader at a time.
 
-    A child that hangs, crashes or answers nonsense is killed, and a later read starts another: after 1 s, 2 s, … 30 s
-    as long as that does not help, and until then the failure is repeated. One that cannot be killed is left to the
-    kernel, and after three of these none is started any more until one is gone.
+    A child that hangs, crashes or sends invalid data is killed. A later read starts another, with a backoff of 1 to 30
+    s during which the failure is repeated. No child is started while three unkillable ones remain.
     """
 
     def __init__(self, *, environment: Mapping[str, str] | None = None, root: str = "/") -> None:
@@ -166,19 +164,18 @@ class NvmlChild:
         self._child: _Child | None = None
         self._unkillable: list[_Child] = []
         self._failure: ReadingFailed | None = None
-        """The newest, since the last reading; it stands until `_not_before`."""
+        """The latest failure since the last reading; repeated until `_not_before`."""
         self._failures = 0
         self._not_before = 0.0
         self._is_reading = False
 
     @property
     def pid(self) -> int | None:
-        """Of the child, while there is one."""
+        """The child's pid, if there is one."""
         return self._child.pid if self._child is not None else None
 
     async def read(self) -> Reading | ReadingFailed:
-        """What the driver says now, after READ_SECONDS_MAX at the latest, and KILL_SECONDS_MAX more where the child
-        does not end. May be cancelled: the next read gets an answer of its own."""
+        """Return a new reading, within READ_SECONDS_MAX + KILL_SECONDS_MAX. Safe to cancel."""
         assert not self._is_reading, "one reader at a time"
         self._is_reading = True
         try:
@@ -187,8 +184,8 @@ class NvmlChild:
             self._is_reading = False
 
     async def aclose(self) -> None:
-        """Ends the child; not while somebody reads. A read after it starts a new one."""
-        assert not self._is_reading, "it is being read"
+        """Kill the child; the next read starts a new one. Must not be called during a read."""
+        assert not self._is_reading, "a read is in progress"
         await self._end()
 
     async def _read(self) -> Reading | ReadingFailed:
@@ -207,9 +204,9 @@ class NvmlChild:
                 self._failure, self._failures = None, 0
                 return result
             case ReadingFailed(code="failed"):
-                # The driver may come up yet, and asking costs nothing. But what a process has loaded it keeps, so a
-                # new one has to look from time to time.
-                if child.fruitless_seconds() > FIRST_READING_SECONDS_MAX:
+                # The driver may still come up, and retrying is cheap. A process never reloads the library, though, so
+                # replace the child periodically.
+                if child.seconds_without_reading() > FIRST_READING_SECONDS_MAX:
                     await self._end()
                 return result
             case ReadingFailed():
@@ -219,7 +216,7 @@ class NvmlChild:
                 failure = child.why_it_ended()
             case None:
                 failure = child.silence(READ_SECONDS_MAX)
-                if child.is_waking_the_driver():
+                if child.is_initializing_driver():
                     return failure
             case _:
                 assert_never(result)
@@ -253,11 +250,11 @@ class NvmlChild:
             self._unkillable.append(child)
 
 
-# trio is imported where it is used: the command line imports this module, and the import takes 90 ms.
+# trio is imported lazily, because the CLI imports this module and trio takes 90 ms to load.
 
 
 async def _answer(child: _Child) -> Reading | ReadingFailed | _Ended | None:
-    """None: none in READ_SECONDS_MAX."""
+    """Return the child's response, or None after READ_SECONDS_MAX."""
     import trio
 
     result = None
@@ -269,32 +266,31 @@ async def _answer(child: _Child) -> Reading | ReadingFailed | _Ended | None:
 
 
 async def _wait_for_end(child: _Child) -> None:
-    """Or for KILL_SECONDS_MAX."""
+    """Wait up to KILL_SECONDS_MAX for the child to exit."""
     import trio
 
     with trio.CancelScope(shield=True):
-        for _ in range(WAITS_FOR_END):
+        for _ in range(EXIT_POLLS):
             if child.has_ended():
                 break
-            await trio.sleep(KILL_SECONDS_MAX / WAITS_FOR_END)
+            await trio.sleep(KILL_SECONDS_MAX / EXIT_POLLS)
 
 
-# --- the child ----------------------------------------------------------------------------------------------------
+# --- the child process ---
 
 
 class _Ended:
-    """The child has closed its answers."""
+    """The child has closed its stdout."""
 
 
 class _Child:
-    """The process, and the pipes to it. Never waits, but in `wait`; OSError if it cannot be started.
+    """The child process and its pipes. Only `wait` blocks. Raises OSError if the process cannot start.
 
-    The kernel kills it when the thread that started it ends: a daemon's main thread.
+    The kernel kills the child when the thread that started it exits.
     """
 
     def __init__(self, environment: Mapping[str, str] | None, root: str) -> None:
-        # What it has to say of its end is read when it has ended; until then it can neither fill a disk nor be stopped
-        # by a full pipe, because its end of this one does not block either.
+        # stderr is read only after the child exits. A non-blocking pipe can neither fill a disk nor stall the child.
         self._errors, errors_in = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self._process = subprocess.Popen(
@@ -304,7 +300,7 @@ class _Child:
                 stderr=errors_in,
                 bufsize=0,
                 env=_environment(os.environ if environment is None else environment),
-                # A Ctrl-C in the terminal is for who started it.
+                # Keeps the terminal's Ctrl-C away from the child.
                 start_new_session=True,
             )
         except BaseException:
@@ -314,25 +310,25 @@ class _Child:
             os.close(errors_in)
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._questions = self._process.stdin.fileno()
+        self._requests = self._process.stdin.fileno()
         self.answers = self._process.stdout.fileno()
-        os.set_blocking(self._questions, False)
+        os.set_blocking(self._requests, False)
         os.set_blocking(self.answers, False)
         self.pid = self._process.pid
         self._received = bytearray()
         self._number = 0
         self._has_read = False
-        self._fruitless_since = time.monotonic()
+        self._last_reading_at = time.monotonic()
 
     def ask(self) -> None:
         try:
-            os.write(self._questions, b"%d\n" % (self._number + 1))
+            os.write(self._requests, b"%d\n" % (self._number + 1))
         except (BrokenPipeError, BlockingIOError):
-            return  # it has ended, and that is found out; or it has not read the last one yet, whose answer will do
+            return  # it has exited, which `take` detects, or its pending response will do
         self._number += 1
 
     def take(self) -> Reading | ReadingFailed | _Ended | None:
-        """What it has answered to the newest question; None: nothing yet."""
+        """Return the response to the latest request, or None if it has not arrived."""
         try:
             part = os.read(self.answers, _READ_BYTES)
         except BlockingIOError:
@@ -341,57 +337,59 @@ class _Child:
             return _Ended()
         self._received += part
         if len(self._received) > ANSWER_BYTES_MAX:
-            return _garbage(self._received, f"it is longer than {ANSWER_BYTES_MAX} bytes")
+            return _garbage(self._received, f"longer than {ANSWER_BYTES_MAX} bytes")
         if b"\n" not in part:
             return None
         *lines, self._received = self._received.split(b"\n")
-        heard = [result for line in lines if (result := self._heard(bytes(line))) is not None]
-        # Whoever says one true thing and one nonsense is not believed.
-        return next((result for result in heard if isinstance(result, ReadingFailed)), heard[0] if heard else None)
+        results = [result for line in lines if (result := self._parse_line(bytes(line))) is not None]
+        # One invalid line discredits the valid ones.
+        return next(
+            (result for result in results if isinstance(result, ReadingFailed)), results[0] if results else None
+        )
 
-    def _heard(self, line: bytes) -> Reading | ReadingFailed | None:
+    def _parse_line(self, line: bytes) -> Reading | ReadingFailed | None:
         number, _, answer = line.partition(b" ")
         if not number.isdigit() or len(number) > 18 or int(number) > self._number:
-            return _garbage(line, "it has no number")
+            return _garbage(line, "no request number")
         if int(number) < self._number:
-            return None  # to a question whose asker has gone
+            return None  # the response to a cancelled request
         result = parse_answer(answer)
         if isinstance(result, Reading):
-            self._has_read, self._fruitless_since = True, time.monotonic()
+            self._has_read, self._last_reading_at = True, time.monotonic()
         return result
 
-    def fruitless_seconds(self) -> float:
-        """Since its last reading, or since its start."""
-        return time.monotonic() - self._fruitless_since
+    def seconds_without_reading(self) -> float:
+        """Return the time since the last reading, or since the start."""
+        return time.monotonic() - self._last_reading_at
 
-    def is_waking_the_driver(self) -> bool:
-        return not self._has_read and self.fruitless_seconds() < FIRST_READING_SECONDS_MAX
+    def is_initializing_driver(self) -> bool:
+        return not self._has_read and self.seconds_without_reading() < FIRST_READING_SECONDS_MAX
 
     def silence(self, seconds: float) -> ReadingFailed:
-        hang = "what dmesg says of NVRM and Xid tells why; it may take a reboot"
-        slow = "the first answer takes a second or two per GPU where nvidia-persistenced does not run; if it hangs, "
+        hang = "check dmesg for NVRM and Xid errors; the host may need a reboot"
+        slow = "without nvidia-persistenced, the first response takes a second or two per GPU; if the driver hangs, "
         return ReadingFailed(
             code="hangs",
-            text=f"NVIDIA's driver has not answered for {seconds:g} s",
+            text=f"the NVIDIA driver has not responded for {seconds:g} s",
             hint=hang if self._has_read else slow + hang,
         )
 
     def why_it_ended(self) -> ReadingFailed:
         status = self._process.poll()
         if status is None:
-            how = "closed its output and did not end"
+            how = "closed its output but did not exit"
         elif status < 0:
-            how = f"was ended by {_signal_name(-status)}"
+            how = f"was killed by {_signal_name(-status)}"
         else:
-            how = f"ended with status {status}"
-        words = self._last_words()
+            how = f"exited with status {status}"
+        detail = self._last_error_line()
         return ReadingFailed(
             code="crashed",
-            text=f"the process that asks NVIDIA's driver {how}" + (f": {words}" if words else ""),
-            hint="see whether nvidia-smi works and what dmesg says; if the library crashes, install the driver again",
+            text=f"the NVML helper process {how}" + (f": {detail}" if detail else ""),
+            hint="check nvidia-smi and dmesg; if the library crashes, reinstall the driver",
         )
 
-    def _last_words(self) -> str:
+    def _last_error_line(self) -> str:
         try:
             lines = os.read(self._errors, _READ_BYTES).splitlines()
         except BlockingIOError:
@@ -408,7 +406,7 @@ class _Child:
         try:
             self._process.wait(seconds)
         except subprocess.TimeoutExpired:
-            pass  # the kernel holds it; it dies when that lets go of it
+            pass  # in uninterruptible sleep; it dies when the kernel releases it
 
     def close(self) -> None:
         for pipe in (self._process.stdin, self._process.stdout):
@@ -432,14 +430,14 @@ def _signal_name(number: int) -> str:
         return f"signal {number}"
 
 
-# --- failures -----------------------------------------------------------------------------------------------------
+# --- failures ---
 
 
 def _cannot_start(error: OSError) -> ReadingFailed:
     return ReadingFailed(
         code="failed",
-        text=f"cannot start the process that asks NVIDIA's driver: {error.strerror or error}",
-        hint="is this host out of processes, memory or descriptors?",
+        text=f"cannot start the NVML helper process: {error.strerror or error}",
+        hint="check whether the host has run out of processes, memory or file descriptors",
     )
 
 
@@ -447,16 +445,16 @@ def _cannot_be_killed(pids: Collection[int]) -> ReadingFailed:
     named = ", ".join(str(pid) for pid in pids)
     return ReadingFailed(
         code="hangs",
-        text=f"NVIDIA's driver hangs, and the kernel holds {len(pids)} processes that asked it (pids {named})",
-        hint="see dmesg; a reboot ends them. As soon as one is gone the driver is asked again",
+        text=f"the NVIDIA driver hangs: {len(pids)} NVML helper processes cannot be killed (pids {named})",
+        hint="check dmesg, or reboot the host; polling resumes when one of the processes exits",
     )
 
 
 def _garbage(line: bytes | bytearray, why: str) -> ReadingFailed:
     return ReadingFailed(
         code="garbage",
-        text=f"the process that asks NVIDIA's driver answered nonsense ({why}): {_quoted(line) or 'an empty line'}",
-        hint="if it happens again, a library of the driver writes where it must not: install the driver again",
+        text=f"the NVML helper process sent an invalid response ({why}): {_quoted(line) or 'an empty line'}",
+        hint="if this recurs, reinstall the driver; its library may be corrupting the output",
     )
 
 
@@ -465,16 +463,16 @@ def _quoted(line: bytes | bytearray) -> str:
     return "".join(letter if letter.isprintable() else "?" for letter in text)[:_QUOTED_CHARACTERS_MAX]
 
 
-# --- the answer ---------------------------------------------------------------------------------------------------
+# --- response parsing ---
 
 
 def parse_answer(line: bytes) -> Reading | ReadingFailed:
-    """The JSON of a child's answer. What it is not in every field is a ReadingFailed `garbage`."""
+    """Parse the child's JSON response. Any invalid field yields a ReadingFailed with code `garbage`."""
     try:
         answer = _fields(json.loads(line), _ANSWER_KEYS)
         return _failure(answer["failed"]) if "failed" in answer else _reading(answer)
     except KeyError as error:
-        return _garbage(line, f"it has no {error}")
+        return _garbage(line, f"missing {error}")
     except (ValueError, RecursionError) as error:
         return _garbage(line, _quoted(str(error).encode(errors="replace")))
 
@@ -488,7 +486,7 @@ def _failure(value: object) -> ReadingFailed:
     entry = _fields(value, _FAILURE_KEYS)
     code = _text(entry["code"])
     if code not in ("no_driver", "failed"):
-        raise ValueError(f"{code!r} is no code")
+        raise ValueError(f"unknown code {code!r}")
     return ReadingFailed(code=code, text=_text(entry["text"]), hint=_text(entry["hint"]))
 
 
@@ -496,7 +494,7 @@ def _reading(entry: Json) -> Reading:
     devices = tuple(_device(each) for each in _list(entry["devices"]))
     uuids = [device.uuid for device in devices if device.uuid]
     if len(uuids) != len(set(uuids)):
-        raise ValueError("two devices have one UUID")
+        raise ValueError("duplicate device UUID")
     return Reading(
         driver_version=_text(entry["driver_version"]),
         cuda_version=_text(entry["cuda_version"]),
@@ -519,11 +517,11 @@ def _device(value: object) -> DeviceReading:
         numa_node=None if numa_node is None else _number(numa_node),
         nvlink_peers=tuple(_uuid(peer) for peer in _list(entry.get("nvlink_peers", []))),
         parent=_uuid(entry.get("parent", "")),
-        is_split=_truth(entry.get("is_split", False)),
+        is_split=_boolean(entry.get("is_split", False)),
         processes=None if processes is None else tuple(_process(each) for each in _list(processes)),
         process_count=_number(entry["process_count"]),
         problems=tuple(_text(problem) for problem in _list(entry["problems"])),
-        is_lost=_truth(entry.get("is_lost", False)),
+        is_lost=_boolean(entry.get("is_lost", False)),
     )
 
 
@@ -533,45 +531,45 @@ def _process(value: object) -> DeviceProcess:
             return DeviceProcess(pid=_number(pid))
         case [pid, memory_mib]:
             return DeviceProcess(pid=_number(pid), memory_mib=_number(memory_mib))
-    raise ValueError(f"{_short(value)} is no process")
+    raise ValueError(f"{_short(value)} is not a process")
 
 
 def _fields(value: object, known: frozenset[str]) -> Json:
     if not isinstance(value, dict):
-        raise ValueError(f"{_short(value)} is no object")
+        raise ValueError(f"{_short(value)} is not an object")
     unknown = value.keys() - known
     if unknown:
-        raise ValueError(f"{_short(min(unknown))} is unknown")
+        raise ValueError(f"unknown field {_short(min(unknown))}")
     return value
 
 
 def _list(value: object) -> list[Any]:
     if not isinstance(value, list):
-        raise ValueError(f"{_short(value)} is no list")
+        raise ValueError(f"{_short(value)} is not a list")
     return value
 
 
 def _text(value: object) -> str:
     if not isinstance(value, str) or len(value) > _TEXT_CHARACTERS_MAX or not value.isprintable():
-        raise ValueError(f"{_short(value)} is no text")
+        raise ValueError(f"{_short(value)} is not a valid string")
     return value
 
 
 def _uuid(value: object) -> str:
     if value == "" or (isinstance(value, str) and UUID.fullmatch(value)):
         return str(value)
-    raise ValueError(f"{_short(value)} is no UUID")
+    raise ValueError(f"{_short(value)} is not a UUID")
 
 
 def _number(value: object) -> int:
     if type(value) is not int or not 0 <= value <= _NUMBER_MAX:
-        raise ValueError(f"{_short(value)} is no number")
+        raise ValueError(f"{_short(value)} is not a valid number")
     return value
 
 
-def _truth(value: object) -> bool:
+def _boolean(value: object) -> bool:
     if type(value) is not bool:
-        raise ValueError(f"{_short(value)} is neither true nor false")
+        raise ValueError(f"{_short(value)} is not a boolean")
     return value
 
 

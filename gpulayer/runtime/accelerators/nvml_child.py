@@ -1,12 +1,12 @@
-"""The process that asks NVIDIA's library (NVML), so that the daemon never has to. Run as a program by nvml.py.
+"""Query NVML in a separate process, so that the daemon never loads it. nvml.py runs this file as a program.
 
-It answers every line on stdin, a number, with one line on stdout: the number, and what the driver says as JSON, at most
-ANSWER_BYTES_MAX long. Of questions that came while it was busy it answers the last. It ends at the end of its input and
-dies with the thread that started it. It judges nothing but this: an error of one device is a problem of that device, an
-error of the library a failed reading, and what a driver cannot tell is left out.
+Each request is a line on stdin with a number. The response is a line on stdout with that number and a JSON reading, at
+most ANSWER_BYTES_MAX long. Of several queued requests, only the last is answered. The process exits at the end of its
+input, and dies with the thread that started it.
 
-NVML stays initialised from one reading to the next: to initialise it costs a second or two per GPU where no persistence
-daemon keeps them awake. This file imports nothing of gpulayer: it starts in a tenth of a second.
+A device error becomes a problem of that device, a library error fails the reading, and unsupported values are omitted.
+NVML stays initialized between readings, because that takes a second or two per GPU without the persistence daemon. The
+file imports nothing from gpulayer, so it starts in 0.1 s.
 """
 
 from __future__ import annotations
@@ -25,35 +25,34 @@ from typing import Any, NamedTuple
 import pynvml  # type: ignore[import-untyped]
 
 ANSWER_BYTES_MAX = 4 * 1024 * 1024
-# More than any host has; what is above is an error of the driver.
+# More than any host has, so a larger count is a driver bug.
 DEVICES_MAX = 1024
-# A GPU has up to seven.
+# A GPU has up to seven MIG instances.
 INSTANCES_MAX = 64
-# What is listed of the processes of one device, and of all together: a driver that claims a million is not followed.
+# Limits on the listed processes, per device and in total.
 PROCESSES_MAX = 4096
 PROCESSES_LISTED_MAX = 32768
-# More would be a line for each function that fails in its own way; the first say enough.
+# A broken device fails many calls, and the first errors are enough.
 PROBLEMS_MAX = 4
 NOTES_MAX = 16
 TEXT_CHARACTERS_MAX = 200
-# NVSwitch systems have 16 GPUs to a host, or 72 in a rack of many hosts.
+# NVSwitch systems have 16 GPUs per host, or 72 per rack.
 PEERS_MAX = 128
-# A process that only draws and has no more than this is none that a job would notice: on servers an idle X server and
-# its greeter hold 4 to 30 MiB of every GPU, for ever.
+# Graphics-only processes up to this size are ignored: an idle X server permanently holds 4 to 30 MiB of every GPU.
 DRAWING_MIB_IGNORED = 64
 
 _LIBRARY = "libnvidia-ml.so.1"
 _REQUEST_BYTES = 64 * 1024
 _MIB = 2**20
-# The largest GPUs have a fiftieth of it.
+# Fifty times the memory of the largest GPUs.
 _MEMORY_BYTES_MAX = 16 * 2**40
 _ROOM_AT_FIRST = 64
 _UUID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/-]{0,127}")
 _VERSION = re.compile(r"[0-9][0-9A-Za-z._-]{0,63}")
 _PCI_BUS_ID = re.compile(r"([0-9A-Fa-f]{4,8}):([0-9A-Fa-f]{2}):([0-9A-Fa-f]{2})\.([0-7])")
 
-# The driver, the device or our rights do not let us know: no fault.
-_CANNOT_TELL = frozenset(
+# These errors mean that a value is unavailable, not that the device is faulty.
+_UNAVAILABLE = frozenset(
     {
         pynvml.NVML_ERROR_INVALID_ARGUMENT,
         pynvml.NVML_ERROR_NOT_SUPPORTED,
@@ -65,31 +64,31 @@ _CANNOT_TELL = frozenset(
         pynvml.NVML_ERROR_DEPRECATED,
     }
 )
-# The device is asked no more: it answers nothing else either, and some drivers take a second to say so each time.
+# After these errors the device is not queried further: every call would fail, taking a second on some drivers.
 _GONE = {
-    pynvml.NVML_ERROR_GPU_IS_LOST: "the GPU is lost: it fell off the bus, or the driver gave it up (dmesg has its Xid)",
-    pynvml.NVML_ERROR_RESET_REQUIRED: "the GPU has to be reset (nvidia-smi --gpu-reset)",
+    pynvml.NVML_ERROR_GPU_IS_LOST: "the GPU is lost: it fell off the bus or was disabled (see the Xid in dmesg)",
+    pynvml.NVML_ERROR_RESET_REQUIRED: "the GPU needs a reset (nvidia-smi --gpu-reset)",
 }
 _INIT_HINTS = {
-    pynvml.NVML_ERROR_DRIVER_NOT_LOADED: "load the kernel module (modprobe nvidia); dmesg says why it is not loaded",
+    pynvml.NVML_ERROR_DRIVER_NOT_LOADED: "load the kernel module with modprobe nvidia, and check dmesg if that fails",
     pynvml.NVML_ERROR_LIB_RM_VERSION_MISMATCH: (
-        "the driver was upgraded while its old kernel module stayed loaded: reboot, or load the nvidia modules anew"
+        "reboot or reload the nvidia modules: the driver was upgraded, but its old kernel module is still loaded"
     ),
-    pynvml.NVML_ERROR_NO_PERMISSION: "let the user of this daemon open /dev/nvidiactl and /dev/nvidia*",
-    pynvml.NVML_ERROR_FUNCTION_NOT_FOUND: "the driver is too old: install one of 2018 or later",
+    pynvml.NVML_ERROR_NO_PERMISSION: "give the daemon's user access to /dev/nvidiactl and /dev/nvidia*",
+    pynvml.NVML_ERROR_FUNCTION_NOT_FOUND: "install a driver from 2018 or later",
 }
-_FAILED_HINT = "see whether nvidia-smi works, and what dmesg says of NVRM"
+_FAILED_HINT = "check that nvidia-smi works, and check dmesg for NVRM errors"
 
 Json = dict[str, Any]
 
 
 class _ProcessV1(ctypes.Structure):
-    """Of drivers before 2020; pynvml has the later one only."""
+    """The process record of drivers before 2020, which pynvml lacks."""
 
     _fields_ = (("pid", ctypes.c_uint), ("usedGpuMemory", ctypes.c_ulonglong))
 
 
-# The newest first: how the function's name ends, and what it fills in.
+# Function name suffixes and their record types, newest first.
 _PROCESS_LAYOUTS = (
     ("_v3", pynvml.c_nvmlProcessInfo_v2_t),
     ("_v2", pynvml.c_nvmlProcessInfo_v2_t),
@@ -98,7 +97,7 @@ _PROCESS_LAYOUTS = (
 
 
 class _Facts(NamedTuple):
-    """What does not change as long as the device is there."""
+    """The static properties of a device."""
 
     model: str
     pci_bus_id: str
@@ -108,12 +107,12 @@ class _Facts(NamedTuple):
 
 class _Processes(NamedTuple):
     claimed: int
-    """How many the driver says that there are, which may be more than there are in `memory_mib`."""
+    """The driver's process count, which may exceed the size of `memory_mib`."""
     memory_mib: dict[int, int | None]
 
 
-class _Questions:
-    """Asks one device, and collects what is wrong with it."""
+class _DeviceQuery:
+    """Queries one device and collects its problems."""
 
     def __init__(self, handle: Any) -> None:
         self.handle = handle
@@ -122,7 +121,7 @@ class _Questions:
         self._errors: set[int] = set()
 
     def ask(self, what: str, function: Callable[..., Any], *arguments: Any) -> Any:
-        """None where it cannot be told, for whatever reason."""
+        """Call an NVML function on the device. Return None if the value is unavailable for any reason."""
         if self.is_gone:
             return None
         try:
@@ -130,7 +129,7 @@ class _Questions:
         except pynvml.NVMLError as error:
             self._note(what, error)
         except UnicodeDecodeError:
-            self.problem(f"its {what} is not text")
+            self.problem(f"the driver returned invalid text for its {what}")
         return None
 
     def problem(self, text: str) -> None:
@@ -138,35 +137,35 @@ class _Questions:
             self.problems.append(text)
 
     def _note(self, what: str, error: pynvml.NVMLError) -> None:
-        if error.value in _CANNOT_TELL:
+        if error.value in _UNAVAILABLE:
             return
         if error.value in _GONE:
             self.is_gone = True
             self.problem(_GONE[error.value])
         elif error.value not in self._errors:
             self._errors.add(error.value)
-            self.problem(f"asked for its {what}, the driver says: {_told(error)}")
+            self.problem(f"querying its {what} failed: {_error_text(error)}")
 
 
 class Driver:
-    """NVML, initialised at the first reading that finds it willing."""
+    """The NVML session. Each reading tries to initialize it until that succeeds."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
         self._is_initialised = False
         self._listed: frozenset[str] | None = None
-        """What the kernel module listed when NVML was initialised, which sees no GPU that came later."""
+        """The kernel module's GPUs at initialization. NVML does not see GPUs that are added later."""
         self._facts: dict[str, _Facts] = {}
         self._peers: dict[str, list[str]] = {}
         self._uuids: dict[int, str] = {}
-        """By index, as it answered last: a GPU that is lost cannot say who it is."""
+        """The last known UUID at each index, because a lost GPU cannot report it."""
         self._instances: dict[str, list[Json]] = {}
-        """The newest of each GPU, for when it is lost."""
+        """The last known MIG instances of each GPU, reported if it is lost."""
         self._notes: list[str] = []
         self._room = 0
 
     def read(self) -> Json:
-        """One answer: a reading, or `failed` with code, text and hint."""
+        """Return a reading, or `failed` with a code, text and hint."""
         self._notes, self._room = [], PROCESSES_LISTED_MAX
         try:
             self._initialise()
@@ -176,7 +175,7 @@ class Driver:
         except pynvml.NVMLError as error:
             self._forget()
             return _failed(
-                "failed", f"NVIDIA's driver says: {_told(error)}", _INIT_HINTS.get(error.value, _FAILED_HINT)
+                "failed", f"NVIDIA driver error: {_error_text(error)}", _INIT_HINTS.get(error.value, _FAILED_HINT)
             )
 
     def _initialise(self) -> None:
@@ -199,18 +198,18 @@ class Driver:
             try:
                 pynvml.nvmlShutdown()
             except pynvml.NVMLError:
-                pass  # it is shut down, or will say at nvmlInit what it has
+                pass  # already shut down, or nvmlInit will report the error
 
     def _reading(self) -> Json:
         driver_version, cuda_version = self._driver_version(), self._cuda_version()
         count = pynvml.nvmlDeviceGetCount()
         if count > DEVICES_MAX:
-            self._note(f"the driver claims {count} GPUs; only the first {DEVICES_MAX} are looked at")
+            self._note(f"the driver reports {count} GPUs; only the first {DEVICES_MAX} are inspected")
         handles = self._handles(min(count, DEVICES_MAX))
-        self._see_who_is_there(handles)
-        devices = [device for index, questions in handles.items() for device in self._gpu(index, questions)]
+        self._refresh_uuids(handles)
+        devices = [device for index, query in handles.items() for device in self._gpu(index, query)]
         if len(devices) > DEVICES_MAX:
-            self._note(f"the driver claims {len(devices)} GPUs and MIG instances; {DEVICES_MAX} are looked at")
+            self._note(f"the driver reports {len(devices)} GPUs and MIG instances; only {DEVICES_MAX} are inspected")
         return {
             "driver_version": driver_version,
             "cuda_version": cuda_version,
@@ -228,67 +227,66 @@ class Driver:
         except UnicodeDecodeError:
             version = "?"
         except pynvml.NVMLError as error:
-            _unless_it_cannot_tell(error)
+            _raise_unless_unavailable(error)
             return ""
         if _VERSION.fullmatch(version):
             return version
-        self._note(f"the driver's version {_clean(version)!r} is none")
+        self._note(f"invalid driver version {_clean(version)!r}")
         return ""
 
     def _cuda_version(self) -> str:
         try:
             version = int(pynvml.nvmlSystemGetCudaDriverVersion_v2())
         except pynvml.NVMLError as error:
-            _unless_it_cannot_tell(error)
+            _raise_unless_unavailable(error)
             return ""
         if 1000 <= version < 1000_000:
             return f"{version // 1000}.{version % 1000 // 10}"
-        self._note(f"the driver's CUDA version {version} is none")
+        self._note(f"the driver reports an invalid CUDA version {version}")
         return ""
 
-    # --- who is there -------------------------------------------------------------------------------------------
+    # --- enumeration ---
 
-    def _handles(self, count: int) -> dict[int, _Questions]:
-        """By index, without those that are not for us; `handle` is None where the driver does not give it."""
+    def _handles(self, count: int) -> dict[int, _DeviceQuery]:
+        """Return the permitted devices by index. `handle` is None if the driver refuses to open one."""
         handles = {}
         for index in range(count):
             try:
-                handles[index] = _Questions(pynvml.nvmlDeviceGetHandleByIndex(index))
+                handles[index] = _DeviceQuery(pynvml.nvmlDeviceGetHandleByIndex(index))
             except pynvml.NVMLError_NoPermission:
-                self._note(f"GPU {index} is not for this user or container: no permission to talk to it")
+                self._note(f"GPU {index}: this user or container has no permission to access it")
             except pynvml.NVMLError as error:
-                handles[index] = questions = _Questions(None)
-                questions.is_gone = True
-                words = _GONE.get(error.value, f"the driver does not give access to it: {_told(error)}")
-                questions.problem(words)
+                handles[index] = query = _DeviceQuery(None)
+                query.is_gone = True
+                problem = _GONE.get(error.value, f"the driver cannot open the GPU: {_error_text(error)}")
+                query.problem(problem)
         return handles
 
-    def _see_who_is_there(self, handles: dict[int, _Questions]) -> None:
-        answered = {index: _uuid(questions) for index, questions in handles.items()}
+    def _refresh_uuids(self, handles: dict[int, _DeviceQuery]) -> None:
+        answered = {index: _uuid(query) for index, query in handles.items()}
         here = set(answered.values())
         for index, uuid in answered.items():
             before = self._uuids.get(index, "")
             answered[index] = uuid or (before if before not in here else "")
         if answered != self._uuids:
-            # Somebody came or went: what was true of the others is asked again, their links above all. Of those that
-            # cannot answer now it is kept.
+            # The set of GPUs changed, so refresh the cached properties and links. Keep those of lost GPUs.
             lost = {uuid for uuid in answered.values() if uuid and uuid not in here}
             self._facts = {uuid: facts for uuid, facts in self._facts.items() if uuid in lost}
             self._instances = {uuid: seen for uuid, seen in self._instances.items() if uuid in lost}
             self._uuids = answered
             self._peers = self._linked(handles)
 
-    # --- one device ---------------------------------------------------------------------------------------------
+    # --- one device ---
 
-    def _gpu(self, index: int, questions: _Questions) -> list[Json]:
-        """The GPU and its MIG instances."""
+    def _gpu(self, index: int, query: _DeviceQuery) -> list[Json]:
+        """Return the readings of a GPU and its MIG instances."""
         uuid = self._uuids[index]
-        facts = self._facts_of(uuid, questions)
-        memory_mib = self._memory_mib(questions, f"GPU {index}")
-        instances = self._mig_instances(index, uuid, facts, questions)
-        processes = self._processes(questions)
-        _look_at_health(questions)
-        if questions.is_gone:
+        facts = self._facts_of(uuid, query)
+        memory_mib = self._memory_mib(query, f"GPU {index}")
+        instances = self._mig_instances(index, uuid, facts, query)
+        processes = self._processes(query)
+        _check_health(query)
+        if query.is_gone:
             instances = self._instances.get(uuid)
         elif instances is not None:
             self._instances[uuid] = [{**each, "processes": None, "process_count": 0} for each in instances]
@@ -305,92 +303,91 @@ class Driver:
             "nvlink_peers": self._peers.get(uuid, []),
             "is_split": instances is not None,
             **processes,
-            "problems": questions.problems,
-            "is_lost": questions.is_gone,
+            "problems": query.problems,
+            "is_lost": query.is_gone,
         }
-        # What is wrong with the GPU is wrong with each of its parts.
+        # A GPU's problems apply to all of its instances.
         parts = [
             {
                 **each,
-                "problems": [*each["problems"], *questions.problems][:PROBLEMS_MAX],
-                "is_lost": each["is_lost"] or questions.is_gone,
+                "problems": [*each["problems"], *query.problems][:PROBLEMS_MAX],
+                "is_lost": each["is_lost"] or query.is_gone,
             }
             for each in instances or []
         ]
         return [gpu, *parts]
 
-    def _facts_of(self, uuid: str, questions: _Questions) -> _Facts:
+    def _facts_of(self, uuid: str, query: _DeviceQuery) -> _Facts:
         known = self._facts.get(uuid)
         if known is not None:
             return known
-        pci_bus_id = _pci_bus_id(questions)
+        pci_bus_id = _pci_bus_id(query)
         facts = _Facts(
-            model=_model(questions),
+            model=_model(query),
             pci_bus_id=pci_bus_id,
-            compute_capability=_compute_capability(questions),
+            compute_capability=_compute_capability(query),
             numa_node=self._numa_node(pci_bus_id),
         )
-        if uuid and not questions.problems:
+        if uuid and not query.problems:
             self._facts[uuid] = facts
         return facts
 
-    def _memory_mib(self, questions: _Questions, name: str) -> int:
-        memory = questions.ask("memory", pynvml.nvmlDeviceGetMemoryInfo)
+    def _memory_mib(self, query: _DeviceQuery, name: str) -> int:
+        memory = query.ask("memory", pynvml.nvmlDeviceGetMemoryInfo)
         if memory is None:
-            if not questions.problems:
-                self._note(f"the driver does not tell how much memory {name} has")
+            if not query.problems:
+                self._note(f"the driver does not report the memory size of {name}")
             return 0
         if not _MIB <= memory.total <= _MEMORY_BYTES_MAX:
-            questions.problem(f"it says that it has {memory.total} bytes of memory")
+            query.problem(f"invalid memory size of {memory.total} bytes")
             return 0
         return int(memory.total) // _MIB
 
     def _numa_node(self, pci_bus_id: str) -> int | None:
-        """Of the bus that it is on, from the kernel: NVML's own number is of the GPU's memory, where that is a node."""
+        """Return the NUMA node of the GPU's bus, from sysfs. NVML's number refers to the GPU's own memory instead."""
         try:
             node = int((self._root / "sys/bus/pci/devices" / (pci_bus_id or "?") / "numa_node").read_text())
         except (OSError, ValueError):
             return None
         return node if node >= 0 else None
 
-    # --- MIG ----------------------------------------------------------------------------------------------------
+    # --- MIG ---
 
-    def _mig_instances(self, index: int, parent: str, facts: _Facts, questions: _Questions) -> list[Json] | None:
-        """None: the GPU is whole."""
-        mode = questions.ask("MIG mode", pynvml.nvmlDeviceGetMigMode)
+    def _mig_instances(self, index: int, parent: str, facts: _Facts, query: _DeviceQuery) -> list[Json] | None:
+        """Return the GPU's MIG instances, or None if MIG is disabled."""
+        mode = query.ask("MIG mode", pynvml.nvmlDeviceGetMigMode)
         if mode is None or mode[0] != pynvml.NVML_DEVICE_MIG_ENABLE:
             return None
-        slots = questions.ask("number of MIG instances", pynvml.nvmlDeviceGetMaxMigDeviceCount) or 0
+        slots = query.ask("number of MIG instances", pynvml.nvmlDeviceGetMaxMigDeviceCount) or 0
         found = []
         for slot in range(min(slots, INSTANCES_MAX)):
-            handle = questions.ask("MIG instances", pynvml.nvmlDeviceGetMigDeviceHandleByIndex, slot)
+            handle = query.ask("MIG instances", pynvml.nvmlDeviceGetMigDeviceHandleByIndex, slot)
             if handle is not None:
-                found.append(self._instance(index, parent, facts, _Questions(handle)))
+                found.append(self._instance(index, parent, facts, _DeviceQuery(handle)))
         return found
 
-    def _instance(self, index: int, parent: str, gpu: _Facts, questions: _Questions) -> Json:
-        memory_mib = self._memory_mib(questions, f"a MIG instance of GPU {index}")
+    def _instance(self, index: int, parent: str, gpu: _Facts, query: _DeviceQuery) -> Json:
+        memory_mib = self._memory_mib(query, f"a MIG instance of GPU {index}")
         return {
             "index": index,
-            "uuid": _uuid(questions),
-            "model": _instance_model(questions, gpu.model, memory_mib),
+            "uuid": _uuid(query),
+            "model": _instance_model(query, gpu.model, memory_mib),
             "memory_mib": memory_mib,
             "compute_capability": gpu.compute_capability,
             "pci_bus_id": gpu.pci_bus_id,
             "numa_node": gpu.numa_node,
             "parent": parent,
-            **self._processes(questions),
-            "problems": questions.problems,
-            "is_lost": questions.is_gone,
+            **self._processes(query),
+            "problems": query.problems,
+            "is_lost": query.is_gone,
         }
 
-    # --- processes ----------------------------------------------------------------------------------------------
+    # --- processes ---
 
-    def _processes(self, questions: _Questions) -> Json:
-        """Each pid once. `processes` is None where the driver cannot tell; and shorter than `process_count` where it
-        lists more than may be followed."""
+    def _processes(self, query: _DeviceQuery) -> Json:
+        """List each pid once. `processes` is None if unsupported, and shorter than `process_count` if truncated."""
         compute, graphics, mps = (
-            questions.ask("processes", _running, kind) for kind in ("Compute", "Graphics", "MPSCompute")
+            query.ask("processes", _running, kind) for kind in ("Compute", "Graphics", "MPSCompute")
         )
         if compute is None:
             return {"processes": None, "process_count": 0}
@@ -409,20 +406,20 @@ class Driver:
         self._room -= len(listed)
         return {"processes": listed, "process_count": len(memory_mib) + unlisted}
 
-    # --- NVLink -------------------------------------------------------------------------------------------------
+    # --- NVLink ---
 
-    def _linked(self, handles: dict[int, _Questions]) -> dict[str, list[str]]:
-        """By UUID the GPUs that it has a link to. Those that hang on NVSwitches reach one another. What is wrong with a
-        link is not wrong with the GPU, which works without it."""
+    def _linked(self, handles: dict[int, _DeviceQuery]) -> dict[str, list[str]]:
+        """Map each UUID to its NVLink peers. GPUs on NVSwitches all reach each other. Link errors are not GPU
+        problems."""
         by_bus_id: dict[str, str] = {}
         remote: dict[str, set[str]] = {}
         on_switch: list[str] = []
-        for index, questions in handles.items():
+        for index, query in handles.items():
             uuid = self._uuids[index]
-            if uuid and not questions.is_gone:
-                asked_apart = _Questions(questions.handle)
-                by_bus_id[_pci_bus_id(asked_apart)] = uuid
-                remote[uuid], is_on_switch = _links(asked_apart)
+            if uuid and not query.is_gone:
+                link_query = _DeviceQuery(query.handle)
+                by_bus_id[_pci_bus_id(link_query)] = uuid
+                remote[uuid], is_on_switch = _links(link_query)
                 on_switch += [uuid] if is_on_switch else []
         linked: dict[str, list[str]] = {}
         for uuid, bus_ids in remote.items():
@@ -432,94 +429,94 @@ class Driver:
         return linked
 
 
-# --- parts --------------------------------------------------------------------------------------------------------
+# --- queries ---
 
 
-def _links(questions: _Questions) -> tuple[set[str], bool]:
-    """The bus ids at the other ends of its active links, and whether one leads to a switch."""
+def _links(query: _DeviceQuery) -> tuple[set[str], bool]:
+    """Return the bus ids at the far ends of the active links, and whether any link leads to a switch."""
     bus_ids: set[str] = set()
     is_on_switch = False
     for link in range(pynvml.NVML_NVLINK_MAX_LINKS):
-        state = questions.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkState, link)
+        state = query.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkState, link)
         if state is None:
-            break  # it has no more
+            break  # no more links
         if state != pynvml.NVML_FEATURE_ENABLED:
             continue
-        kind = questions.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkRemoteDeviceType, link)
+        kind = query.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkRemoteDeviceType, link)
         if kind == pynvml.NVML_NVLINK_DEVICE_TYPE_SWITCH:
             is_on_switch = True
             continue
-        pci = questions.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkRemotePciInfo, link)
+        pci = query.ask("NVLinks", pynvml.nvmlDeviceGetNvLinkRemotePciInfo, link)
         if pci is not None:
             bus_ids.add(_bus_id(pci))
     return bus_ids, is_on_switch
 
 
-def _uuid(questions: _Questions) -> str:
-    uuid = questions.ask("UUID", pynvml.nvmlDeviceGetUUID)
+def _uuid(query: _DeviceQuery) -> str:
+    uuid = query.ask("UUID", pynvml.nvmlDeviceGetUUID)
     if uuid is not None and _UUID.fullmatch(uuid):
         return str(uuid)
     if uuid is not None:
-        questions.problem(f"its UUID {_clean(uuid)!r} is none")
-    elif not questions.problems:
-        questions.problem("it does not tell its UUID")
+        query.problem(f"invalid UUID {_clean(uuid)!r}")
+    elif not query.problems:
+        query.problem("the driver reports no UUID")
     return ""
 
 
-def _look_at_health(questions: _Questions) -> None:
-    errors = questions.ask(
+def _check_health(query: _DeviceQuery) -> None:
+    errors = query.ask(
         "ECC errors",
         pynvml.nvmlDeviceGetTotalEccErrors,
         pynvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED,
         pynvml.NVML_VOLATILE_ECC,
     )
     if errors:
-        questions.problem(f"{errors} uncorrected ECC errors since the driver was loaded")
-    if questions.ask("retired pages", pynvml.nvmlDeviceGetRetiredPagesPendingStatus):
-        questions.problem("pages of its memory are to be retired: it has to be reset")
-    rows = questions.ask("remapped rows", pynvml.nvmlDeviceGetRemappedRows)
+        query.problem(f"{errors} uncorrected ECC errors since the driver was loaded")
+    if query.ask("retired pages", pynvml.nvmlDeviceGetRetiredPagesPendingStatus):
+        query.problem("memory pages are pending retirement: reset the GPU")
+    rows = query.ask("remapped rows", pynvml.nvmlDeviceGetRemappedRows)
     if rows is not None:
         _, _, is_pending, has_failed = rows
         if has_failed:
-            questions.problem("a row of its memory could not be remapped: it has to be replaced")
+            query.problem("memory row remapping failed: replace the GPU")
         elif is_pending:
-            questions.problem("rows of its memory are to be remapped: it has to be reset")
+            query.problem("memory rows are pending remapping: reset the GPU")
 
 
-def _model(questions: _Questions) -> str:
-    name = questions.ask("name", pynvml.nvmlDeviceGetName)
+def _model(query: _DeviceQuery) -> str:
+    name = query.ask("name", pynvml.nvmlDeviceGetName)
     if name is None:
         return ""
     if not name.strip() or not name.isprintable():
-        questions.problem(f"its name {_clean(name)!r} is none")
+        query.problem(f"invalid name {_clean(name)!r}")
         return ""
     return _clean(name.strip())
 
 
-def _instance_model(questions: _Questions, gpu_model: str, memory_mib: int) -> str:
-    """`NVIDIA H100 80GB HBM3 MIG 1g.10gb`; older drivers give the name of the GPU alone."""
-    model = _model(questions)
+def _instance_model(query: _DeviceQuery, gpu_model: str, memory_mib: int) -> str:
+    """Return a name such as `NVIDIA H100 80GB HBM3 MIG 1g.10gb`. Older drivers report only the GPU's name."""
+    model = _model(query)
     if "MIG" in model:
         return model
-    attributes = questions.ask("slices", pynvml.nvmlDeviceGetAttributes_v2)
+    attributes = query.ask("slices", pynvml.nvmlDeviceGetAttributes_v2)
     slices = f"{attributes.gpuInstanceSliceCount}g." if attributes is not None else ""
     return f"{model or gpu_model} MIG {slices}{round(memory_mib / 1024)}gb".strip()
 
 
-def _compute_capability(questions: _Questions) -> str:
-    capability = questions.ask("compute capability", pynvml.nvmlDeviceGetCudaComputeCapability)
+def _compute_capability(query: _DeviceQuery) -> str:
+    capability = query.ask("compute capability", pynvml.nvmlDeviceGetCudaComputeCapability)
     if capability is None or not (0 < capability[0] < 1000 and 0 <= capability[1] < 1000):
         return ""
     return f"{capability[0]}.{capability[1]}"
 
 
-def _pci_bus_id(questions: _Questions) -> str:
-    pci = questions.ask("place on the bus", pynvml.nvmlDeviceGetPciInfo_v3)
+def _pci_bus_id(query: _DeviceQuery) -> str:
+    pci = query.ask("PCI address", pynvml.nvmlDeviceGetPciInfo_v3)
     return _bus_id(pci) if pci is not None else ""
 
 
 def _bus_id(pci: Any) -> str:
-    """As the kernel writes it, `0000:3b:00.0`; NVML has a longer domain and capitals. Empty if it is none."""
+    """Convert NVML's bus id to the kernel's format, `0000:3b:00.0`. Return "" if it is invalid."""
     try:
         match = _PCI_BUS_ID.fullmatch(pci.busId)
     except UnicodeDecodeError:
@@ -531,8 +528,7 @@ def _bus_id(pci: Any) -> str:
 
 
 def _running(handle: Any, kind: str) -> _Processes:
-    """One list of processes, by the newest function that this driver has. pynvml's own makes an object of all that the
-    driver claims, however many."""
+    """List processes with the driver's newest function. pynvml's wrapper is avoided, because its list is unbounded."""
     for suffix, layout in _PROCESS_LAYOUTS:
         function = getattr(pynvml.nvmlLib, f"nvmlDeviceGet{kind}RunningProcesses{suffix}", None)
         if function is not None:
@@ -550,36 +546,35 @@ def _fetch(function: Any, handle: Any, layout: Any) -> _Processes:
         if status != pynvml.NVML_ERROR_INSUFFICIENT_SIZE:
             raise pynvml.NVMLError(status)
         room = min(max(count.value, room) * 2, PROCESSES_MAX)
-    # With too little room the driver fills in what fits, or nothing: the entries were zero before.
+    # With too small a buffer, the driver fills in what fits or nothing; unfilled entries are zero.
     found = [entries[place] for place in range(min(count.value, room))]
     memory_mib = {entry.pid: _used_mib(entry.usedGpuMemory) for entry in found if entry.pid}
     return _Processes(max(count.value if status else 0, len(memory_mib)), memory_mib)
 
 
 def _used_mib(used_bytes: int) -> int | None:
-    # "Not available" is all ones.
+    # NVML reports "not available" as all ones.
     return -(-used_bytes // _MIB) if used_bytes <= _MEMORY_BYTES_MAX else None
 
 
 def _one_of_each_uuid(devices: list[Json]) -> list[Json]:
-    """Two that answer with one UUID cannot be told apart, so neither may be used: the first keeps it, with the
-    problem, the other has none."""
+    """Mark devices that share a UUID as unusable. The first keeps the UUID, and the others lose it."""
     first: dict[str, Json] = {}
     for device in devices:
         uuid = device["uuid"]
         if uuid and first.setdefault(uuid, device) is not device:
-            words = f"GPU {first[uuid]['index']} and GPU {device['index']} both say that they are {uuid}"
-            first[uuid]["problems"] = [words, *first[uuid]["problems"]][:PROBLEMS_MAX]
-            device["uuid"], device["problems"] = "", [words]
+            problem = f"GPU {first[uuid]['index']} and GPU {device['index']} both report the UUID {uuid}"
+            first[uuid]["problems"] = [problem, *first[uuid]["problems"]][:PROBLEMS_MAX]
+            device["uuid"], device["problems"] = "", [problem]
     return devices
 
 
-def _unless_it_cannot_tell(error: pynvml.NVMLError) -> None:
-    if error.value not in _CANNOT_TELL:
+def _raise_unless_unavailable(error: pynvml.NVMLError) -> None:
+    if error.value not in _UNAVAILABLE:
         raise error
 
 
-def _told(error: pynvml.NVMLError) -> str:
+def _error_text(error: pynvml.NVMLError) -> str:
     try:
         return _clean(f"{error} (NVML error {error.value})")
     except UnicodeDecodeError:
@@ -591,47 +586,49 @@ def _clean(text: str) -> str:
 
 
 def _no_library() -> Json:
-    """pynvml says "not found" of a library that cannot be loaded, too."""
+    """Distinguish a missing library from one that fails to load; pynvml reports both as not found."""
     try:
         ctypes.CDLL(_LIBRARY)
     except OSError as error:
         if f"{_LIBRARY}: cannot open shared object file: No such file" not in str(error):
-            text = f"NVIDIA's library cannot be loaded: {_clean(str(error))}"
-            return _failed("failed", text, "install the driver again")
-    return _failed("no_driver", f"there is no NVIDIA driver (no {_LIBRARY})", "install NVIDIA's driver")
+            text = f"cannot load the NVIDIA library: {_clean(str(error))}"
+            return _failed("failed", text, "reinstall the driver")
+    return _failed(
+        "no_driver", f"no NVIDIA driver is installed ({_LIBRARY} was not found)", "install the NVIDIA driver"
+    )
 
 
 def _failed(code: str, text: str, hint: str) -> Json:
     return {"failed": {"code": code, "text": text, "hint": hint}}
 
 
-# --- the program --------------------------------------------------------------------------------------------------
+# --- main loop ---
 
 
 def main() -> None:
-    """`nvml_child.py PARENT ROOT`: the pid of who started it; the directory below which /sys and /proc are."""
+    """Run as `nvml_child.py PARENT_PID ROOT`, where ROOT contains /sys and /proc."""
     parent, root = int(sys.argv[1]), Path(sys.argv[2])
     _die_with_parent()
     if os.getppid() != parent:
-        return  # it died before we could say that we want to hear of it
-    # A library that crashes again and again shall not fill the disk.
+        return  # the parent died before PR_SET_PDEATHSIG took effect
+    # A library that crashes repeatedly must not fill the disk with core dumps.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    # A library that prints shall not speak in our place.
+    # Redirect the library's own output, so that it cannot corrupt the responses.
     answers = os.dup(1)
     os.dup2(2, 1)
     driver = Driver(root)
-    while (number := _last_question()) is not None:
+    while (number := _last_request()) is not None:
         _write(answers, b"%d %s\n" % (number, _line(driver.read())))
 
 
 def _die_with_parent() -> None:
-    """Also in a call that never returns, where no end of input is noticed."""
+    """Request SIGKILL on the parent's death, which also works during a hung driver call."""
     pr_set_pdeathsig = 1
     ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 
 
-def _last_question() -> int | None:
-    """The newest of those that wait; None at the end."""
+def _last_request() -> int | None:
+    """Return the number of the newest queued request, or None at the end of the input."""
     received = b""
     while not received.endswith(b"\n"):
         part = os.read(0, _REQUEST_BYTES)
@@ -645,7 +642,7 @@ def _line(answer: Json) -> bytes:
     line = json.dumps(answer, separators=(",", ":")).encode()
     if len(line) < ANSWER_BYTES_MAX:
         return line
-    text = f"the driver's answer has {len(line)} bytes, more than {ANSWER_BYTES_MAX}"
+    text = f"the driver's reading has {len(line)} bytes; the limit is {ANSWER_BYTES_MAX}"
     return json.dumps(_failed("failed", text, _FAILED_HINT)).encode()
 
 

@@ -1,7 +1,7 @@
-"""The devices of this machine, looked at once and without a daemon: what would be handed out, and what not and why.
+"""Inspect this machine's devices once, without a daemon, for `gpulayer resources detect`.
 
-The same reading, locks and rules as the daemon's (devices.py), but no history: a device that was unwell a moment ago
-and is well again counts as well here. Changes nothing, and takes no lock. For `gpulayer resources detect`.
+Uses the same readings, locks and rules as the daemon (devices.py), but has no history, so a device that has just
+recovered counts as healthy. Changes nothing and takes no lock.
 """
 
 from __future__ import annotations
@@ -32,28 +32,28 @@ from gpulayer.model.inventory import DeviceReading, Reading, ReadingFailed
 from gpulayer.model.node import Accelerator, GpuDetect
 from gpulayer.model.units import Instant
 from gpulayer.runtime.accelerators.declared import declared_accelerators
-from gpulayer.runtime.accelerators.device_users import DeviceUsers, pids_of, without_strange_pids
+from gpulayer.runtime.accelerators.device_users import DeviceUsers, pids_of, without_unusable_pids
 from gpulayer.runtime.accelerators.exclude import exclusion_of, is_excluded, pci_bus_id, unmatched_exclusions
 from gpulayer.runtime.accelerators.nvml import NO_DRIVER, PciGpu, driver_is_likely, pci_gpus, read_once
 from gpulayer.shim.tree import printable
 
-# With what a start and an end take, the answer is there within 5 s also where the driver hangs.
+# With startup and exit, the command finishes within 5 s even if the driver hangs.
 DRIVER_SECONDS_MAX = 3.5
 COMMAND_BYTES_MAX = 4096
 _NODE_JSON_BYTES_MAX = 65536
-# Stands in the UUIDs of declared devices for the node's id, which the first start of a daemon makes.
+# Replaces the node id in the UUIDs of declared devices until the first daemon start creates one.
 _NODE_TO_BE = NodeId("NODE")
 _VENDOR_NAMES = {"amd": "AMD", "intel": "Intel"}
-_SPLIT = "its instances are handed out instead"
+_SPLIT = "its instances are allocated instead"
 _SPLIT_INTO_NOTHING = "it has no instances"
 
 
 DeviceState: TypeAlias = Literal["usable", "in_use", "unhealthy", "excluded", "split"]
-"""`in_use`: by others, or by a gpulayer; wholly or in part. `split`: into MIG instances."""
+"""`in_use`: wholly or partly, by any process. `split`: divided into MIG instances."""
 
 
 class User(Struct, frozen=True, kw_only=True):
-    """A process on a device. Text is empty where /proc does not tell."""
+    """A process on a device. Strings are empty if /proc does not reveal them."""
 
     pid: int
     memory_mib: int | None
@@ -63,39 +63,39 @@ class User(Struct, frozen=True, kw_only=True):
 
 
 class Surveyed(Struct, frozen=True, kw_only=True):
-    """One device."""
+    """The state of one device."""
 
     device: Accelerator
     state: DeviceState
     usable_milli: int
-    """How much of it would be handed out."""
+    """The share that could be allocated."""
     why_not: str = ""
-    """Why nothing, or not all; empty where all of it would."""
+    """Why the device is not fully allocatable; empty if it is."""
     is_told_by_users: bool = False
-    """`why_not` says no more than `users` does."""
+    """Whether `why_not` only repeats `users`."""
     users: tuple[User, ...] | None = None
-    """None: no driver told."""
+    """None if no driver lists the processes."""
     user_count: int = 0
-    """Also of those that the driver's list was too long for."""
+    """Includes processes omitted from an overlong list."""
 
 
 class Survey(Struct, frozen=True, kw_only=True):
     node_id: NodeId
-    """Which declared devices are made up for."""
+    """The id used in the UUIDs of declared devices."""
     devices: tuple[Surveyed, ...]
-    """In the driver's order, instances behind their GPU; then what is declared."""
+    """In the driver's order, each GPU followed by its instances; then the declared devices."""
     gpu_detect: GpuDetect
     drivers: tuple[tuple[str, str], ...]
     undetected: tuple[str, ...]
     warnings: tuple[str, ...]
-    """About the configuration."""
+    """Warnings about the configuration."""
 
 
 class DriverAsked:
-    """A question to NVIDIA's driver that is on its way: what takes time may be done while it thinks."""
+    """A query to the NVIDIA driver that runs in a background thread."""
 
     def __init__(self, *, root: str = "/") -> None:
-        """Begins to ask, where there are signs of a driver below `root`."""
+        """Start the query if a driver appears to be installed under `root`."""
         self._root = root
         self._answer: Reading | ReadingFailed = NO_DRIVER
         self._thread = Thread(target=self._ask)
@@ -106,7 +106,7 @@ class DriverAsked:
         self._answer = read_once(DRIVER_SECONDS_MAX, root=self._root)
 
     def answer(self) -> Reading | ReadingFailed:
-        """Waits for it, for DRIVER_SECONDS_MAX at most."""
+        """Wait up to DRIVER_SECONDS_MAX for the result."""
         if self._thread.ident is not None:
             self._thread.join()
         return self._answer
@@ -121,8 +121,7 @@ def survey(
     foreign_processes: Literal["skip", "allow"],
     root: str = "/",
 ) -> Survey:
-    """Waits for the driver. `declared`, `excluded` and `foreign_processes` are the configuration's; `root` is where
-    signs of hardware are looked for."""
+    """Wait for the driver and classify each device, using the configured values and the file system at `root`."""
     node_id = _node_id(data_dir)
     cards = tuple(pci_gpus(root=root))
     reading = asked.answer()
@@ -140,28 +139,28 @@ def survey(
     )
     evidence = tuple(f"NVIDIA card {card.bus_id}" for card in cards if card.vendor == "nvidia")
     inventory.step(DevicesRead(result=reading, processes=processes, evidence=evidence), Instant(0.0))
-    _look_at_locks(inventory, data_dir)
+    _check_locks(inventory, data_dir)
     return Survey(
         node_id=node_id,
         devices=_surveyed(inventory, reading, processes, excluded, foreign_processes),
         gpu_detect=inventory.gpu_detect,
         drivers=inventory.drivers,
         undetected=(*inventory.undetected, *not_listed, *cards_of_other_vendors(cards, inventory.accelerators)),
-        warnings=tuple(f"devices.exclude: {pattern!r} is about no device of this machine" for pattern in unmatched),
+        warnings=tuple(f"devices.exclude: {pattern!r} matches no device on this machine" for pattern in unmatched),
     )
 
 
 def _with_users(reading: Reading) -> tuple[Reading, Mapping[int, SeenProcess]]:
-    reading = without_strange_pids(reading)
+    reading = without_unusable_pids(reading)
     return reading, DeviceUsers().look(pids_of(reading))
 
 
 def cards_not_listed(reading: Reading, cards: Iterable[PciGpu]) -> list[str]:
-    """Cards that the kernel sees and the driver does not tell of: broken, or given away."""
+    """Describe the cards that the kernel sees but the driver omits, because they are broken or passed through."""
     listed = {pci_bus_id(device.pci_bus_id) for device in reading.devices}
     return [
-        f"NVIDIA card {card.bus_id}: the driver does not list it; `dmesg` says why, unless it is passed through to a "
-        "virtual machine or kept from this container"
+        f"NVIDIA card {card.bus_id}: not listed by the driver; check `dmesg`, unless the card is passed through "
+        "to a virtual machine or hidden from this container"
         for card in cards
         if card.vendor == "nvidia" and pci_bus_id(card.bus_id) not in listed
     ]
@@ -170,18 +169,18 @@ def cards_not_listed(reading: Reading, cards: Iterable[PciGpu]) -> list[str]:
 def cards_of_other_vendors(cards: Iterable[PciGpu], devices: Iterable[Accelerator]) -> list[str]:
     declared = {device.vendor.casefold() for device in devices}
     return [
-        f"{_VENDOR_NAMES[card.vendor]} card {card.bus_id}: this version detects NVIDIA's only; declare it with "
-        "[[accelerators]] in the configuration if jobs shall have it"
+        f"{_VENDOR_NAMES[card.vendor]} card {card.bus_id}: only NVIDIA GPUs are detected; to use this card, "
+        "declare it under [[accelerators]] in the configuration"
         for card in cards
         if card.vendor != "nvidia" and card.vendor not in declared
     ]
 
 
-def _look_at_locks(inventory: Inventory, data_dir: Path) -> None:
-    """Whatever gpulayer holds here counts as others': this is no daemon, and holds nothing."""
+def _check_locks(inventory: Inventory, data_dir: Path) -> None:
+    """Feed the state of the device locks to the inventory. This process holds none, so all locks are foreign."""
     if not inventory.accelerators:
         return
-    # Takes as long to import as all else here, and a machine without devices needs none of it.
+    # Slow to import, and unnecessary on a machine without devices.
     from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Held, shared_directory
 
     elsewhere: dict[str, Elsewhere] = {}
@@ -219,7 +218,7 @@ def _surveyed(
     for seen in read:
         users = _users(seen, processes)
         if (device := judged.pop(seen.uuid, None)) is not None:
-            one = _judged(device)
+            one = _classify(device)
             is_foreign = any(user.kind != "managed" for user in users or ()) and foreign_processes == "skip"
             one = replace(one, is_told_by_users=one.state == "in_use" and is_foreign)
         elif (device := put_aside.get(seen.uuid)) is not None:
@@ -231,12 +230,12 @@ def _surveyed(
             why_not = _SPLIT if has_instances else _SPLIT_INTO_NOTHING
             one = Surveyed(device=facts_of(seen), state="split", usable_milli=0, why_not=why_not)
         else:
-            continue  # nothing to call it by; its problems are among what was not detected
+            continue  # it has no UUID; its problems are listed under `undetected`
         found.append(replace(one, users=users, user_count=seen.process_count))
-    return (*found, *(_judged(device) for device in judged.values()))
+    return (*found, *(_classify(device) for device in judged.values()))
 
 
-def _judged(device: Accelerator) -> Surveyed:
+def _classify(device: Accelerator) -> Surveyed:
     state: DeviceState = "usable"
     why_not = ""
     if device.unhealthy:
@@ -273,7 +272,7 @@ def _user_of(pid: int) -> str:
 
 
 def _command_of(pid: int) -> str:
-    """Its words, without what cannot be printed."""
+    """Return the process's printable command line."""
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
             words = file.read(COMMAND_BYTES_MAX).rstrip(b"\0").split(b"\0")

@@ -1,9 +1,8 @@
-"""Who listens where: the kernel's table of listening TCP sockets, and whether a run's own processes are in it.
+"""Check that each run listens on its port, using the kernel's table of listening TCP sockets.
 
-A replica is listed only while a socket of its own tree accepts on its port (P5 of docs/architecture.md). The kernel
-tells sockets (by inode) and processes (by descriptor) apart, so a socket is followed to its owner once, when it first
-appears, with one connect on the advertise address; after that its inode in the table is proof enough, and a check of
-any number of runs costs one dump of the table. Events go out only when something changed.
+A replica is listed only while a socket of its own process tree accepts on its port (P5 in docs/architecture.md). A new
+socket is traced to its owner once and probed with one connection to the advertise address. After that, its inode in the
+table is sufficient proof, so one dump of the table checks any number of runs. Events are emitted only on changes.
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ from gpulayer.shim.tree import ProcessStat
 
 log = structlog.get_logger()
 
-# P5: what is listed was verified at most a second ago.
+# P5: a listed replica was verified at most one second ago.
 CHECK_INTERVAL_SECONDS = 1.0
-# After a start, so that a service that listens after 40 ms is seen after 50 and not after a second.
+# Extra checks after a start, so that a service that listens after 40 ms is detected after 50 ms.
 FIRST_CHECKS_SECONDS = (0.02, 0.05, 0.1, 0.2, 0.4, 0.7)
-# A listen queue that is full lets a connect wait for a retransmission, which takes a second.
+# A full listen queue delays a connect until the retransmission, one second later.
 CONNECT_SECONDS_MAX = 1.0
-# How often a new socket is looked up in a tree before it is taken for a stranger's: the tree may have forked meanwhile.
-LOOKS_MAX = 3
-# So long must nothing but a shell be alive of a run before that is said: a script runs one program after the other.
+# Look a new socket up this many times before treating it as foreign, because the tree may fork during a lookup.
+LOOKUPS_MAX = 3
+# Report a lone shell only after this long, because a script is briefly alone between two programs.
 ONLY_SHELL_SECONDS = 1.0
 
 _SOCK_DIAG_BY_FAMILY = 20
@@ -56,31 +55,33 @@ _SOCKET_HEADER = struct.Struct("=BBBB")
 _SOCKET_TAIL = struct.Struct("=IIIII")  # expires, rqueue, wqueue, uid, inode
 _SOCKET_BYTES = 72
 _ANSWER_BYTES_MAX = 64 * 1024
-# Of another process's command line, which it may make as long as it likes.
+# Limits how much of another process's command line is read.
 ARGUMENTS_BYTES_MAX = 16 * 1024
 
 
 class ListeningSocket(Struct, frozen=True):
     address: str
-    """As the kernel has it: 0.0.0.0 and :: are all addresses."""
+    """The bound address; 0.0.0.0 and :: are wildcards."""
     port: int
     inode: int
     uid: int
     v6only: bool | None = None
-    """Whether :: leaves IPv4 out; None where that is not known, or not IPv6."""
+    """Whether :: excludes IPv4; None if unknown or not IPv6."""
     queued: int = 0
-    """Connections that have got through to it, and wait to be accepted."""
+    """The number of connections waiting to be accepted."""
 
     def __str__(self) -> str:
         return str(Endpoint(address=self.address, port=self.port))
 
 
-# --- the table --------------------------------------------------------------------------------------------------
+# --- the socket table ---
 
 
 def listening() -> list[ListeningSocket]:
-    """Every listening TCP socket of this network namespace; from sock_diag, else (an old kernel, a filter) from
-    /proc. OSError: it cannot be known now, e.g. for want of a descriptor."""
+    """Return the listening TCP sockets of this network namespace. Raises OSError, for example without a free fd.
+
+    Falls back to /proc where sock_diag is unavailable (an old kernel, a seccomp filter).
+    """
     try:
         return _listening_by_sock_diag()
     except OSError:
@@ -112,12 +113,12 @@ def _listening_by_sock_diag() -> list[ListeningSocket]:
 
 
 def _take_answer(answer: bytes, sequence: int, found: list[ListeningSocket]) -> bool:
-    """True at the end of the dump."""
+    """Append the sockets in one netlink response to `found`. Return True at the end of the dump."""
     at = 0
     while at + _MESSAGE_HEADER.size <= len(answer):
         size, kind, _, answers, _ = _MESSAGE_HEADER.unpack_from(answer, at)
         if size < _MESSAGE_HEADER.size:
-            raise OSError(errno.EBADMSG, "sock_diag: a message without a length")
+            raise OSError(errno.EBADMSG, "sock_diag: invalid message length")
         if answers == sequence:
             if kind == _NLMSG_DONE:
                 return True
@@ -166,11 +167,11 @@ def _listening_by_proc() -> list[ListeningSocket]:
     return found
 
 
-# --- owners -----------------------------------------------------------------------------------------------------
+# --- socket owners ---
 
 
 def inodes_of(pids: Iterable[int]) -> dict[int, int]:
-    """Socket inode -> pid, for the descriptors of these processes; those that we may not look into are left out."""
+    """Map socket inodes to the pids that hold them, skipping processes that cannot be inspected."""
     owners: dict[int, int] = {}
     for pid in pids:
         directory = f"/proc/{pid}/fd"
@@ -189,8 +190,7 @@ def inodes_of(pids: Iterable[int]) -> dict[int, int]:
 
 
 def owner_of(inode: int) -> list[int]:
-    """The processes that hold a socket. Walks all of /proc: for a reason that a person will read, not for every
-    check."""
+    """Return the pids that hold a socket. Scans all of /proc, so use it only to explain a failure."""
     wanted = f"socket:[{inode}]"
     pids = []
     for stat in tree.all_processes():
@@ -210,7 +210,7 @@ def _link(path: str) -> str:
         return ""
 
 
-# --- what accepts where -----------------------------------------------------------------------------------------
+# --- reachability ---
 
 
 @lru_cache(maxsize=64)
@@ -219,7 +219,7 @@ def _version(address: str) -> int:
 
 
 def accepting(sockets: Iterable[ListeningSocket], address: str) -> list[ListeningSocket]:
-    """Of sockets on one port, those that get connections to `address`: the most exact bind wins, as in the kernel."""
+    """Return the sockets of one port that receive connections to `address`. The most specific bind wins."""
     sockets = list(sockets)
     exact = [each for each in sockets if each.address in (address, f"::ffff:{address}")]
     if exact:
@@ -232,23 +232,23 @@ def accepting(sockets: Iterable[ListeningSocket], address: str) -> list[Listenin
 
 
 async def refusal(address: str, port: int) -> str:
-    """Empty if a connect succeeds, else why it does not."""
+    """Try to connect. Return the error text, or "" on success."""
     family = socket.AF_INET if _version(address) == 4 else socket.AF_INET6
     try:
         with trio.socket.socket(family, socket.SOCK_STREAM) as connection, trio.fail_after(CONNECT_SECONDS_MAX):
             await connection.connect((address, port))
     except trio.TooSlowError:
-        return f"no answer within {CONNECT_SECONDS_MAX:g} s"
+        return f"timed out after {CONNECT_SECONDS_MAX:g} s"
     except OSError as error:
         return os.strerror(error.errno) if error.errno else str(error)
     return ""
 
 
-# --- what is alive ----------------------------------------------------------------------------------------------
+# --- process diagnostics ---
 
 
 def _only_shell(watched: _Watched) -> command_lint.OnlyShell | None:
-    """Whether nothing but a shell, and what it waits for, has been alive of the run for a while."""
+    """Describe the run's processes if, for some time, they have been only a shell and what it waits for."""
     found = command_lint.only_shell(_commands(watched)) if watched.may_be_shell else None
     if found is None:
         watched.only_shell_since = None
@@ -260,7 +260,7 @@ def _only_shell(watched: _Watched) -> command_lint.OnlyShell | None:
 
 
 def _commands(watched: _Watched) -> list[list[str]]:
-    """Of the living processes, the first one first; none where that one is no shell."""
+    """Return the live processes' command lines, starting with the first process; [] if that is not a shell."""
     commands: list[list[str]] = []
     for pid in dict.fromkeys(watched.tree()):
         stat = tree.process_stat(pid)
@@ -268,7 +268,7 @@ def _commands(watched: _Watched) -> list[list[str]]:
             continue
         commands.append(_arguments(pid))
         if len(commands) == 1 and not command_lint.is_shell(commands[0]):
-            # Early on it may still be `env`, or another that only starts a shell.
+            # Shortly after the start it may still be a wrapper such as `env`.
             watched.may_be_shell = bool(watched.first_checks)
             return []
     return commands
@@ -284,16 +284,16 @@ def _arguments(pid: int) -> list[str]:
 
 
 def _ended(listener: ProcessStat | None) -> str:
-    """What is said behind `nothing listens on …` of who did; empty if it is still there, or nobody did."""
+    """Return a suffix for the "nothing listens" message if the previous listener has exited, otherwise ""."""
     if listener is None:
         return ""
     now = tree.process_stat(listener.pid)
     if now is not None and now.start_time == listener.start_time and not now.is_zombie:
         return ""
-    return f": pid {listener.pid} ({listener.comm}), which did, has ended"
+    return f": the listener, pid {listener.pid} ({listener.comm}), has exited"
 
 
-# --- checks -----------------------------------------------------------------------------------------------------
+# --- checks ---
 
 
 @dataclass(slots=True, kw_only=True)
@@ -303,22 +303,22 @@ class _Watched:
     port: int
     tree: Callable[[], Iterable[int]]
     first_checks: list[float]
-    """When (trio's clock) it is looked at out of turn; soonest last."""
+    """The trio times of the extra checks after a start, soonest last."""
     found_inode: int = 0
-    said: object = None
-    """The last outcome that was told: True for found, else the reason. None: nothing yet."""
+    reported: object = None
+    """The last reported outcome: True if listening, a Reason if not, or None before the first report."""
     is_settling: bool = False
-    looks: dict[int, int] = field(default_factory=dict)
-    """Sockets that were not this tree's, and how often they were looked up."""
+    lookups: dict[int, int] = field(default_factory=dict)
+    """Lookup counts by inode, for sockets that were not this tree's."""
     listener: ProcessStat | None = None
-    """Who held the socket that was found last."""
+    """The owner of the last verified socket."""
     may_be_shell: bool = True
-    """Its first process is a shell, or was not looked at. What is none will not become one."""
+    """False once the first process is known not to be a shell."""
     only_shell_since: float | None = None
 
 
 class ListenerChecks:
-    """Looks once a second while there is a run to look at, sooner after a start, and else sleeps."""
+    """Checks all watched runs once per second, and more often after a start. Sleeps while there are none."""
 
     def __init__(self, *, advertise: str, emit: Callable[[AttemptEvent], None]) -> None:
         self._advertise = advertise
@@ -330,13 +330,13 @@ class ListenerChecks:
 
     @property
     def checked_seconds_ago(self) -> float:
-        """How old the last look at all of them is; 0 while there is none to look at."""
+        """The age of the last complete check, or 0 if no run is watched."""
         return trio.current_time() - self._last_round if self._watched else 0.0
 
     def watch(
         self, attempt: AttemptId, *, run: int, port: int, pids: Callable[[], Iterable[int]], fresh: bool = True
     ) -> None:
-        """From now on, until forget(). `pids`: the run's tree, asked only when a new socket appears."""
+        """Check the run until `forget`. `pids` lists its processes, and is called only when a new socket appears."""
         now = trio.current_time()
         if not self._watched:
             self._last_round = now
@@ -345,7 +345,7 @@ class ListenerChecks:
         self._changed.set()
 
     def forget(self, attempt: AttemptId, run: int | None = None) -> None:
-        """`run`: only if that is the one being watched."""
+        """Stop checking the attempt; with `run`, only if that run is the watched one."""
         watched = self._watched.get(attempt)
         if watched is not None and run in (None, watched.run):
             del self._watched[attempt]
@@ -362,7 +362,7 @@ class ListenerChecks:
                 is_round = now >= self._next_round
                 if is_round:
                     self._next_round = now + CHECK_INTERVAL_SECONDS
-                has_looked = self._check(
+                succeeded = self._check(
                     [
                         watched
                         for watched in self._watched.values()
@@ -370,7 +370,7 @@ class ListenerChecks:
                     ],
                     nursery,
                 )
-                if is_round and has_looked:
+                if is_round and succeeded:
                     self._last_round = now
 
     def _due(self) -> float:
@@ -380,8 +380,8 @@ class ListenerChecks:
         return min([self._next_round, *first_checks])
 
     def _check(self, due: list[_Watched], nursery: trio.Nursery) -> bool:
-        """One dump for all; False if it could not be had. What needs a connect or a walk through /proc goes on beside
-        the rounds, once per run."""
+        """Check the due runs against one table dump; return False if the dump fails. Slow work runs in background
+        tasks."""
         now = trio.current_time()
         for watched in due:
             while watched.first_checks and watched.first_checks[-1] <= now:
@@ -390,7 +390,7 @@ class ListenerChecks:
             failpoint("listeners.before_look")
             table = listening()
         except OSError as error:
-            # Nothing is known, so nothing is said; how old the last look is everyone can see.
+            # Report nothing; `checked_seconds_ago` shows that the result is stale.
             log.warning("listeners.not_read", error=str(error))
             return False
         by_port: dict[int, list[ListeningSocket]] = {}
@@ -398,7 +398,7 @@ class ListenerChecks:
             by_port.setdefault(each.port, []).append(each)
         for watched in due:
             candidates = accepting(by_port.get(watched.port, ()), self._advertise)
-            # The same inode is the same socket, and whoever holds it got it from the tree that made it.
+            # The same inode is the same socket, and any holder inherited it from the tree.
             is_known = watched.found_inode and any(each.inode == watched.found_inode for each in candidates)
             if not is_known and not watched.is_settling:
                 watched.is_settling = True
@@ -407,19 +407,21 @@ class ListenerChecks:
 
     async def _settle(self, watched: _Watched, candidates: list[ListeningSocket], table: list[ListeningSocket]) -> None:
         try:
-            self._say(watched, await self._outcome(watched, candidates, table))
+            self._report(watched, await self._outcome(watched, candidates, table))
         finally:
             watched.is_settling = False
 
     async def _outcome(
         self, watched: _Watched, candidates: list[ListeningSocket], table: list[ListeningSocket]
     ) -> Reason | None:
-        """None: its own socket accepts. Else what was found instead."""
+        """Return None if the run's own socket accepts connections, otherwise the reason why not."""
         watched.found_inode = 0
-        fresh = {each.inode for each in table if watched.looks.get(each.inode, 0) < LOOKS_MAX}
+        fresh = {each.inode for each in table if watched.lookups.get(each.inode, 0) < LOOKUPS_MAX}
         fresh |= {each.inode for each in candidates}
         owned = inodes_of(watched.tree()) if fresh else {}
-        watched.looks = {each.inode: watched.looks.get(each.inode, 0) + 1 for each in table if each.inode not in owned}
+        watched.lookups = {
+            each.inode: watched.lookups.get(each.inode, 0) + 1 for each in table if each.inode not in owned
+        }
         ours = [each for each in candidates if each.inode in owned]
         if ours:
             refused = await refusal(self._advertise, watched.port)
@@ -432,47 +434,51 @@ class ListenerChecks:
                 code="too_busy" if is_busy else "not_listening",
                 text=f"pid {owned[ours[0].inode]} listens on {ours[0]}, but a connection to "
                 f"{self._endpoint(watched)} failed: {refused}",
-                hint="its listen queue is full: wait, or restart it if it hangs"
+                hint="its listen queue is full: wait, or restart the replica if it hangs"
                 if is_busy
-                else "is the host's firewall in the way, or the service too busy to accept?",
+                else "check the host's firewall, and whether the service is too busy to accept connections",
             )
         if candidates:
             return await self._taken(watched, candidates[0])
         return self._elsewhere(watched, table, owned)
 
     async def _taken(self, watched: _Watched, holder: ListeningSocket) -> Reason:
-        # A walk through all of /proc: tens of milliseconds on a busy host, so not in the loop's thread.
+        # Scanning /proc takes tens of milliseconds on a busy host.
         pids = await trio.to_thread.run_sync(owner_of, holder.inode, abandon_on_cancel=True)
         if pids:
             stat = tree.process_stat(pids[0])
             who = f"pid {pids[0]} ({stat.comm if stat else 'gone'})"
         else:
-            who = f"a process of uid {holder.uid} that this daemon may not look into"
+            who = f"a process of uid {holder.uid} that the daemon cannot inspect"
         return Reason(
             code="port_taken",
-            text=f"port {watched.port} is held by {who}, which is not of this replica",
-            hint="end it, or keep other programs out of the range of service ports; the replica should listen on $PORT "
-            f"({watched.port}) itself and not through another program",
+            text=f"port {watched.port} is held by {who}, which is not part of this replica",
+            hint=(
+                "stop that process, or keep other programs out of the service port range; the replica itself must "
+                f"listen on $PORT ({watched.port}), not through another program"
+            ),
         )
 
     def _elsewhere(self, watched: _Watched, table: list[ListeningSocket], owned: dict[int, int]) -> Reason:
-        """Nothing accepts on its port at the advertise address; does the tree listen anywhere else?"""
+        """Explain why nothing accepts on the run's endpoint, checking whether the run listens elsewhere."""
         others = [each for each in table if each.inode in owned]
         on_port = [each for each in others if each.port == watched.port]
         if on_port:
             where = ", ".join(sorted({each.address for each in on_port}))
-            told = variable(owned[on_port[0].inode], b"HOST=")
-            if told == where != self._advertise:
+            host = variable(owned[on_port[0].inode], b"HOST=")
+            if host == where != self._advertise:
                 return Reason(
                     code="listens_elsewhere",
-                    text=f"listens on {where}, where this node was reached when it was started, and not on "
-                    f"{self._endpoint(watched)}",
-                    hint="`gpulayer job restart JOB` gives it the address that the node has now",
+                    text=(
+                        f"listens on {where}, the node's address when the replica started, instead of "
+                        f"{self._endpoint(watched)}"
+                    ),
+                    hint="run `gpulayer job restart JOB` to use the node's current address",
                 )
             return Reason(
                 code="listens_elsewhere",
-                text=f"listens on {where} only, and not on {self._endpoint(watched)}",
-                hint=f"let it listen on $HOST ({self._advertise}) or on 0.0.0.0",
+                text=f"listens only on {where}, not on {self._endpoint(watched)}",
+                hint=f"make the service listen on $HOST ({self._advertise}) or 0.0.0.0",
             )
         if others:
             where = ", ".join(sorted({str(each) for each in others})[:4])
@@ -481,7 +487,11 @@ class ListenerChecks:
                 code="listens_elsewhere",
                 text=f"listens on {where} instead of $PORT {watched.port}",
                 hint=str(
-                    trap or "let it listen on $PORT, e.g. --port $PORT in a shell command, or submit it with --no-port"
+                    trap
+                    or (
+                        "make the service listen on $PORT (such as --port $PORT in a shell command), or submit with "
+                        "--no-port"
+                    )
                 ),
             )
         return self._nowhere(watched)
@@ -492,26 +502,28 @@ class ListenerChecks:
         if left is not None and (ended or left.has_background):
             return Reason(
                 code="only_shell_left",
-                text=f"nothing listens on {endpoint}{ended}; what is left of it: {left.names}",
-                hint="the program has ended, and its shell hides that by waiting for something else: start it last, "
-                "without &, and with exec",
+                text=f"nothing listens on {endpoint}{ended}; remaining processes: {left.names}",
+                hint=(
+                    "the program exited but its shell is waiting for something else: start the program last, with "
+                    "exec and without &"
+                ),
             )
         if ended:
             return Reason(code="not_listening", text=f"nothing listens on {endpoint} any more{ended}")
         return Reason(
             code="not_listening",
-            text=f"nothing listens on {endpoint} yet" + (f"; what runs of it: {left.names}" if left else ""),
-            hint="a service must listen on $HOST and $PORT; submit it with --no-port if it does not listen at all",
+            text=f"nothing listens on {endpoint} yet" + (f"; running processes: {left.names}" if left else ""),
+            hint="make the service listen on $HOST and $PORT, or submit it with --no-port if it needs no port",
         )
 
     def _endpoint(self, watched: _Watched) -> Endpoint:
         return Endpoint(address=self._advertise, port=watched.port)
 
-    def _say(self, watched: _Watched, reason: Reason | None) -> None:
+    def _report(self, watched: _Watched, reason: Reason | None) -> None:
         outcome: object = True if reason is None else reason
-        if self._watched.get(watched.attempt) is not watched or watched.said == outcome:
-            return  # forgotten while it was looked at, or known
-        watched.said = outcome
+        if self._watched.get(watched.attempt) is not watched or watched.reported == outcome:
+            return  # no longer watched, or unchanged
+        watched.reported = outcome
         if reason is None:
             watched.first_checks.clear()
             event: ListenerFound | ListenerMissing = ListenerFound(run=watched.run, at_utc=time.time())

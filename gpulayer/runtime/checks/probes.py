@@ -38,7 +38,7 @@ CLEANUP_SECONDS_MAX = 1.0
 # Shorter header values would match harmless text.
 SECRET_CHARS_MIN = 6
 
-# The node is short of a resource. That says nothing about the replica.
+# These errors mean that the node is short of a resource, not that the replica is unhealthy.
 _LOCAL_ERRORS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EADDRNOTAVAIL))
 _SECRET_NAME = re.compile("auth|key|token|secret|pass", re.IGNORECASE)
 _VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")

@@ -1,4 +1,4 @@
-"""How busy this host is, in steps of ten percent: proc(5), statvfs(3)."""
+"""Measure the host's CPU, memory and disk load in steps of ten percent. See proc(5) and statvfs(3)."""
 
 from __future__ import annotations
 
@@ -8,42 +8,43 @@ from pathlib import Path
 from gpulayer.model.record import Load
 
 _STEP = 10
-# So far the measured is from the told before another step is told: half a step would let a load between two of them
-# be told anew at every look, by every host to every other.
-_FAR = 8
+# Hysteresis, in percentage points. With half a step, a load near a boundary would be gossiped again at every poll.
+_HYSTERESIS = 8
 
 
 class LoadMeter:
-    """Each look is at the time since the one before. What is told stays while the measured is near it."""
+    """Measures the load since the previous call, and keeps the reported values while they are close."""
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
         self._before = _cpu_ticks()
-        self._told: Load | None = None
+        self._reported: Load | None = None
 
     def look(self) -> Load:
         busy, total = _cpu_ticks()
         was_busy, was_total = self._before
         self._before = busy, total
-        told = self._told
-        self._told = Load(
-            cpu_percent=in_steps(busy - was_busy, total - was_total, told.cpu_percent if told else None),
-            memory_percent=in_steps(*_memory(), told.memory_percent if told else None),
-            disk_percent=in_steps(*_disk(self._data_dir), told.disk_percent if told else None),
+        reported = self._reported
+        self._reported = Load(
+            cpu_percent=in_steps(busy - was_busy, total - was_total, reported.cpu_percent if reported else None),
+            memory_percent=in_steps(*_memory(), reported.memory_percent if reported else None),
+            disk_percent=in_steps(*_disk(self._data_dir), reported.disk_percent if reported else None),
         )
-        return self._told
+        return self._reported
 
 
 class DiskRoom:
-    """What replicas may ask for of the disk: what is free while none of them has asked for any. While some have, what
-    they write is a part of what they hold, and nobody measures how much that is."""
+    """The disk space that replicas may request: the free space, measured while none of them holds any.
+
+    While replicas hold space, their files count against their reservations and are not measured.
+    """
 
     def __init__(self, free_mib: int) -> None:
         self.mib = _rounded(free_mib)
 
     def look(self, free_mib: int, held_mib: int) -> int:
         if held_mib:
-            # After a restart of the daemon they may have written a part already; that counts twice until they end.
+            # After a daemon restart, data that they have already written counts twice until they exit.
             self.mib = max(self.mib, held_mib)
         elif not self.mib <= free_mib < self.mib * 1.25:
             self.mib = _rounded(free_mib)
@@ -51,13 +52,13 @@ class DiskRoom:
 
 
 def _rounded(mib: int) -> int:
-    """Down, by an eighth at most: each change is an entry of the log, and nodes that are alike are judged once."""
+    """Round down by at most an eighth. Each change costs a Raft entry, and identical nodes are scored only once."""
     shift = max(0, mib.bit_length() - 4)
     return mib >> shift << shift
 
 
 def disk_free_mib(directory: Path) -> int | None:
-    """What its user may still write there; None where nobody knows."""
+    """Return the space available to this user, or None if it is unknown."""
     try:
         found = os.statvfs(directory)
     except OSError:
@@ -65,21 +66,23 @@ def disk_free_mib(directory: Path) -> int | None:
     return found.f_bavail * found.f_frsize // 2**20
 
 
-def in_steps(part: float, whole: float, told: int | None) -> int:
-    """Percent: what was told while that is near, else the nearest step; 0 where nobody knows."""
+def in_steps(part: float, whole: float, reported: int | None) -> int:
+    """Return the percentage: `reported` if that is still close, otherwise the nearest step; 0 if unknown."""
     if whole <= 0:
         return 0
     percent = min(100.0, max(0.0, 100 * part / whole))
-    return told if told is not None and abs(percent - told) < _FAR else round(percent / _STEP) * _STEP
+    return (
+        reported if reported is not None and abs(percent - reported) < _HYSTERESIS else round(percent / _STEP) * _STEP
+    )
 
 
 def _cpu_ticks() -> tuple[int, int]:
-    """(busy, all) since the start of the host."""
+    """Return the busy and total CPU ticks since boot."""
     try:
         fields = [int(text) for text in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
     except (OSError, ValueError):
         return 0, 0
-    idle = sum(fields[3:5])  # idle and waiting for a disk
+    idle = sum(fields[3:5])  # idle and iowait
     return sum(fields) - idle, sum(fields)
 
 

@@ -1,6 +1,6 @@
-"""One TLS connection between two daemons, as frames: how it is opened, greeted, read, written and ended.
+"""Open, read, write and close one framed TLS connection between two daemons.
 
-Who is let in, by what hello, is handshake.py's; who may have how many of these peer_links.py's.
+handshake.py authenticates the peer, and peer_links.py manages the set of connections.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from gpulayer.wire.peer.messages import Goodbye, Hello, PeerFrame
 Why: TypeAlias = Literal["refused", "timeout", "closed", "failed", "goodbye"]
 
 RECEIVE_BYTES = 64 * 1024
-# A dead host's connection ends by itself within 14 s, and one with something to send within WRITE_SECONDS.
+# A connection to a dead host fails within 14 s when idle, or within the write timeout when sending.
 KEEPALIVE_IDLE_SECONDS, KEEPALIVE_INTERVAL_SECONDS, KEEPALIVE_PROBES = 5, 3, 3
-# The next address is tried beside one that has not answered by then (RFC 8305 §5).
+# The delay before the next address is tried in parallel (RFC 8305 §5).
 STAGGER_SECONDS = 0.25
 GOODBYE_SECONDS = 1.0
 ALERT_SECONDS = 0.5
 
-_SAYS_TIMEOUT = (errno.ETIMEDOUT, errno.EHOSTUNREACH)
-_SAYS_CLOSED = (errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED)
+_TIMEOUT_ERRORS = (errno.ETIMEDOUT, errno.EHOSTUNREACH)
+_CLOSED_ERRORS = (errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED)
 
 
 class LinkEnded(Unreachable):
-    """A connection was not made, or has ended. `why` as in LinkDown; `code` says what was wrong with the other end, and
-    `is_ours` that it was found here and not by it."""
+    """A connection failed or ended. `why` is as in LinkDown, `code` names the fault, and `is_ours` means that this side
+    detected it."""
 
     def __init__(
         self, why: Why, message: str, *, hint: str = "", code: str | None = None, is_ours: bool = False
@@ -52,22 +52,22 @@ class LinkEnded(Unreachable):
 
 
 class Limits(Struct, frozen=True, kw_only=True):
-    """Seconds, unless a name says otherwise. Tests shorten some."""
+    """Timeouts and capacity limits of peer connections."""
 
     connect_seconds: float = 3.0
     connect_urgent_seconds: float = 1.0
     hello_seconds: float = 3.0
-    """TLS and the hellos of both ends."""
+    """Covers the TLS handshake and both hellos."""
     header_seconds: float = 1.0
     """From the end of the TLS handshake to the header of the first frame."""
     write_seconds: float = 10.0
-    """A peer that takes nothing for so long is given up."""
+    """A peer that reads nothing for this long is disconnected."""
     idle_seconds: float = 60.0
     opened_max: int = 64
     handshakes_max: int = 8
     handshakes_per_source_max: int = 4
     arrivals_max: int = 256
-    """Accepted and not greeted yet, those that wait for a handshake included."""
+    """Accepted connections that have not finished their hello, including those queued for a handshake."""
     bulk_per_peer_max: int = 64
     bulk_max: int = 512
     joins_max: int = 8
@@ -80,18 +80,18 @@ class Limits(Struct, frozen=True, kw_only=True):
 
 
 class FrameStream:
-    """A connection whose TLS stands. One task may send while another receives; each of the two is one at a time.
+    """An established TLS connection. One task may send while another receives.
 
-    `identity`: of the other end's certificate; None where it has shown none (a joiner).
+    `identity` comes from the peer's certificate, and is None for a joining node, which has none.
     """
 
     def __init__(self, tls: Tls, remote: Address, *, write_seconds: float) -> None:
         self.remote = remote
         self.identity: Identity | None = None
         self.member_as_of = BEFORE_ALL
-        """By that certificate."""
+        """From the peer's certificate."""
         self.hello: Hello | None = None
-        """The other end's."""
+        """The peer's hello."""
         self.reader = FrameReader()
         self.bytes_in = self.bytes_out = self.frames_in = 0
         self._tls = tls
@@ -99,38 +99,37 @@ class FrameStream:
         self._sending = trio.Lock()
         self._is_broken = False
         """Nothing more can be sent."""
-        self._heard_goodbye = False
-        """Nothing more will come; the other end reads on until we close."""
+        self._got_goodbye = False
+        """The peer sends nothing more, but reads until this side closes."""
 
     async def receive_frame(self) -> PeerFrame:
-        """The next one. LinkEnded: there is none; `goodbye` if the other end said so, `closed` if it broke off,
-        `failed` if what came was no frame."""
+        """Return the next frame. Raises LinkEnded: `goodbye`, `closed` without a goodbye, or `failed` on bad data."""
         while True:
             try:
                 frame = self.reader.next_frame()
             except DecodeError as error:
                 raise LinkEnded(
-                    "failed", f"{self.remote} sent no frame: {error}", code="bad_frame", is_ours=True
+                    "failed", f"{self.remote} sent an invalid frame: {error}", code="bad_frame", is_ours=True
                 ) from error
             if frame is not None:
                 self.frames_in += 1
                 if isinstance(frame, Goodbye):
-                    self._heard_goodbye = True
+                    self._got_goodbye = True
                     raise LinkEnded("goodbye", frame.message or frame.code, hint=frame.hint, code=frame.code)
                 return frame
             await self._receive_more()
 
     async def receive_header(self) -> None:
-        """Until the length of the next frame is there. LinkEnded."""
+        """Wait for the length prefix of the next frame. Raises LinkEnded."""
         while not self.reader.has_header:
             await self._receive_more()
 
     async def send_frame(self, frame: PeerFrame) -> None:
-        """LinkEnded: it could not be sent, or not within the limit. EncodeError: it is no frame."""
+        """Send a frame. Raises LinkEnded on failure or timeout, and EncodeError."""
         await self.send_encoded(encode_frame(frame))
 
     async def send_encoded(self, data: bytes) -> None:
-        """Whole frames of encode_frame(). Gives way to other tasks only where it has to wait."""
+        """Send whole frames from `encode_frame`. Yields to other tasks only if it has to wait."""
         if self._sending.locked():
             await self._sending.acquire()
         else:
@@ -142,9 +141,11 @@ class FrameStream:
         finally:
             self._sending.release()
 
-    def send_at_once(self, frame: PeerFrame) -> bool:
-        """Sends it if nothing is being sent; False: it was not, and waiting is up to the caller. LinkEnded,
-        EncodeError. Where the socket has no room for all of it the rest goes with `flush`, and before anything else."""
+    def send_nowait(self, frame: PeerFrame) -> bool:
+        """Send a frame without blocking. Return False, without sending, if another send is in progress.
+
+        Any part that does not fit in the socket is sent by `flush` or the next send. Raises LinkEnded or EncodeError.
+        """
         if self._sending.locked() or self._tls.has_unsent:
             return False
         self._write(encode_frame(frame))
@@ -155,13 +156,13 @@ class FrameStream:
         return self._tls.has_unsent
 
     async def flush(self) -> None:
-        """What was sent at once and did not go. LinkEnded."""
+        """Send the remainder of a `send_nowait`. Raises LinkEnded."""
         if self._tls.has_unsent:
             await self.send_encoded(b"")
 
     def _write(self, data: bytes) -> None:
         if self._is_broken:
-            raise LinkEnded("closed", f"the link to {self.remote} has ended")
+            raise LinkEnded("closed", f"the link to {self.remote} is closed")
         try:
             self._tls.write(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -178,34 +179,33 @@ class FrameStream:
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise _ended(error, self.remote) from error
         finally:
-            # A frame that was cut short leaves the stream out of step, whatever cut it.
+            # A partly sent frame corrupts the stream, whatever interrupted it.
             self._is_broken = self._is_broken or not is_sent
         if not is_sent:
             raise LinkEnded("timeout", f"{self.remote} has read nothing for {self._write_seconds:g} s")
 
     def give_up_after(self, write_seconds: float) -> None:
-        """Once the other end has taken nothing for so long: longer than usual where its reader may rest with nothing
-        wrong, sooner where another stream is soon opened."""
+        """Set the write timeout: longer if the reader may legitimately pause, shorter if reconnecting is cheap."""
         self._write_seconds = write_seconds
         self._tls.plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(write_seconds * 1000))
 
     @property
     def is_fresh(self) -> bool:
-        """Of a stream that is kept for later: nothing has come on it, neither an end nor a word out of turn."""
-        if self._is_broken or self._heard_goodbye or self.reader.buffered_bytes:
+        """Whether a pooled stream can be reused: it is open and has received no unexpected data."""
+        if self._is_broken or self._got_goodbye or self.reader.buffered_bytes:
             return False
         poll = select.poll()
         poll.register(self._tls.plain.socket.fileno(), select.POLLIN)
         return not poll.poll(0)
 
     async def aclose(self, goodbye: Goodbye | None = None) -> None:
-        """Says goodbye, if the other end still listens, and closes. A second call does nothing."""
+        """Send a goodbye if the peer is still reading, then close. Idempotent."""
         try:
-            if not (self._is_broken or self._heard_goodbye):
+            if not (self._is_broken or self._got_goodbye):
                 with trio.move_on_after(GOODBYE_SECONDS, shield=True):
                     await self.send_frame(goodbye or Goodbye())
                     await self._tls.plain.send_eof()
-                    # To close before the other end does would cost it these words if something of its is unread.
+                    # Wait for the peer to close: closing with unread data resets the connection and loses the goodbye.
                     while await self._tls.receive_some(RECEIVE_BYTES):
                         pass
         except (LinkEnded, trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError):
@@ -214,7 +214,7 @@ class FrameStream:
             self.close()
 
     def close(self) -> None:
-        """At once and without a goodbye, as the end of the process would."""
+        """Close immediately, without a goodbye."""
         self._is_broken = True
         self._tls.plain.socket.close()
 
@@ -231,7 +231,7 @@ class FrameStream:
         self.reader.feed(data)
 
 
-# --- opening ----------------------------------------------------------------------------------------------------
+# --- connecting ---
 
 
 async def secure(
@@ -243,7 +243,7 @@ async def secure(
     write_seconds: float,
     server_hostname: str | None = None,
 ) -> FrameStream:
-    """The TLS handshake, and whose certificate it is. LinkEnded. The caller bounds the time."""
+    """Perform the TLS handshake and read the peer's identity. Raises LinkEnded. The caller sets the timeout."""
     _prepare(plain, write_seconds)
     tls = Tls(plain, context, server_side=server_side, server_hostname=server_hostname)
     try:
@@ -270,11 +270,11 @@ async def secure(
 
 
 async def _send_alert(tls: Tls) -> None:
-    """What OpenSSL has to say about a handshake that failed, so that the other end knows why."""
+    """Send the TLS alert of a failed handshake, so that the peer learns the cause."""
     try:
         await tls.flush()
         await tls.plain.send_eof()
-        # Closing with something unread would reset the connection, and the alert might be lost.
+        # Closing with unread data would reset the connection and could lose the alert.
         while await tls.plain.receive_some(RECEIVE_BYTES):
             pass
     except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -282,10 +282,10 @@ async def _send_alert(tls: Tls) -> None:
 
 
 async def connect(addresses: Sequence[Address], *, seconds: float) -> tuple[trio.SocketStream, Address]:
-    """TCP to the first address that answers; each is begun a moment after the one before it, or when that has failed.
+    """Connect to the first address that accepts, trying them at staggered times.
 
-    LinkEnded: `refused` only where a host said so and none was silent. An address may be one that every host has (of a
-    bridge, say), and then it is this host that refuses, whatever became of the other.
+    Raises LinkEnded, with `refused` only if an address refused and none timed out. An address that every host has, such
+    as a bridge's, is refused by this host regardless of the peer's state.
     """
     found: list[tuple[trio.SocketStream, Address]] = []
     failed: dict[Address, tuple[Why, str]] = {}
@@ -303,15 +303,15 @@ async def connect(addresses: Sequence[Address], *, seconds: float) -> tuple[trio
         for extra, _ in found[1:]:
             extra.socket.close()
         return found[0]
-    raise _none_of(addresses, failed)
+    raise _combined_failure(addresses, failed)
 
 
 def address_of(name: Any) -> Address:
-    """Of getpeername() and the like; without a scope."""
+    """Convert a socket address to an Address, without its IPv6 scope."""
     return Address(str(name[0]).partition("%")[0], int(name[1]))
 
 
-# --- within -----------------------------------------------------------------------------------------------------
+# --- helpers ---
 
 
 async def _try(
@@ -326,7 +326,7 @@ async def _try(
     try:
         plain = trio.socket.socket(family, socket.SOCK_STREAM)
     except OSError as error:
-        failed[address] = ("failed", _told(error))
+        failed[address] = ("failed", _error_text(error))
         done.set()
         return
     try:
@@ -336,44 +336,51 @@ async def _try(
             all_of_them.cancel()
             return
         if scope.cancelled_caught:
-            failed[address] = ("timeout", f"no answer within {seconds:g} s")
+            failed[address] = ("timeout", f"timed out after {seconds:g} s")
     except OSError as error:
-        failed[address] = (_why_of(error), _told(error))
+        failed[address] = (_why_of(error), _error_text(error))
     finally:
         if all(stream.socket is not plain for stream, _ in found):
             plain.close()
         done.set()
 
 
-def _none_of(addresses: Sequence[Address], failed: dict[Address, tuple[Why, str]]) -> LinkEnded:
+def _combined_failure(addresses: Sequence[Address], failed: dict[Address, tuple[Why, str]]) -> LinkEnded:
     whys = {why for why, _ in failed.values()}
     why: Why = "timeout" if "timeout" in whys else "refused" if "refused" in whys else "failed"
-    said = "; ".join(f"{address}: {failed[address][1]}" for address in addresses if address in failed)
-    return LinkEnded(why, said or "it has no address", hint="is a node running there, and is no firewall in the way?")
+    details = "; ".join(f"{address}: {failed[address][1]}" for address in addresses if address in failed)
+    return LinkEnded(
+        why,
+        details or "the node has no address",
+        hint="check that a node is running at that address and that no firewall blocks it",
+    )
 
 
-def _told(error: OSError) -> str:
-    """In the system's words; those of trio name the address again, as Python writes it."""
+def _error_text(error: OSError) -> str:
+    """Return the system's error text; trio's own text would repeat the address."""
     return os.strerror(error.errno) if error.errno else str(error)
 
 
 def _why_of(error: OSError) -> Why:
     if error.errno == errno.ECONNREFUSED:
         return "refused"
-    if error.errno in _SAYS_TIMEOUT:
+    if error.errno in _TIMEOUT_ERRORS:
         return "timeout"
-    return "closed" if error.errno in _SAYS_CLOSED else "failed"
+    return "closed" if error.errno in _CLOSED_ERRORS else "failed"
 
 
-# What OpenSSL says of a handshake that the other end's certificate, or the other end, broke off; and what that means.
+# The error code and text for each OpenSSL handshake failure.
 _ALERTS = {
-    "TLSV1_ALERT_UNKNOWN_CA": ("foreign_cluster", "it does not accept our certificate: another cluster's authority"),
-    "SSLV3_ALERT_BAD_CERTIFICATE": ("bad_certificate", "it does not accept our certificate"),
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": ("certificate_expired", "it says that our certificate has expired"),
-    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": ("bad_certificate", "it does not accept our certificate"),
-    "TLSV1_ALERT_PROTOCOL_VERSION": ("tls_version", "it does not speak TLS 1.3"),
-    "WRONG_VERSION_NUMBER": ("no_tls", "what it speaks is not TLS"),
-    "UNSUPPORTED_PROTOCOL": ("tls_version", "it does not speak TLS 1.3"),
+    "TLSV1_ALERT_UNKNOWN_CA": (
+        "foreign_cluster",
+        "rejected this node's certificate, because it trusts another cluster's CA",
+    ),
+    "SSLV3_ALERT_BAD_CERTIFICATE": ("bad_certificate", "rejected this node's certificate"),
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": ("certificate_expired", "rejected this node's certificate as expired"),
+    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": ("bad_certificate", "rejected this node's certificate"),
+    "TLSV1_ALERT_PROTOCOL_VERSION": ("tls_version", "does not support TLS 1.3"),
+    "WRONG_VERSION_NUMBER": ("no_tls", "does not speak TLS"),
+    "UNSUPPORTED_PROTOCOL": ("tls_version", "does not support TLS 1.3"),
 }
 # X509_V_ERR_* of openssl/x509_vfy.h.
 _NOT_YET_VALID, _HAS_EXPIRED = 9, 10
@@ -385,15 +392,15 @@ def _ended(error: BaseException, remote: Address, *, is_handshake: bool = False)
         if cause.verify_code in (_NOT_YET_VALID, _HAS_EXPIRED):
             return LinkEnded(
                 "failed",
-                f"the certificate of {remote}: {cause.verify_message}",
-                hint="compare the clocks of the two hosts; if they are right, join that node again",
+                f"invalid certificate from {remote}: {cause.verify_message}",
+                hint="compare the clocks of the two hosts; if they are correct, rejoin that node",
                 code="certificate_expired",
                 is_ours=True,
             )
         return LinkEnded(
             "failed",
-            f"the certificate of {remote} is not of this cluster: {cause.verify_message}",
-            hint="is that the address of another cluster, or of one that was here before?",
+            f"the certificate of {remote} is not from this cluster: {cause.verify_message}",
+            hint="check whether the address belongs to another cluster, or to an earlier one",
             code="foreign_cluster",
             is_ours=True,
         )

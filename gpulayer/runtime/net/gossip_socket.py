@@ -1,7 +1,7 @@
-"""The UDP sockets of gossip: bytes in, through the gate, to the core's inbox; messages out, sealed. Decides nothing.
+"""Send and receive gossip datagrams over UDP, sealing and opening them with the packet filter.
 
-One socket for each family, IPv6 alone on its own, so that no address has two spellings. What the network says about
-datagrams of ours (port unreachable: nobody listens there) is read from the sockets' error queues (ip(7), IP_RECVERR).
+There is one socket per address family, and the IPv6 socket is IPv6-only, so that each address has one form. ICMP
+port-unreachable errors are read from the sockets' error queues (IP_RECVERR in ip(7)).
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from gpulayer.wire.peer.packet_filter import PacketGate
 
 log = structlog.get_logger()
 
-# What comes while the process stands still for some seconds must be there after it, or peers that answered look silent.
+# Must hold several seconds of traffic, or peers that replied during a pause of this process would be suspected.
 RECEIVE_BUFFER_BYTES = 4 * 1024 * 1024
-# Of one socket, read in one go before others run: a turn of some milliseconds at the very most.
+# Per socket, before yielding to other tasks; a turn takes a few milliseconds at most.
 DATAGRAMS_PER_TURN = 512
 ERRORS_PER_TURN = 64
 BIND_TRIES = 16
-COMPLAIN_SECONDS = 60.0
+WARN_INTERVAL_SECONDS = 60.0
 
-# linux/in.h, linux/in6.h, asm-generic/socket.h: not in Python's socket module.
+# From linux/in.h, linux/in6.h and asm-generic/socket.h; Python's socket module lacks them.
 _IP_RECVERR, _IPV6_RECVERR = 11, 25
 _SO_RCVBUFFORCE = 33
 _ORIGIN_ICMP, _ORIGIN_ICMP6 = 2, 3
@@ -48,40 +48,42 @@ _EXTENDED_ERROR = struct.Struct("=IBBBBII")  # struct sock_extended_err, linux/e
 Deliver: TypeAlias = Callable[[GossipEvent], None]
 
 
-# --- the sockets ----------------------------------------------------------------------------------------------------
+# --- binding ---
 
 
 class DatagramSockets(Struct, frozen=True, kw_only=True):
-    """Bound: what is sent to them waits until somebody reads."""
+    """Bound UDP sockets, which queue datagrams until they are read."""
 
     by_family: dict[int, socket.socket]
     port: int
     receive_buffer_bytes: int
-    """Of the smaller one."""
+    """The size of the smallest receive buffer."""
 
 
 @contextmanager
 def bind_datagrams(hosts: Sequence[str], port: int) -> Iterator[DatagramSockets]:
-    """A socket at each of these IP addresses, one of a family at most, all on the same port (0: any that is free).
+    """Bind one UDP socket per IP address, at most one per family, all on `port` (0 for any free port).
 
-    Refused says who has the port, InvalidRequest or GpulayerError what else is wrong. `::` is left out where there is
-    no IPv6."""
+    `::` is skipped on a host without IPv6. Raises Refused if the port is in use, otherwise InvalidRequest or
+    GpulayerError.
+    """
     sockets = _bind_free(hosts) if port == 0 else _bind_all(hosts, port)
     with ExitStack() as stack:
         for each in sockets.values():
             stack.enter_context(each)
         if not sockets:
             raise GpulayerError(
-                f"cannot listen for datagrams on {', '.join(hosts) or 'no address'}: this host has no such family",
-                hint="name an address of this host with --bind",
+                f"cannot listen for UDP on {', '.join(hosts) or 'no address'}: this host does not support the "
+                "address family",
+                hint="set --bind to an address of this host",
             )
-        had = min(map(_widen, sockets.values()))
+        had = min(map(_enlarge_buffer, sockets.values()))
         if had < RECEIVE_BUFFER_BYTES:
             log.warning(
                 "gossip.receive_buffer_small",
                 bytes=had,
                 wanted=RECEIVE_BUFFER_BYTES,
-                hint=f"sysctl net.core.rmem_max={RECEIVE_BUFFER_BYTES}, or CAP_NET_ADMIN",
+                hint=f"run sysctl net.core.rmem_max={RECEIVE_BUFFER_BYTES}, or grant CAP_NET_ADMIN",
             )
         bound = next(iter(sockets.values())).getsockname()[1]
         yield DatagramSockets(by_family=sockets, port=bound, receive_buffer_bytes=had)
@@ -105,8 +107,8 @@ def _bind_all(hosts: Sequence[str], port: int) -> dict[int, socket.socket]:
             opened.enter_context(bound)
             if bound.family in by_family:
                 raise InvalidRequest(
-                    f"{', '.join(hosts)}: two addresses of one family to listen on",
-                    hint="name one of IPv4 and one of IPv6, or 0.0.0.0 and ::",
+                    f"cannot listen on two addresses of the same family: {', '.join(hosts)}",
+                    hint="use at most one IPv4 and one IPv6 address, or 0.0.0.0 and ::",
                 )
             by_family[bound.family] = bound
             port = bound.getsockname()[1]
@@ -115,7 +117,7 @@ def _bind_all(hosts: Sequence[str], port: int) -> dict[int, socket.socket]:
 
 
 def _bind(host: str, port: int) -> socket.socket | None:
-    """None: a wildcard of a family that this host does not have."""
+    """Bind one socket. Return None for the IPv6 wildcard on a host without IPv6."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         bound = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
@@ -123,7 +125,7 @@ def _bind(host: str, port: int) -> socket.socket | None:
         if host == "::" and error.errno == errno.EAFNOSUPPORT:
             return None
         raise GpulayerError(
-            f"cannot open a socket for {host}: {error.strerror}", hint="name another address with --bind"
+            f"cannot open a socket for {host}: {error.strerror}", hint="choose another address with --bind"
         ) from error
     try:
         if family == socket.AF_INET6:
@@ -131,30 +133,30 @@ def _bind(host: str, port: int) -> socket.socket | None:
             bound.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
         else:
             bound.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
-        # No SO_REUSEADDR: for UDP it lets two daemons share a port, each hearing some of what is said.
+        # With SO_REUSEADDR, two daemons could share the UDP port and each receive part of the traffic.
         bound.bind((host, port))
     except OSError as error:
         bound.close()
         if host == "::" and error.errno == errno.EADDRNOTAVAIL:
-            return None  # a kernel with IPv6, and IPv6 switched off
+            return None  # IPv6 is disabled
         if error.errno != errno.EADDRINUSE:
             raise GpulayerError(
-                f"cannot listen for datagrams on {host} port {port}: {os.strerror(error.errno or 0)}",
+                f"cannot listen for UDP on {host} port {port}: {os.strerror(error.errno or 0)}",
                 hint="choose another port with --peer-port"
                 if error.errno == errno.EACCES
-                else "name an address of this host with --bind",
+                else "set --bind to an address of this host",
                 code="port_taken",
             ) from error
         raise Refused(
-            f"UDP port {port} on {host} is in use{_by_whom(family, port)}",
+            f"UDP port {port} on {host} is in use{_describe_owner(family, port)}",
             hint="stop that program, or choose another port with --peer-port",
             code="port_taken",
         ) from error
     return bound
 
 
-def _by_whom(family: socket.AddressFamily, port: int) -> str:
-    """Best effort: another user's process cannot be looked into."""
+def _describe_owner(family: socket.AddressFamily, port: int) -> str:
+    """Describe the owner of a UDP port, as far as this user can see it."""
     try:
         lines = Path("/proc/net/udp6" if family == socket.AF_INET6 else "/proc/net/udp").read_text().splitlines()[1:]
         found = [words for words in map(str.split, lines) if int(words[1].rsplit(":", 1)[1], 16) == port]
@@ -168,21 +170,21 @@ def _by_whom(family: socket.AddressFamily, port: int) -> str:
         return ""
 
 
-def _widen(bound: socket.socket) -> int:
-    """What its receive buffer has in the end."""
+def _enlarge_buffer(bound: socket.socket) -> int:
+    """Enlarge the socket's receive buffer, and return its resulting size."""
     try:
         bound.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
     except PermissionError:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
-    # The kernel takes, and tells, twice what was asked for: half is for its own book-keeping (socket(7)).
+    # The kernel reports twice the usable size (socket(7)).
     return bound.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
 
 
-# --- in and out -----------------------------------------------------------------------------------------------------
+# --- sending and receiving ---
 
 
 class GossipSocket:
-    """Both directions. The gate is shared with whoever runs the links (link_verified, set_ring, forget)."""
+    """The gossip transport. It shares its packet filter with the peer links."""
 
     def __init__(
         self,
@@ -193,8 +195,11 @@ class GossipSocket:
         on_duplicate: Callable[[Run, Address], None] = lambda run, at: None,
         uptime: Callable[[], float] = uptime,
     ) -> None:
-        """`on_unknown_key`: somebody seals with a key that is not on the ring (Opened.unknown_key). `on_duplicate`:
-        that run, at that address, has our node's id, or another's."""
+        """Wrap bound sockets.
+
+        `on_unknown_key` is called for a packet sealed with a key that is not in the ring. `on_duplicate` is called with
+        the run and address of a daemon that duplicates a node id.
+        """
         self._sockets = list(sockets.by_family.values())
         self._by_family = sockets.by_family
         self._gate = gate
@@ -203,41 +208,43 @@ class GossipSocket:
         self._uptime = uptime
         self._deliver: Deliver | None = None
         self._counters: dict[str, int] = {}
-        self._complained_at: dict[str, float] = {}
+        self._warned_at: dict[str, float] = {}
         self.port = sockets.port
 
     async def run(self, deliver: Deliver, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """For good. `deliver` never waits; what it raises ends this."""
+        """Receive until cancelled. `deliver` must not block, and its exceptions propagate."""
         self._deliver = deliver
         async with trio.open_nursery() as nursery:
             for each in self._sockets:
-                nursery.start_soon(self._read_on, each)
+                nursery.start_soon(self._receive_loop, each)
             task_status.started()
 
-    async def _read_on(self, bound: socket.socket) -> None:
+    async def _receive_loop(self, bound: socket.socket) -> None:
         while True:
-            # Woken by an error, too. Always a checkpoint: others run between two turns.
+            # Also wakes on a socket error. Always a checkpoint, so other tasks run between turns.
             await trio.lowlevel.wait_readable(bound)
             self.drain()
 
     def drain(self) -> int:
-        """Read what is there, up to a turn's worth, without waiting; how many datagrams that were. For whoever
-        is about to look at the core's timers: an answer that has arrived must be heard before its asker is blamed."""
+        """Read up to one turn of queued datagrams without blocking, and return their number.
+
+        Call this before checking the core's timers, so that a peer whose reply has arrived is not suspected.
+        """
         return sum(map(self._drain_one, self._sockets))
 
     def _drain_one(self, bound: socket.socket) -> int:
         if self._deliver is None:
             return 0
-        now = self._uptime()  # what was sent before its sender slept is a recording when it wakes
+        now = self._uptime()  # counts suspension, so that packets queued before it are treated as replays
         self._read_errors(bound)
         for count in range(DATAGRAMS_PER_TURN):
             try:
-                # A byte more than there may be, so that what is longer is seen to be.
+                # Read one extra byte to detect an oversized datagram.
                 data, source = bound.recvfrom(self._gate.packet_bytes_max + 1)
             except BlockingIOError:
                 return count
             except OSError as error:
-                # Of a datagram that was sent earlier; whichever call comes next tells it, and so does the queue.
+                # The error belongs to an earlier send, and is also in the error queue.
                 self._count(f"errno_{error.errno}")
                 self._read_errors(bound)
             else:
@@ -245,22 +252,20 @@ class GossipSocket:
         return DATAGRAMS_PER_TURN
 
     def send(self, to: NodeId, address: Address, messages: Sequence[Message]) -> None:
-        """One datagram, which only `to` can read. Where this host cannot send it, SendFailed is delivered."""
+        """Send one datagram that only `to` can decrypt. Delivers SendFailed if this host cannot send it."""
         try:
             packet = self._gate.seal(messages, to)
         except EncodeError as error:
-            # Of our own making; but what one record provokes must not end every daemon that passes it on.
+            # A local bug, but one bad record must not crash every daemon that forwards it.
             self._count("unsendable")
-            self._complain("gossip.unsendable", error)
+            self._warn("gossip.unsendable", error)
             return
         if not self._transmit(address, packet) and self._deliver is not None:
             self._deliver(SendFailed(address=address))
 
     def counters(self) -> dict[str, int]:
-        """The gate's, and what the sockets had to say."""
+        """Return the counters of the packet filter and the sockets."""
         return {**self._gate.counters(), **self._counters}
-
-    # --- one datagram ---------------------------------------------------------------------------------------------
 
     def _take(self, data: bytes, source: tuple[object, ...], now: float) -> None:
         assert self._deliver is not None
@@ -274,9 +279,9 @@ class GossipSocket:
             if opened.duplicate is not None:
                 self._on_duplicate(opened.duplicate, at)
         except Exception as error:  # noqa: BLE001
-            # The edge of one packet: whatever it brought about, the next one is heard.
+            # One bad packet must not stop the receive loop.
             self._count("failed")
-            self._complain("gossip.packet_failed", error, traceback=True)
+            self._warn("gossip.packet_failed", error, traceback=True)
             return
         for each in opened.received:
             self._deliver(each)
@@ -288,15 +293,15 @@ class GossipSocket:
             return False
         for is_last in (False, True):
             try:
-                # An IP address as text needs no resolver; sendto() looks none up for it.
+                # The host is an IP literal, so sendto() does no DNS lookup.
                 bound.sendto(packet, (address.host, address.port))
                 return True
             except OSError as error:
                 self._count(f"errno_{error.errno}")
-                # It may be the error of an earlier datagram, to somebody else. Then this one was not tried at all.
+                # The error may belong to an earlier datagram, in which case this one was not sent.
                 self._read_errors(bound)
                 if is_last:
-                    self._complain("gossip.send_failed", error, to=str(address))
+                    self._warn("gossip.send_failed", error, to=str(address))
         return False
 
     def _read_errors(self, bound: socket.socket) -> None:
@@ -304,34 +309,32 @@ class GossipSocket:
             try:
                 packet, ancillary, _, target = bound.recvmsg(self._gate.packet_bytes_max, 512, socket.MSG_ERRQUEUE)
             except OSError:
-                return  # there are none
-            # Anyone can forge an ICMP message, but only who saw a datagram of ours can quote it.
+                return  # the queue is empty
+            # Anyone can forge ICMP, but only a host that saw our datagram can quote it.
             if not self._gate.is_own(packet):
                 self._count("errors_not_ours")
             elif self._deliver is not None and any(map(_is_refusal, ancillary)):
                 self._count("refused")
                 self._deliver(DatagramRefused(address=_address(target)))
 
-    # --- counting -------------------------------------------------------------------------------------------------
-
     def _count(self, what: str) -> None:
         self._counters[what] = self._counters.get(what, 0) + 1
 
-    def _complain(self, event: str, error: Exception, *, traceback: bool = False, **about: str) -> None:
+    def _warn(self, event: str, error: Exception, *, traceback: bool = False, **about: str) -> None:
         now = trio.current_time()
-        if now < self._complained_at.get(event, float("-inf")) + COMPLAIN_SECONDS:
+        if now < self._warned_at.get(event, float("-inf")) + WARN_INTERVAL_SECONDS:
             return
-        self._complained_at[event] = now
+        self._warned_at[event] = now
         log.warning(event, reason=str(error), exc_info=error if traceback else None, **about)
 
 
 def _address(source: tuple[object, ...]) -> Address:
-    # A link-local address has its scope behind a %; which of our interfaces that was means nothing to others.
+    # Drop a link-local address's %scope, which is meaningless to other hosts.
     return Address(str(source[0]).partition("%")[0], cast(int, source[1]))
 
 
 def _is_refusal(ancillary: tuple[int, int, bytes]) -> bool:
-    """Port unreachable, and said by the network: not that the host is, and not what this kernel thinks itself."""
+    """Return whether this is an ICMP port-unreachable error, rather than a host-unreachable or local one."""
     level, kind, data = ancillary
     if (level, kind) not in ((socket.IPPROTO_IP, _IP_RECVERR), (socket.IPPROTO_IPV6, _IPV6_RECVERR)):
         return False

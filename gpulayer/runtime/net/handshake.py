@@ -1,7 +1,7 @@
-"""How two daemons meet: the first frames of a connection, and what has to be right about them.
+"""Exchange and validate the hello frames that open a connection between two daemons.
 
-The opener says hello, the other end judges it and answers with its own, the opener judges that. Whoever finds something
-wrong says so in a goodbye, and both know why. Dialler is the opener's part, Reception the other end's.
+The dialing side sends a hello; the accepting side validates it and replies with its own, which the dialer validates. A
+side that rejects a hello sends the reason in a goodbye, so both sides know it.
 """
 
 from __future__ import annotations
@@ -29,20 +29,22 @@ log = structlog.get_logger()
 
 HELLO_ADDRESSES_MAX = 4
 TEXT_MAX = 64
-# To be met where another was expected is no trouble of anybody: addresses are shared and change hands.
-NOT_WANTED = ("self", "other_node")
-# The other end is well, and will take a link at another time.
-FOR_NOW = ("restarting", "busy", "too_many")
+# Reaching an unexpected node is not an error, because addresses are shared and reassigned.
+WRONG_NODE_CODES = ("self", "other_node")
+# Temporary rejections by a healthy peer.
+TEMPORARY_CODES = ("restarting", "busy", "too_many")
 
 IsAllowed: TypeAlias = Callable[[NodeId, OrderStamp], bool]
-"""Of a node, and as of when its certificate says that it was a member."""
+"""Takes a node id and the `member_as_of` stamp in its certificate."""
 
 
 class Refusal(Struct, frozen=True, kw_only=True):
-    """A connection that was not taken as a link, by us or (`by_us` False) by the other end. Codes: foreign_cluster,
-    identity, not_a_member, other_node, protocol, bad_certificate, certificate_expired, bad_frame, no_tls, tls_version,
-    tls, too_many, busy, old_run; self: we have met ourselves; duplicate_id: another process with our id, or a second
-    one with a peer's: the data directory was copied."""
+    """A connection that this node (`by_us`) or the peer rejected.
+
+    Codes: foreign_cluster, identity, not_a_member, other_node, protocol, bad_certificate, certificate_expired,
+    bad_frame, no_tls, tls_version, tls, too_many, busy, old_run, self (connected to itself) and duplicate_id (a cloned
+    data directory).
+    """
 
     code: str
     text: str
@@ -52,49 +54,50 @@ class Refusal(Struct, frozen=True, kw_only=True):
     by_us: bool
 
 
-class Terms(Struct, frozen=True, kw_only=True):
-    """On which this daemon meets others; PeerLinks says what each is."""
+class HandshakeConfig(Struct, frozen=True, kw_only=True):
+    """The callbacks and limits that govern handshakes; PeerLinks documents them."""
 
     hello: Callable[[Use], Hello]
     contexts: Callable[[], Contexts]
     is_allowed: IsAllowed
     unwelcome: Callable[[Hello, FrameStream], Goodbye | None]
-    """Why not now, of one who is right in everything else."""
+    """Returns a reason to reject an otherwise valid peer for now."""
     doubts: Callable[[Hello, Address], Awaitable[Goodbye | None]]
-    """Why not, after a look around."""
+    """Like `unwelcome`, for checks that need I/O."""
     refused: Callable[[Refusal], None]
     limits: Limits
 
 
 def objection(hello: Hello, stream: FrameStream, own: Hello, is_allowed: IsAllowed) -> Goodbye | None:
-    """What is wrong with the other end's hello, in words for it; None: nothing. A joiner, who shows no certificate, is
-    judged by its request, later."""
+    """Validate the peer's hello, and return the goodbye that rejects it, if any. Join requests are validated later."""
     node, (lowest, highest), (least, most) = hello.run.node, hello.protocol, own.protocol
     identity = stream.identity
-    if not _is_sane(hello):
-        return Goodbye(code="bad_frame", message="this hello makes no sense")
+    if not _is_well_formed(hello):
+        return Goodbye(code="bad_frame", message="malformed hello")
     if identity is None and hello.use != "join":
-        return Goodbye(code="identity", message="only a node with a certificate of this cluster may say that")
+        return Goodbye(code="identity", message="a node certificate from this cluster is required")
     if lowest > most or highest < least:
         return Goodbye(
             code="protocol",
-            message=f"node {own.run.node} (gpulayer {own.gpulayer_version}) speaks peer protocol {least}-{most}, "
-            f"node {node} (gpulayer {hello.gpulayer_version}) {lowest}-{highest}",
-            hint="upgrade the older of the two",
+            message=(
+                f"node {own.run.node} (gpulayer {own.gpulayer_version}) supports peer protocol {least}-{most}, but "
+                f"node {node} (gpulayer {hello.gpulayer_version}) supports {lowest}-{highest}"
+            ),
+            hint="upgrade the older node",
         )
     if hello.use == "join":
         return None
     if hello.cluster_id != own.cluster_id:
         return Goodbye(
             code="foreign_cluster",
-            message=f"node {node} is of cluster {hello.cluster_id}, node {own.run.node} of {own.cluster_id}",
-            hint="was the address once another cluster's?",
+            message=f"node {node} is in cluster {hello.cluster_id}, but node {own.run.node} is in {own.cluster_id}",
+            hint="check whether the address used to belong to another cluster",
         )
     if identity != Identity(hello.cluster_id, node):
         return Goodbye(
             code="identity",
-            message=f"the hello is of node {node}, the certificate of {identity}",
-            hint="restart that node; if that does not help, join it again",
+            message=f"the hello is from node {node}, but the certificate is for {identity}",
+            hint="restart that node; if that does not help, rejoin it",
         )
     if hello.supported_level < own.required_level:
         return Goodbye(
@@ -104,36 +107,39 @@ def objection(hello: Hello, stream: FrameStream, own: Hello, is_allowed: IsAllow
             hint=f"upgrade that node to gpulayer {own.gpulayer_version}",
         )
     if hello.run == own.run:
-        return Goodbye(code="self", message=f"node {node} has met itself")
+        return Goodbye(code="self", message=f"node {node} connected to itself")
     if node == own.run.node:
         return Goodbye(
             code="duplicate_id",
-            message=f"two daemons run as node {node} (epochs {hello.run.epoch} and {own.run.epoch})",
-            hint="one data directory is a copy of the other: stop one daemon, and start it with --abandon-state",
+            message=f"two daemons are running as node {node} (epochs {hello.run.epoch} and {own.run.epoch})",
+            hint="one data directory is a copy of the other: restart one of the daemons with --abandon-state",
         )
     if not is_allowed(node, stream.member_as_of):
         return Goodbye(
             code="not_a_member",
             message=f"node {node} is not in the registry of cluster {own.cluster_id}",
-            hint="it was removed, or was lost for three days: gpulayer leave --stop-all there ends what it still runs, "
-            "and then it may join again, with a new token",
+            hint=(
+                "the node was removed, or was lost for three days: run gpulayer leave --stop-all on it to stop its "
+                "replicas, then rejoin it with a new token"
+            ),
         )
     return None
 
 
-class Dialler:
-    """Opens connections to peers, greeted and judged."""
+class Dialer:
+    """Opens authenticated connections to peers."""
 
-    def __init__(self, terms: Terms) -> None:
-        self._terms = terms
+    def __init__(self, config: HandshakeConfig) -> None:
+        self._config = config
 
     async def dial(
         self, addresses: Sequence[Address], use: Use, wanted: NodeId | None, *, seconds: float
     ) -> FrameStream:
-        """To the wanted node (None: to whoever is there), at the first of its addresses where it is met.
+        """Connect to node `wanted` (None for any node) at the first address that reaches it.
 
-        `seconds`: for a TCP connection. LinkEnded: `timeout` if any of them was silent, `refused` only if nobody of
-        our cluster was met and none was silent."""
+        `seconds` is the TCP connect timeout. Raises LinkEnded: `timeout` if any address timed out, and `refused` only
+        if none did and no node of this cluster was reached.
+        """
         left, found = list(addresses), list[LinkEnded]()
         while left:
             try:
@@ -151,21 +157,21 @@ class Dialler:
     async def _greeted(
         self, plain: trio.SocketStream, address: Address, use: Use, wanted: NodeId | None
     ) -> FrameStream:
-        limits = self._terms.limits
+        limits = self._config.limits
         with trio.move_on_after(limits.hello_seconds):
             try:
                 stream = await secure(
                     plain,
-                    self._terms.contexts().client,
+                    self._config.contexts().client,
                     address,
                     server_side=False,
                     write_seconds=limits.write_seconds,
                 )
-                await self._greet(stream, self._terms.hello(use), wanted)
+                await self._greet(stream, self._config.hello(use), wanted)
                 return stream
             except LinkEnded as ended:
-                if ended.code not in (LinkEnded.default_code, *NOT_WANTED, *FOR_NOW):
-                    self._terms.refused(
+                if ended.code not in (LinkEnded.default_code, *WRONG_NODE_CODES, *TEMPORARY_CODES):
+                    self._config.refused(
                         Refusal(
                             code=ended.code,
                             text=ended.message,
@@ -176,20 +182,28 @@ class Dialler:
                         )
                     )
                 raise
-        raise LinkEnded("timeout", f"{address} was connected and said nothing for {limits.hello_seconds:g} s")
+        raise LinkEnded(
+            "timeout", f"{address} accepted the connection but did not respond within {limits.hello_seconds:g} s"
+        )
 
     async def _greet(self, stream: FrameStream, own: Hello, wanted: NodeId | None) -> None:
         try:
             hello = await exchange_hello(stream, own)
-            wrong = objection(hello, stream, own, self._terms.is_allowed)
-            if wrong is None and hello.use != own.use:
-                wrong = Goodbye(code="bad_frame", message=f"an answer for {hello.use} to a hello for {own.use}")
-            if wrong is None and wanted is not None and hello.run.node != wanted:
-                wrong = Goodbye(code="other_node", message=f"node {wanted} was expected at this address")
-            if wrong is not None:
-                await stream.aclose(wrong)
+            rejection = objection(hello, stream, own, self._config.is_allowed)
+            if rejection is None and hello.use != own.use:
+                rejection = Goodbye(
+                    code="bad_frame", message=f"expected a hello for {own.use}, but got one for {hello.use}"
+                )
+            if rejection is None and wanted is not None and hello.run.node != wanted:
+                rejection = Goodbye(code="other_node", message=f"expected node {wanted} at this address")
+            if rejection is not None:
+                await stream.aclose(rejection)
                 raise LinkEnded(
-                    "failed", f"{stream.remote}: {wrong.message}", hint=wrong.hint, code=wrong.code, is_ours=True
+                    "failed",
+                    f"{stream.remote}: {rejection.message}",
+                    hint=rejection.hint,
+                    code=rejection.code,
+                    is_ours=True,
                 )
         except BaseException:
             stream.close()
@@ -197,59 +211,61 @@ class Dialler:
 
 
 async def exchange_hello(stream: FrameStream, own: Hello) -> Hello:
-    """The opener's first frame, and the answer, not judged yet. LinkEnded; a goodbye in place of a hello is `failed`
-    with its code, unless the other end is only about to restart."""
+    """Send the dialer's hello and return the unvalidated reply.
+
+    Raises LinkEnded. A goodbye becomes `failed` with the goodbye's code, unless the rejection is temporary.
+    """
     await stream.send_frame(own)
     try:
         answer = await stream.receive_frame()
     except LinkEnded as ended:
-        if ended.why == "goodbye" and ended.code in FOR_NOW:
+        if ended.why == "goodbye" and ended.code in TEMPORARY_CODES:
             raise
         if ended.why in ("goodbye", "closed"):
-            words = ended.message if ended.why == "goodbye" else "closed before it said who it is"
-            raise LinkEnded("failed", f"{stream.remote}: {words}", hint=ended.hint, code=ended.code) from ended
+            goodbye = ended.message if ended.why == "goodbye" else "closed the connection before sending a hello"
+            raise LinkEnded("failed", f"{stream.remote}: {goodbye}", hint=ended.hint, code=ended.code) from ended
         raise
     if not isinstance(answer, Hello):
-        raise LinkEnded("failed", f"{stream.remote} began with {type(answer).__name__}", code="bad_frame")
+        raise LinkEnded("failed", f"{stream.remote} sent {type(answer).__name__} instead of a hello", code="bad_frame")
     stream.hello = answer
     stream.reader.bytes_max = FRAME_BYTES_MAX
     return answer
 
 
-class Reception:
-    """Takes connections as they come and lets in those that are greeted well, a bounded number of them at a time."""
+class Acceptor:
+    """Authenticates inbound connections, with a limit on concurrent handshakes."""
 
-    def __init__(self, terms: Terms) -> None:
-        self._terms = terms
-        self._handshakes = trio.CapacityLimiter(terms.limits.handshakes_max)
+    def __init__(self, config: HandshakeConfig) -> None:
+        self._config = config
+        self._handshakes = trio.CapacityLimiter(config.limits.handshakes_max)
         self._sources: dict[str, trio.CapacityLimiter] = {}
         self.arrivals = 0
 
     async def greet(self, plain: trio.SocketStream) -> FrameStream | None:
-        """The connection, with its hello answered; None: it is closed, and whoever had to be told was told."""
+        """Complete the handshake and return the stream, or close the connection and return None."""
         try:
             remote = address_of(plain.socket.getpeername())
-        except OSError:  # gone already
+        except OSError:  # already disconnected
             plain.socket.close()
             return None
-        limits = self._terms.limits
+        limits = self._config.limits
         source = self._sources.setdefault(remote.host, trio.CapacityLimiter(limits.handshakes_per_source_max))
-        # No source may fill the queue, so that others still find a place in it.
+        # One source may use at most half of the queue.
         if self.arrivals >= limits.arrivals_max or _users(source) >= limits.arrivals_max // 2:
             plain.socket.close()
             return None
         self.arrivals += 1
         try:
-            with trio.move_on_after(limits.hello_seconds) as patience:
-                # Its source's place first: who sends many holds no place of all while waiting for one of its own.
+            with trio.move_on_after(limits.hello_seconds) as timeout:
+                # Take the per-source slot first, so that a busy source holds no global slot while it waits.
                 async with source, self._handshakes:
-                    patience.deadline = trio.current_time() + limits.hello_seconds
+                    timeout.deadline = trio.current_time() + limits.hello_seconds
                     return await self._greeted(plain, remote)
             plain.socket.close()
             return None
         except LinkEnded as ended:
             if ended.code != LinkEnded.default_code:
-                self._terms.refused(
+                self._config.refused(
                     Refusal(
                         code=ended.code,
                         text=ended.message,
@@ -266,9 +282,9 @@ class Reception:
                 self._sources.pop(remote.host, None)
 
     async def _greeted(self, plain: trio.SocketStream, remote: Address) -> FrameStream | None:
-        limits = self._terms.limits
+        limits = self._config.limits
         stream = await secure(
-            plain, self._terms.contexts().server, remote, server_side=True, write_seconds=limits.write_seconds
+            plain, self._config.contexts().server, remote, server_side=True, write_seconds=limits.write_seconds
         )
         try:
             stream.reader.kind = Hello
@@ -278,13 +294,13 @@ class Reception:
                 stream.close()
                 return None
             hello = await stream.receive_frame()
-            assert isinstance(hello, Hello), "the reader takes nothing else"
-            own = self._terms.hello(hello.use)
-            wrong = objection(hello, stream, own, self._terms.is_allowed) or self._terms.unwelcome(hello, stream)
-            if wrong is None and hello.use != "join":
-                wrong = await self._terms.doubts(hello, remote)
-            if wrong is not None:
-                await self._turn_away(stream, hello, wrong)
+            assert isinstance(hello, Hello), "the reader accepts only a hello"
+            own = self._config.hello(hello.use)
+            rejection = objection(hello, stream, own, self._config.is_allowed) or self._config.unwelcome(hello, stream)
+            if rejection is None and hello.use != "join":
+                rejection = await self._config.doubts(hello, remote)
+            if rejection is not None:
+                await self._reject(stream, hello, rejection)
                 return None
             stream.hello = hello
             if hello.use == "join":
@@ -297,28 +313,28 @@ class Reception:
             stream.close()
             raise
 
-    async def _turn_away(self, stream: FrameStream, hello: Hello, wrong: Goodbye) -> None:
-        if wrong.code not in (*NOT_WANTED, *FOR_NOW):
-            self._terms.refused(
+    async def _reject(self, stream: FrameStream, hello: Hello, rejection: Goodbye) -> None:
+        if rejection.code not in (*WRONG_NODE_CODES, *TEMPORARY_CODES):
+            self._config.refused(
                 Refusal(
-                    code=wrong.code,
-                    text=wrong.message,
-                    hint=wrong.hint,
+                    code=rejection.code,
+                    text=rejection.message,
+                    hint=rejection.hint,
                     node=stream.identity.node if stream.identity else None,
                     address=stream.remote,
                     by_us=True,
                 )
             )
-        await stream.aclose(wrong)
+        await stream.aclose(rejection)
 
 
 async def ask_to_join(
     address: Address, pinned: str, request: JoinRequest, *, limits: Limits | None = None
 ) -> JoinAccepted | JoinRejected:
-    """What the node at the address answers. `pinned`: of the cluster's CA (trust.pin), which must have certified it:
-    the request, with its token, is shown to nobody else.
+    """Send a join request and return the response. The token goes only to a node certified by the `pinned` CA.
 
-    Unreachable: nobody answers; PermissionDenied (code `wrong_authority`): it is not of that cluster."""
+    Raises Unreachable, or PermissionDenied (`wrong_authority`) if the node is in another cluster.
+    """
     limits = limits or Limits()
     try:
         authority_pem = await trio.to_thread.run_sync(
@@ -327,9 +343,11 @@ async def ask_to_join(
         )
     except PermissionDenied as denied:
         raise PermissionDenied(
-            f"{address} is a node of another cluster than the join token is for, and was not shown the token",
-            hint="give --join a node of the token's cluster; or, to join this one, a token that gpulayer token create "
-            "--join prints on a node of it",
+            f"{address} is not in the cluster that issued the join token; the token was not sent",
+            hint=(
+                "pass --join a node of the token's cluster, or get a token for this cluster by running gpulayer "
+                "token create --join on one of its nodes"
+            ),
             code=denied.code,
         ) from denied
     context = client_context(authority_pem, check_names=False)
@@ -348,20 +366,20 @@ async def ask_to_join(
             stream = await secure(plain, context, address, server_side=False, write_seconds=limits.write_seconds)
             await exchange_hello(stream, hello)
         if stream is None or stream.hello is None:
-            raise LinkEnded("timeout", f"{address} said nothing for {limits.hello_seconds:g} s")
+            raise LinkEnded("timeout", f"{address} did not respond within {limits.hello_seconds:g} s")
         with trio.move_on_after(limits.join_answer_seconds):
             await stream.send_frame(request)
             answer = await stream.receive_frame()
             if not isinstance(answer, JoinAccepted | JoinRejected):
-                raise LinkEnded("failed", f"{address} answered with {type(answer).__name__}", code="bad_frame")
+                raise LinkEnded("failed", f"{address} sent an unexpected {type(answer).__name__}", code="bad_frame")
             await stream.aclose()
             return answer
-        raise LinkEnded("timeout", f"{address} has not answered in {limits.join_answer_seconds:g} s")
+        raise LinkEnded("timeout", f"{address} did not answer the join request within {limits.join_answer_seconds:g} s")
     except LinkEnded as ended:
         if ended.code == "foreign_cluster":
             raise PermissionDenied(
-                f"{address} shows the authority that the token names, and is not certified by it",
-                hint="someone is in between; do not use this network before you know who",
+                f"{address} presented the token's CA, but its certificate was not issued by that CA",
+                hint="the connection is being intercepted; investigate before using this network",
                 code="wrong_authority",
             ) from ended
         raise
@@ -375,10 +393,10 @@ def _users(limiter: trio.CapacityLimiter) -> int:
     return limiter.borrowed_tokens + limiter.statistics().tasks_waiting
 
 
-def _is_sane(hello: Hello) -> bool:
+def _is_well_formed(hello: Hello) -> bool:
     try:
         for address in hello.addresses:
-            if "%" in address.host:  # whatever is behind it, it means nothing here
+            if "%" in address.host:  # a scope is meaningless on another host
                 return False
             ip_address(address.host)
     except ValueError:
@@ -393,10 +411,10 @@ def _is_sane(hello: Hello) -> bool:
 
 
 def _summary(wanted: NodeId | None, found: Sequence[LinkEnded]) -> LinkEnded:
-    """What became of an attempt, of what became of each of its addresses."""
+    """Combine the failures of a node's addresses into one error."""
     if not found:
-        return LinkEnded("failed", f"node {wanted} has no address", hint="it has told none yet")
-    # Greetings come first, the failure to connect to the addresses that were left is the last.
-    telling = [ended for ended in found if ended.code not in NOT_WANTED] or list(found)
+        return LinkEnded("failed", f"node {wanted} has no address", hint="wait until it has advertised one")
+    # Handshake failures come first, and the failure to connect to the remaining addresses comes last.
+    telling = [ended for ended in found if ended.code not in WRONG_NODE_CODES] or list(found)
     chosen = next((ended for ended in telling if ended.why == "timeout"), telling[0])
     return LinkEnded(chosen.why, "; ".join(ended.message for ended in found), hint=chosen.hint, code=chosen.code)

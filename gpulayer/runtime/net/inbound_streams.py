@@ -1,6 +1,6 @@
-"""Connections that are no links: streams that peers open for one exchange after another, and hosts that ask to join.
+"""Serve inbound connections other than gossip links: request streams from peers, and join requests.
 
-Each kind is bounded; one above the bound is told so and may try again.
+Each kind has a concurrency limit, above which the caller is told to retry.
 """
 
 from __future__ import annotations
@@ -24,28 +24,27 @@ OnJoin: TypeAlias = Callable[[JoinRequest, Address], Awaitable[JoinAccepted | Jo
 OnBulk: TypeAlias = Callable[[Run, FrameStream], Awaitable[None]]
 
 
-class Guests:
-    """`counts` gets joins, bulk_in and refused_busy."""
+class InboundStreams:
+    """Serves inbound streams, and increments `joins`, `bulk_in` and `refused_busy` in `counts`."""
 
     def __init__(self, *, on_join: OnJoin, on_bulk: OnBulk, limits: Limits, counts: Counter[str]) -> None:
         self._on_join, self._on_bulk = on_join, on_bulk
         self._limits, self._counts = limits, counts
         self.streams: Counter[NodeId] = Counter()
-        """Open now, of each peer that has one."""
+        """The number of open streams per peer."""
         self._joins = 0
         self._scopes: dict[NodeId, set[trio.CancelScope]] = {}
-        """Of these streams."""
 
     def end(self, node: NodeId) -> None:
-        """Cuts the streams that this peer has open."""
+        """Close all streams that this peer has open."""
         for scope in self._scopes.get(node, ()):
             scope.cancel()
 
     async def serve_bulk(self, stream: FrameStream, run: Run) -> None:
-        """Until the callback returns, or the peer is gone."""
+        """Serve a stream until the callback returns or the peer disconnects."""
         limits = self._limits
         if self.streams[run.node] >= limits.bulk_per_peer_max or self.streams.total() >= limits.bulk_max:
-            await self._turn_away(stream, f"{self.streams.total()} streams are open")
+            await self._reject(stream, f"too many open streams ({self.streams.total()})")
             return
         self.streams[run.node] += 1
         self._counts["bulk_in"] += 1
@@ -56,9 +55,9 @@ class Guests:
                 await self._on_bulk(run, stream)
                 await stream.aclose()
         except LinkEnded:
-            pass  # nobody waits for the rest
+            pass  # the peer has disconnected
         except Exception as error:
-            # The edge of one stream: what one peer brought about must not end the daemon for all.
+            # One failing stream must not crash the daemon.
             log.error("bulk.failed", node=run.node, exc_info=error)
         finally:
             self._scopes[run.node].discard(scope)
@@ -68,10 +67,10 @@ class Guests:
             self.streams = +self.streams
 
     async def serve_join(self, stream: FrameStream) -> None:
-        """One request, one answer."""
+        """Serve one join request."""
         limits = self._limits
         if self._joins >= limits.joins_max:
-            await self._turn_away(stream, f"{self._joins} hosts are joining")
+            await self._reject(stream, f"too many concurrent joins ({self._joins})")
             return
         self._joins += 1
         self._counts["joins"] += 1
@@ -80,18 +79,18 @@ class Guests:
             with trio.move_on_after(limits.join_request_seconds):
                 request = await stream.receive_frame()
             if request is not None:
-                assert isinstance(request, JoinRequest), "the reader takes nothing else"
+                assert isinstance(request, JoinRequest), "the reader accepts only a join request"
                 with trio.move_on_after(limits.join_answer_seconds):
                     await stream.send_frame(await self._on_join(request, stream.remote))
                     await stream.aclose()
         except LinkEnded:
-            pass  # it asks again
+            pass  # the joining node retries
         except Exception as error:
-            # The edge of one request, as above.
+            # One failing request must not crash the daemon.
             log.error("join.failed", observed=str(stream.remote), exc_info=error)
         finally:
             self._joins -= 1
 
-    async def _turn_away(self, stream: FrameStream, why: str) -> None:
+    async def _reject(self, stream: FrameStream, why: str) -> None:
         self._counts["refused_busy"] += 1
         await stream.aclose(Goodbye(code="busy", message=why, hint="try again"))

@@ -1,6 +1,6 @@
-"""The sockets of the peer port: for each address one for links (TCP) and one for datagrams, all on one number.
+"""Bind the peer port: one TCP and one UDP socket per address, all with the same port number.
 
-Bound before anything else of a daemon starts, so that a port in use is an error and not a half start.
+The daemon binds them first, so that a port conflict fails the start before anything else runs.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from gpulayer.runtime.checks.listening_port import listening, owner_of
 from gpulayer.runtime.net.gossip_socket import DatagramSockets, bind_datagrams
 
 BACKLOG = 256
-# With port 0 the kernel chooses a number that is free for datagrams; for TCP somebody may have it.
+# With port 0, the kernel picks a free UDP port, whose TCP twin may be taken.
 TRIES_MAX = 32
 
 
 class PeerSockets(Struct, frozen=True, kw_only=True):
     links: tuple[socket.socket, ...]
-    """Listening: who connects now waits until PeerLinks.run begins."""
+    """Listening sockets; connections queue until PeerLinks.run starts."""
     datagrams: DatagramSockets
     port: int
 
 
 @contextmanager
 def bind_peer_sockets(hosts: Sequence[str], port: int) -> Iterator[PeerSockets]:
-    """`hosts`: IP addresses, one of a family at most; `0.0.0.0` and `::` are all of theirs. `port`: 0 for one that is
-    free. Closed at the end, if nobody has closed them before.
+    """Bind `hosts`, at most one IP address per family, on `port` (0 for any free port). Closes them on exit.
 
-    Refused (code `port_taken`) says who has it where that can be told; GpulayerError what else is wrong."""
+    Raises Refused (`port_taken`) if the port is in use, and GpulayerError for other failures.
+    """
     with ExitStack() as bound:
         for last in reversed(range(TRIES_MAX)):
             try:
@@ -52,7 +52,7 @@ def _bind_all(bound: ExitStack, hosts: Sequence[str], port: int) -> PeerSockets:
     datagrams = bound.enter_context(bind_datagrams(hosts, port))
     links = []
     for host in hosts:
-        # Where a family is missing, bind_datagrams has judged whether that matters.
+        # bind_datagrams has already dealt with unsupported families.
         if (socket.AF_INET6 if ":" in host else socket.AF_INET) in datagrams.by_family:
             links.append(bound.enter_context(_bind(host, datagrams.port)))
     return PeerSockets(links=tuple(links), datagrams=datagrams, port=datagrams.port)
@@ -64,7 +64,7 @@ def _bind(host: str, port: int) -> socket.socket:
     try:
         if family == socket.AF_INET6:
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        # Only over connections in TIME_WAIT of an earlier daemon; Linux refuses it while another socket listens.
+        # Only permits an earlier daemon's TIME_WAIT connections; Linux still rejects a second listener.
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         bound.bind((host, port))
         bound.listen(BACKLOG)
@@ -77,15 +77,15 @@ def _bind(host: str, port: int) -> socket.socket:
                 code="port_taken",
             ) from error
         raise Refused(
-            f"TCP port {port} on {host} is in use{_by_whom(port)}",
+            f"TCP port {port} on {host} is in use{_describe_owner(port)}",
             hint="stop that program, or choose another port with --peer-port",
             code="port_taken",
         ) from error
     return bound
 
 
-def _by_whom(port: int) -> str:
-    """Best effort: another user's process cannot be looked into."""
+def _describe_owner(port: int) -> str:
+    """Describe the owner of a TCP port, as far as this user can see it."""
     try:
         found = [each for each in listening() if each.port == port]
         pids = owner_of(found[0].inode) if found else []

@@ -1,9 +1,8 @@
-"""What the members of the log say to one another: one link a direction, apart from all else that nodes have to say.
+"""Carry Raft messages and snapshots over dedicated links, one per direction, separate from other peer traffic.
 
-Whoever has something to say opens the link; both ends first tell what their disks held of the log, and one that holds
-less than its node has promised is not heard (core/consensus/rollback_guard.py). Messages may be lost, as consensus
-allows. The end of a link is looked at at once: a host that refuses the next one has no daemon any more, which is told
-in milliseconds.
+The sender opens the link. Both ends first report their disk's log position, and a node whose disk holds less than it
+has acknowledged is rejected (core/consensus/rollback_guard.py). Messages may be dropped, as Raft allows. A closed link
+is redialed immediately, so a refused connection reveals a dead daemon within milliseconds.
 """
 
 from __future__ import annotations
@@ -28,67 +27,66 @@ from gpulayer.wire.peer.messages import Goodbye, LogGreeting, Said, SnapshotPart
 
 log = structlog.get_logger()
 
-# More than a follower is ever sent without an answer (64 messages) and the heartbeats of some seconds.
+# Exceeds a follower's in-flight limit (64 messages) plus several seconds of heartbeats.
 OUTBOX_MAX = 256
-# One frame takes as much of the entries, so that a heartbeat never waits behind more than some milliseconds of writing.
+# Limits a frame's entries, so that a heartbeat waits only milliseconds behind it.
 FRAME_ENTRIES_BYTES = 512 * 1024
-# After a link that ended: the next one at once, and then with these pauses.
+# The reconnect backoff. The first attempt is immediate.
 DELAY_MIN, DELAY_MAX = 0.05, 1.0
 GREETING_SECONDS = 3.0
-# What is not taken for so long is old, and a new link is the sooner way to say more: after a network that was cut for
-# some seconds TCP would wait as long again before it tries.
-UNTAKEN_SECONDS = 1.5
-# A link to a node that is no member, after the last word to it.
+# The write timeout. After a partition of a few seconds, a new link is faster than TCP's retransmission backoff.
+WRITE_TIMEOUT_SECONDS = 1.5
+# The idle timeout of a link to a non-member.
 IDLE_SECONDS = 10.0
-# The objections of the other end do not go away within a second.
-OBJECTED_SECONDS = 2.0
+# The retry delay after a rejection, which does not clear quickly.
+REJECTED_RETRY_SECONDS = 2.0
 PART_BYTES = 256 * 1024
 SNAPSHOT_BYTES_MAX = 1024 * 1024 * 1024
-# For one part of a snapshot: a disk or a network that takes longer is none to lead with.
+# The timeout for one part of a snapshot.
 PART_SECONDS = 30.0
 
 
 class Outside(Struct, frozen=True, kw_only=True):
-    """What these links ask of the log that they are for. None of it waits but `snapshot`."""
+    """The callbacks into the Raft server. Only `open_stream` and `snapshot` block."""
 
     open_stream: Callable[[NodeId], Awaitable[FrameStream]]
-    """A link of use "raft". LinkEnded, Unreachable."""
+    """Opens a link of use "raft". Raises LinkEnded or Unreachable."""
     disk: Callable[[], DiskHeld]
-    """Of this node."""
+    """Returns this node's log position."""
     objection: Callable[[Run, DiskHeld], str]
-    """Why another one's disk is not to be trusted; empty: it is."""
+    """Returns why a peer's disk cannot be trusted, or ""."""
     heard: Callable[[Run, Message], None]
     refused: Callable[[NodeId], None]
-    """Its host says that nobody listens there."""
+    """Called when the peer's host refuses the connection."""
     judged: Callable[[NodeId, str], None]
-    """What that node objects to in this one's disk; empty: nothing."""
+    """Called with the peer's reason for rejecting this node's disk, or ""."""
     snapshot: Callable[[Run, SnapshotTold, bytes], Awaitable[bool]]
-    """A whole one has come; whether it could be read."""
+    """Installs a complete snapshot, and returns whether it was readable."""
 
 
 @dataclass(slots=True, eq=False)
-class _Line:
-    """To one other node."""
+class _Outbound:
+    """The outbound state for one peer."""
 
     stream: FrameStream | None = None
-    """While it stands."""
+    """Set while connected."""
     outbox: deque[Message] = field(default_factory=lambda: deque(maxlen=OUTBOX_MAX))
     news: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
 class VoterLinks:
-    """`run` it once; `send` never waits."""
+    """The Raft transport. Call `run` once; `send` never blocks."""
 
-    def __init__(self, outside: Outside) -> None:
-        self._outside = outside
-        self._lines: dict[NodeId, _Line] = {}
+    def __init__(self, callbacks: Outside) -> None:
+        self._callbacks = callbacks
+        self._lines: dict[NodeId, _Outbound] = {}
         self._kept: frozenset[NodeId] = frozenset()
         self._nursery: trio.Nursery | None = None
         self._served: set[trio.CancelScope] = set()
 
     def keep(self, nodes: Collection[NodeId]) -> None:
-        """Links to these stand all the time, and no others."""
+        """Keep links open to exactly these nodes."""
         self._kept = frozenset(nodes)
         for node, line in list(self._lines.items()):
             if node not in self._kept:
@@ -97,7 +95,7 @@ class VoterLinks:
             self._line(node)
 
     def drop(self) -> None:
-        """Ends all that stand. Whoever speaks to whom after that greets anew."""
+        """Close all links, so that further messages need a new greeting."""
         lines, self._lines = self._lines, {}
         for line in lines.values():
             line.scope.cancel()
@@ -105,33 +103,33 @@ class VoterLinks:
             scope.cancel()
 
     def send(self, node: NodeId, message: Message) -> None:
-        """Dropped where there is no way."""
+        """Send a message, or drop it if the node is unreachable."""
         line = self._line(node)
-        if line is not None and not self._send_at_once(line, message):
+        if line is not None and not self._send_nowait(line, message):
             line.outbox.append(message)
             line.news.set()
 
-    def _send_at_once(self, line: _Line, message: Message) -> bool:
-        """Mostly the socket has room, and no other task has to have its turn first."""
+    def _send_nowait(self, line: _Outbound, message: Message) -> bool:
+        """Try to write directly to the socket, which avoids a task switch."""
         if line.stream is None or line.outbox:
             return False
         try:
-            is_sent = line.stream.send_at_once(Said(messages=(message,)))
+            is_sent = line.stream.send_nowait(Said(messages=(message,)))
         except (LinkEnded, EncodeError):
-            return False  # the task of the link finds the same, and says so
+            return False  # the link's task hits the same error and handles it
         if line.stream.has_unsent:
             line.news.set()
         return is_sent
 
-    def _line(self, node: NodeId) -> _Line | None:
+    def _line(self, node: NodeId) -> _Outbound | None:
         line = self._lines.get(node)
         if line is None and self._nursery is not None:
-            line = self._lines[node] = _Line()
-            self._nursery.start_soon(self._serve_line, node, line)
+            line = self._lines[node] = _Outbound()
+            self._nursery.start_soon(self._serve_outbound, node, line)
         return line
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """For good."""
+        """Run until cancelled."""
         try:
             async with trio.open_nursery() as self._nursery:
                 task_status.started()
@@ -139,35 +137,35 @@ class VoterLinks:
         finally:
             self._nursery = None
 
-    # --- what we say ------------------------------------------------------------------------------------------------
+    # --- outbound ---
 
-    async def _serve_line(self, node: NodeId, line: _Line) -> None:
+    async def _serve_outbound(self, node: NodeId, line: _Outbound) -> None:
         try:
             with line.scope:
                 delay = DELAY_MIN
                 while node in self._kept or line.outbox:
-                    stood = await self._link(node, line)
-                    # What was said to nobody is old by now.
+                    was_connected = await self._link(node, line)
+                    # Queued messages are stale by now.
                     line.outbox.clear()
-                    delay = DELAY_MIN if stood else min(delay * 2, DELAY_MAX)
-                    if not stood:
+                    delay = DELAY_MIN if was_connected else min(delay * 2, DELAY_MAX)
+                    if not was_connected:
                         await trio.sleep(delay)
         finally:
             if self._lines.get(node) is line:
                 del self._lines[node]
 
-    async def _link(self, node: NodeId, line: _Line) -> bool:
-        """One link, from its opening to its end; whether it stood."""
+    async def _link(self, node: NodeId, line: _Outbound) -> bool:
+        """Open one link and write to it until it closes. Return whether it was established."""
         try:
             stream = await self._greeted(node)
         except Unreachable as error:
             if isinstance(error, LinkEnded) and error.why == "refused":
-                self._outside.refused(node)
+                self._callbacks.refused(node)
             log.debug("voters.not_linked", node=node, reason=error.message)
             return False
         if stream is None:
             return False
-        stream.give_up_after(UNTAKEN_SECONDS)
+        stream.give_up_after(WRITE_TIMEOUT_SECONDS)
         line.stream = stream
         try:
             async with trio.open_nursery() as nursery:
@@ -182,20 +180,21 @@ class VoterLinks:
         return True
 
     async def _greeted(self, node: NodeId) -> FrameStream | None:
-        stream = await self._outside.open_stream(node)
+        stream = await self._callbacks.open_stream(node)
         try:
             with trio.move_on_after(GREETING_SECONDS):
-                await stream.send_frame(LogGreeting(disk=self._outside.disk()))
+                await stream.send_frame(LogGreeting(disk=self._callbacks.disk()))
                 answer = await stream.receive_frame()
                 if isinstance(answer, LogGreeting) and stream.hello is not None:
-                    if not answer.disk.is_needless_beside(self._outside.disk()):  # it ends, its word would stay
-                        self._outside.judged(node, answer.objection)
-                    theirs = self._outside.objection(stream.hello.run, answer.disk)
+                    # that node will exit, and its rejection would never be cleared
+                    if not answer.disk.is_needless_beside(self._callbacks.disk()):
+                        self._callbacks.judged(node, answer.objection)
+                    theirs = self._callbacks.objection(stream.hello.run, answer.disk)
                     if not answer.objection and not theirs:
                         return stream
                     if theirs:
                         log.warning("voters.disk_not_trusted", node=node, reason=theirs)
-                    await trio.sleep(OBJECTED_SECONDS)
+                    await trio.sleep(REJECTED_RETRY_SECONDS)
         except BaseException:
             stream.close()
             raise
@@ -203,19 +202,19 @@ class VoterLinks:
         return None
 
     async def _wait_for_end(self, stream: FrameStream, scope: trio.CancelScope) -> None:
-        """Nothing comes on it but its end."""
+        """Cancel `scope` when the link closes. The peer sends nothing else on it."""
         try:
             await stream.receive_frame()
         except LinkEnded:
             pass
         scope.cancel()
 
-    async def _write(self, node: NodeId, line: _Line, stream: FrameStream) -> None:
+    async def _write(self, node: NodeId, line: _Outbound, stream: FrameStream) -> None:
         while True:
             await stream.flush()
             while line.outbox:
                 try:
-                    await stream.send_frame(Said(messages=_taken(line.outbox)))
+                    await stream.send_frame(Said(messages=_next_batch(line.outbox)))
                 except EncodeError as error:
                     log.error("voters.message_not_sent", node=node, reason=str(error))
             line.news = trio.Event()
@@ -224,8 +223,8 @@ class VoterLinks:
                 continue
             return
 
-    async def send_snapshot(self, node: NodeId, told: SnapshotTold, blob: bytes) -> bool:
-        """On a link of its own, beside the heartbeats. Whether the other end has it all."""
+    async def send_snapshot(self, node: NodeId, header: SnapshotTold, blob: bytes) -> bool:
+        """Send a snapshot on a separate link, so that heartbeats continue. Return whether the peer installed it."""
         try:
             stream = await self._greeted(node)
         except Unreachable as error:
@@ -234,7 +233,7 @@ class VoterLinks:
         if stream is None:
             return False
         try:
-            await stream.send_frame(told)
+            await stream.send_frame(header)
             for start in range(0, len(blob), PART_BYTES):
                 await stream.send_frame(SnapshotPart(data=blob[start : start + PART_BYTES]))
             with trio.move_on_after(PART_SECONDS):
@@ -245,10 +244,10 @@ class VoterLinks:
             stream.close()
         return False
 
-    # --- what others say ----------------------------------------------------------------------------------------------
+    # --- inbound ---
 
     async def serve(self, run: Run, stream: FrameStream) -> None:
-        """A link that another node has opened, until its end. LinkEnded."""
+        """Serve an inbound link until it closes. Raises LinkEnded."""
         with trio.CancelScope() as scope:
             self._served.add(scope)
             try:
@@ -257,12 +256,12 @@ class VoterLinks:
                 self._served.discard(scope)
 
     async def _serve(self, run: Run, stream: FrameStream) -> None:
-        with trio.move_on_after(GREETING_SECONDS) as patience:
+        with trio.move_on_after(GREETING_SECONDS) as timeout:
             greeting = await stream.receive_frame()
-        if patience.cancelled_caught or not isinstance(greeting, LogGreeting):
+        if timeout.cancelled_caught or not isinstance(greeting, LogGreeting):
             return
-        objection = self._outside.objection(run, greeting.disk)
-        await stream.send_frame(LogGreeting(disk=self._outside.disk(), objection=objection))
+        objection = self._callbacks.objection(run, greeting.disk)
+        await stream.send_frame(LogGreeting(disk=self._callbacks.disk(), objection=objection))
         if objection:
             log.warning("voters.disk_not_trusted", node=run.node, reason=objection)
             await stream.aclose(Goodbye(code="refused", message=objection))
@@ -272,7 +271,7 @@ class VoterLinks:
             match frame:
                 case Said(messages=messages):
                     for message in messages:
-                        self._outside.heard(run, message)
+                        self._callbacks.heard(run, message)
                 case SnapshotTold():
                     if await self._receive_snapshot(run, stream, frame):
                         await stream.send_frame(SnapshotTaken())
@@ -280,22 +279,22 @@ class VoterLinks:
                 case _:
                     return
 
-    async def _receive_snapshot(self, run: Run, stream: FrameStream, told: SnapshotTold) -> bool:
-        if not 0 < told.size <= SNAPSHOT_BYTES_MAX:
-            log.warning("snapshot.refused", node=run.node, size=told.size)
+    async def _receive_snapshot(self, run: Run, stream: FrameStream, header: SnapshotTold) -> bool:
+        if not 0 < header.size <= SNAPSHOT_BYTES_MAX:
+            log.warning("snapshot.refused", node=run.node, size=header.size)
             return False
         blob = bytearray()
-        while len(blob) < told.size:
-            with trio.move_on_after(PART_SECONDS) as patience:
+        while len(blob) < header.size:
+            with trio.move_on_after(PART_SECONDS) as timeout:
                 part = await stream.receive_frame()
-            if patience.cancelled_caught or not isinstance(part, SnapshotPart) or not part.data:
+            if timeout.cancelled_caught or not isinstance(part, SnapshotPart) or not part.data:
                 return False
             blob += part.data
-        return len(blob) == told.size and await self._outside.snapshot(run, told, bytes(blob))
+        return len(blob) == header.size and await self._callbacks.snapshot(run, header, bytes(blob))
 
 
-def _taken(outbox: deque[Message]) -> tuple[Message, ...]:
-    """As many as one frame has room for, one at least."""
+def _next_batch(outbox: deque[Message]) -> tuple[Message, ...]:
+    """Dequeue the messages that fit in one frame, at least one."""
     taken: list[Message] = []
     size = 0
     while outbox:

@@ -1,7 +1,7 @@
-"""What waits to be sent to one peer: bounded, in three lanes. Putting never waits; the link's writer takes.
+"""Queue the frames for one peer in three bounded lanes, without ever blocking the producer.
 
-Gossip loses its oldest frames when it is full, because newer ones say more. What must arrive (orders, reports, keys) is
-kept or refused as a whole. Urgent frames (probes) go ahead of both.
+A full gossip lane drops its oldest frames, which newer ones supersede. The reliable lane (assignments, reports, keys)
+refuses new frames instead. Urgent frames (probes) are sent before both.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import trio
 
-# Frames that are there together go out in one write, which is one TLS record and one system call.
+# Queued frames are combined into one write, and so into one system call.
 WRITE_BYTES = 64 * 1024
 
 
@@ -19,44 +19,44 @@ class Outbox:
     def __init__(self, *, frames: int, bytes_max: int, kept_frames: int, kept_bytes: int) -> None:
         self._gossip = _Lane(frames, bytes_max)
         self._urgent = _Lane(frames, bytes_max)
-        self._kept = _Lane(kept_frames, kept_bytes)
-        self._news = trio.lowlevel.ParkingLot()
+        self._reliable = _Lane(kept_frames, kept_bytes)
+        self._waiters = trio.lowlevel.ParkingLot()
 
     def __len__(self) -> int:
-        return len(self._gossip.frames) + len(self._urgent.frames) + len(self._kept.frames)
+        return len(self._gossip.frames) + len(self._urgent.frames) + len(self._reliable.frames)
 
     @property
     def waiting_bytes(self) -> int:
-        return self._gossip.bytes + self._urgent.bytes + self._kept.bytes
+        return self._gossip.bytes + self._urgent.bytes + self._reliable.bytes
 
     def put_gossip(self, frame: bytes, *, urgent: bool = False) -> int:
-        """How many older frames made room for it."""
+        """Queue a frame, and return how many older frames were dropped for it."""
         lane = self._urgent if urgent else self._gossip
         dropped = 0
         while lane.frames and not lane.has_room(frame):
             lane.take()
             dropped += 1
         lane.put(frame)
-        self._news.unpark_all()
+        self._waiters.unpark_all()
         return dropped
 
-    def put_kept(self, frame: bytes) -> bool:
-        """False: there is no room, and it was not put. A single frame always has room."""
-        if self._kept.frames and not self._kept.has_room(frame):
+    def put_reliable(self, frame: bytes) -> bool:
+        """Queue a reliable frame. Return False if the lane is full; an empty lane accepts any frame."""
+        if self._reliable.frames and not self._reliable.has_room(frame):
             return False
-        self._kept.put(frame)
-        self._news.unpark_all()
+        self._reliable.put(frame)
+        self._waiters.unpark_all()
         return True
 
     def take_all(self) -> bytes:
-        """Everything, in the order in which it would be sent."""
-        frames = [*self._urgent.frames, *self._kept.frames, *self._gossip.frames]
-        for lane in (self._urgent, self._kept, self._gossip):
+        """Dequeue all frames, in sending order."""
+        frames = [*self._urgent.frames, *self._reliable.frames, *self._gossip.frames]
+        for lane in (self._urgent, self._reliable, self._gossip):
             lane.clear()
         return b"".join(frames)
 
     async def take(self, until: Callable[[], bool]) -> bytes:
-        """What is to be sent next, some frames together; empty once `until` holds (say wake() then)."""
+        """Wait for the next batch of frames. Return b"" once `until` holds; call `wake` when it changes."""
         while not until():
             chosen: list[bytes] = []
             size = 0
@@ -66,15 +66,15 @@ class Outbox:
                 size += len(frame)
             if chosen:
                 return b"".join(chosen)
-            await self._news.park()
+            await self._waiters.park()
         return b""
 
     def wake(self) -> None:
-        """Whoever takes shall look at its condition again."""
-        self._news.unpark_all()
+        """Make `take` check its condition again."""
+        self._waiters.unpark_all()
 
     def _first_lane(self) -> _Lane | None:
-        for lane in (self._urgent, self._kept, self._gossip):
+        for lane in (self._urgent, self._reliable, self._gossip):
             if lane.frames:
                 return lane
         return None

@@ -1,6 +1,6 @@
-"""Which of this host's addresses others see: the kernel's routing table is asked, no packet is sent.
+"""Find the address that other hosts see for this one, from the routing table and without sending a packet.
 
-A datagram socket that is connected has a source address, chosen by the route to the other side (connect(2), udp(7)).
+Connecting a UDP socket makes the kernel choose its source address (connect(2), udp(7)).
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from ipaddress import ip_address
 
 from gpulayer.model.address import Address, shares_family
 
-# Set aside for documentation, so they are nobody's: the way to them is the default route (RFC 5737, RFC 3849).
+# Documentation addresses (RFC 5737, RFC 3849), which only the default route matches.
 _SOMEWHERE = (Address("192.0.2.1", 9), Address("2001:db8::1", 9))
 
 
 def source_towards(there: Address) -> str | None:
-    """The address of this host that `there` would see; None where no route leads to it."""
+    """Return this host's source address towards `there`, or None if there is no route."""
     family = socket.AF_INET6 if ip_address(there.host).version == 6 else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
@@ -28,7 +28,7 @@ def source_towards(there: Address) -> str | None:
 
 
 def is_here(host: str) -> bool:
-    """Whether this host has the address now: nobody can listen on another one's."""
+    """Return whether this host currently has the address, by trying to bind it."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
@@ -39,8 +39,10 @@ def is_here(host: str) -> bool:
 
 
 def default_source(bind: str = "::") -> str | None:
-    """The address of this host that the rest of the world would see if it listens on `bind`, of IPv4 before IPv6; None
-    where it has no default route, or only one from an address that is of no use elsewhere."""
+    """Return the default route's source address for a daemon bound to `bind`, preferring IPv4.
+
+    Return None if there is no default route, or if other hosts could not use its source address.
+    """
     for somewhere in _SOMEWHERE:
         host = source_towards(somewhere) if shares_family(bind, somewhere.host) else None
         if host is not None and Address(host, 1).is_usable_elsewhere:

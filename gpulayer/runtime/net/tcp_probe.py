@@ -1,4 +1,4 @@
-"""Whether anything answers at an address: a connection that is opened, and closed again at once."""
+"""Probe addresses by opening a TCP connection and closing it immediately."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Found: TypeAlias = Literal["reached", "silent", "refused"]
 
 
 async def knock(address: str, port: int) -> Found:
-    """Takes as long as the kernel has patience: the caller bounds it."""
+    """Probe one address. The caller sets the timeout."""
     family = trio.socket.AF_INET6 if ":" in address else trio.socket.AF_INET
     with trio.socket.socket(family, trio.socket.SOCK_STREAM) as tried:
         try:
@@ -20,12 +20,12 @@ async def knock(address: str, port: int) -> Found:
             return "refused"
         except OSError:
             return "silent"
-        # Nobody listens, and the kernel has put the two ends of one socket together.
+        # With no listener, the kernel can connect a socket to itself.
         return "refused" if tried.getsockname()[:2] == tried.getpeername()[:2] else "reached"
 
 
 async def is_anybody_there(places: Iterable[tuple[str, int]], seconds: float, *, refusals_count: bool = True) -> bool:
-    """Whether one of them answers in time. A refusal is an answer, too, if it counts: somebody's kernel is up."""
+    """Return whether any address responds in time. With `refusals_count`, a refusal counts, as its host is up."""
     answers = ("reached", "refused") if refusals_count else ("reached",)
     has_answered = False
     with trio.move_on_after(seconds):

@@ -1,7 +1,7 @@
-"""TLS on a socket: OpenSSL's machine between two buffers, and nothing that waits unless the socket does.
+"""Run TLS over a socket through memory BIOs, yielding to other tasks only when the socket blocks.
 
-trio.SSLStream gives way to other tasks several times for each thing that is sent, and a commit waits for that. Here
-what the socket has room for is gone when `write` returns. One task may send while another receives.
+trio.SSLStream yields several times per send, which adds to commit latency. Here, whatever fits in the socket has been
+sent when `write` returns. One task may send while another receives.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ import ssl
 
 import trio
 
-# What one read of the socket takes: four records of TLS.
+# One socket read takes up to four TLS records.
 _SOCKET_BYTES = 64 * 1024
 
 
 class Tls:
-    """Errors are trio's: BrokenResourceError from what was wrong, ClosedResourceError after the socket was closed."""
+    """A TLS connection. Raises trio.BrokenResourceError on failure, and trio.ClosedResourceError once closed."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class Tls:
         self._unsent = b""
 
     async def do_handshake(self) -> None:
-        """After one that failed `flush` sends what OpenSSL has to say about it."""
+        """Perform the handshake. After a failure, `flush` sends the TLS alert."""
         while True:
             try:
                 self._machine.do_handshake()
@@ -49,16 +49,16 @@ class Tls:
 
     @property
     def certificate(self) -> dict[str, object]:
-        """Of the other end, as the ssl module tells it; empty: it has shown none."""
+        """The peer's certificate as returned by `getpeercert`; empty if it presented none."""
         return dict(self._machine.getpeercert() or {})
 
     @property
     def has_unsent(self) -> bool:
-        """Whether something waits for room in the socket."""
+        """Whether data is waiting for room in the socket."""
         return bool(self._unsent)
 
     def write(self, data: bytes) -> None:
-        """Sends what there is room for, behind what was written before; `flush` sends the rest."""
+        """Queue data and send as much as fits; `flush` sends the rest."""
         left = memoryview(data)
         try:
             while left:
@@ -74,10 +74,10 @@ class Tls:
             self._send_some()
 
     async def receive_some(self, bytes_max: int) -> bytes:
-        """Empty: the other end has closed, with TLS's word for it or without."""
+        """Return decrypted data, or b"" if the peer has closed, with or without close_notify."""
         while True:
             if not (self._incoming.pending or self._incoming.eof or self._machine.pending()):
-                await self._fill()  # known without an exception, which costs as much as the rest of a short message
+                await self._fill()  # avoids SSLWantReadError, which would double the cost of a short message
             try:
                 return self._machine.read(bytes_max)
             except ssl.SSLWantReadError:

@@ -1,4 +1,4 @@
-"""How late the event loop is: what everything that it runs suffers from together."""
+"""Measure how late the event loop wakes its tasks."""
 
 from __future__ import annotations
 
@@ -6,28 +6,28 @@ from collections import deque
 
 import trio
 
-from gpulayer.runtime.ticks import next_look_at
+from gpulayer.runtime.ticks import next_tick_at
 
 LOOK_SECONDS = 0.5
-# The looks of a minute.
-LOOKS_KEPT = 120
+# One minute of samples.
+SAMPLES_KEPT = 120
 
 
 class LagMonitor:
-    """`run` it in the loop that is to be looked at."""
+    """Samples the lag of the event loop that runs it."""
 
     def __init__(self) -> None:
-        self._late: deque[float] = deque(maxlen=LOOKS_KEPT)
+        self._late: deque[float] = deque(maxlen=SAMPLES_KEPT)
 
     async def run(self) -> None:
-        """For good."""
+        """Sample until cancelled."""
         while True:
-            due = next_look_at(LOOK_SECONDS)
+            due = next_tick_at(LOOK_SECONDS)
             await trio.sleep_until(due)
             self._late.append(max(0.0, trio.current_time() - due))
 
     def quantile(self, part: float) -> float:
-        """Of the last minute, in seconds; 0.0 before the first look."""
+        """Return a quantile of the last minute's lag in seconds, or 0.0 before the first sample."""
         if not self._late:
             return 0.0
         ordered = sorted(self._late)

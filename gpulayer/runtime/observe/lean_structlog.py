@@ -1,7 +1,7 @@
-"""Imported for its effect, before anything that logs: structlog without rich.
+"""Import structlog without rich. Import this module before any module that logs.
 
-It would load rich for tracebacks in colour, with the value of every variable in them: a tenth of the daemon's start,
-and secrets in the log.
+structlog would load rich for tracebacks with variable values, which adds 10% to the daemon's startup time and can leak
+secrets into the log.
 """
 
 import sys

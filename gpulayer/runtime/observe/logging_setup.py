@@ -1,7 +1,4 @@
-"""Structured logs of the daemon: one line per thing that happened, on stderr.
-
-Lines are `time level event key=value`, or JSON where no person reads them. Under systemd the journal stamps the time.
-"""
+"""Configure the daemon's structured log on stderr, as `time level event key=value` lines or as JSON."""
 
 from __future__ import annotations
 
@@ -16,13 +13,12 @@ from typing import NoReturn
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
-# trio says ten times a second that it cannot take a connection, with a traceback each time.
-REFUSED_TOLD_SECONDS = 60.0
+# Rate-limits trio's accept errors, which it logs ten times per second with a traceback.
+ACCEPT_ERROR_LOG_SECONDS = 60.0
 
 
 def configure_logs(log_format: str, *, least: int = logging.INFO) -> None:
-    """`text`, `json`, or `auto`: text on a terminal and in the journal alike. `least`: the lowest level that is
-    logged."""
+    """Set up logging at level `least` and above. `log_format` is `json`, `text` or `auto` (the same as `text`)."""
     renderer: Processor
     if log_format == "json":
         renderer = structlog.processors.JSONRenderer()
@@ -34,18 +30,20 @@ def configure_logs(log_format: str, *, least: int = logging.INFO) -> None:
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
-            _Lines(renderer),
+            _LineWriter(renderer),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(least),
         cache_logger_on_first_use=True,
     )
     refused = logging.getLogger("trio.serve_listeners")
-    refused.handlers, refused.propagate = [_Refused()], False
+    refused.handlers, refused.propagate = [_AcceptErrorHandler()], False
 
 
-class _Lines:
-    """The last processor, which writes. A line that cannot be written (a full disk, a pipe that nobody reads any more)
-    is no error of whoever had something to say: the next one that can has their number in `lines_lost`."""
+class _LineWriter:
+    """The final processor, which writes the line.
+
+    Write errors (a full disk, a closed pipe) are not raised; the next line reports their count in `lines_lost`.
+    """
 
     def __init__(self, render: Processor) -> None:
         self._render = render
@@ -61,7 +59,7 @@ class _Lines:
             rest = b"\n" + line if self._is_cut else line
             try:
                 while rest:
-                    # Not through the buffer, which would keep what was refused and fail again as the process ends.
+                    # Bypass the buffer, which would keep the rejected data and fail again at exit.
                     rest = rest[os.write(sys.stderr.fileno(), rest) :]
                     self._is_cut = bool(rest)
             except OSError:
@@ -71,16 +69,19 @@ class _Lines:
         raise structlog.DropEvent
 
 
-class _Refused(logging.Handler):
-    """Connections that wait, since this process has no descriptor left for them."""
+class _AcceptErrorHandler(logging.Handler):
+    """Logs that connections cannot be accepted because the process is out of file descriptors."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._told_at = -math.inf
+        self._logged_at = -math.inf
 
     def emit(self, record: logging.LogRecord) -> None:
-        if time.monotonic() - self._told_at < REFUSED_TOLD_SECONDS:
+        if time.monotonic() - self._logged_at < ACCEPT_ERROR_LOG_SECONDS:
             return
-        self._told_at = time.monotonic()
-        hint = "see who has so many open (ss -xp, ss -tp), or raise the limit: ulimit -n, LimitNOFILE in the unit"
+        self._logged_at = time.monotonic()
+        hint = (
+            "find the clients with ss -xp or ss -tp, or raise the limit with ulimit -n or LimitNOFILE= in the "
+            "systemd unit"
+        )
         structlog.get_logger().warning("connections.wait", reason=record.getMessage(), hint=hint)

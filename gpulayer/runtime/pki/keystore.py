@@ -1,12 +1,12 @@
-"""What a node keeps of its trust: the directory `trust/` of its data directory, everything in it for its user alone.
+"""Store a node's keys and certificates in `trust/` in its data directory, readable only by its user.
 
-    node.key      the private key, made here and never sent
-    joining.key   the same, while this host asks to be let in
-    ca.pem        the cluster's CA
-    keyring.cbor  the gossip keys, as last heard
-    node.pem      the certificate, then the CA's; written last, so that with it everything is there
+    node.key      the private key; generated here and never sent
+    joining.key   the private key while the node is joining
+    ca.pem        the cluster's CA certificate
+    keyring.cbor  the last received gossip keys
+    node.pem      the node's certificate, then the CA's; written last, so it implies the other files
 
-Blocks; called at the start, after a renewal and after a rotation.
+All methods block. They are called at startup, and after a certificate renewal or key rotation.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from gpulayer.wire.codec import DecodeError, decode, encode
 log = structlog.get_logger()
 
 NAME = "trust"
-# Many times what is in any of them.
+# Far larger than any of the files.
 FILE_BYTES_MAX = 64 * 1024
 
 
 class Trust(WithSecrets, frozen=True, kw_only=True):
-    """All of it, checked: the pair matches, the CA has issued it, and it is this node's."""
+    """Verified credentials: the key matches the certificate, which the CA issued to this node."""
 
     secrets: ClassVar = ("private_key_pem",)
 
@@ -51,7 +51,7 @@ class Trust(WithSecrets, frozen=True, kw_only=True):
 
 
 class TrustFiles:
-    """`data_dir`: of the node, locked by the caller."""
+    """The files in `trust/`. The caller holds the data directory's lock."""
 
     def __init__(self, data_dir: Path) -> None:
         self.directory = data_dir / NAME
@@ -63,19 +63,20 @@ class TrustFiles:
 
     @property
     def exist(self) -> bool:
-        """Whether this node was made a member once."""
+        """Whether this node has joined a cluster."""
         return self.certificate_path.exists()
 
     def read(self, node: NodeId, *, at: datetime | None = None, may_be_expired: bool = False) -> Trust:
-        """What was kept. `may_be_expired`: for the voter, which issues itself a new certificate.
+        """Read and verify the credentials. `may_be_expired` is for a voter, which can reissue its own certificate.
 
-        StorageFailed (code `trust_damaged`): a file is missing, unreadable, or does not fit the others. Refused: the
-        certificate is another node's (`foreign_certificate`) or has expired (`certificate_expired`)."""
+        Raises StorageFailed (`trust_damaged`) for a missing, unreadable or inconsistent file, and Refused for a
+        certificate that is another node's (`foreign_certificate`) or has expired (`certificate_expired`).
+        """
         self._close_to_others()
         chain, ca_pem = self._text(self.certificate_path), self._text(self.ca_path)
         private_pem, ring_bytes = self._text(self.key_path), self._bytes(self.key_ring_path)
         try:
-            certificate_pem = x509.first_of(chain)
+            certificate_pem = x509.first_certificate(chain)
             x509.check_pair(certificate_pem, private_pem)
             x509.check_issued(certificate_pem, ca_pem)
             identity = x509.identity_of(certificate_pem)
@@ -86,7 +87,7 @@ class TrustFiles:
             raise self._damaged(f"{self.key_ring_path.name}: {error}") from error
         if identity.node != node:
             raise Refused(
-                f"the certificate in {self.directory} is that of node {identity.node}, this is node {node}",
+                f"the certificate in {self.directory} belongs to node {identity.node}, but this is node {node}",
                 hint=rejoin_hint(node),
                 code="foreign_certificate",
             )
@@ -94,7 +95,7 @@ class TrustFiles:
         if days <= 0 and not may_be_expired:
             raise Refused(
                 f"the certificate of node {node} expired {-days:.0f} days ago",
-                hint=f"if this host's clock is right, {rejoin_hint(node)}",
+                hint=f"if this host's clock is correct, {rejoin_hint(node)}",
                 code="certificate_expired",
             )
         return Trust(
@@ -106,8 +107,10 @@ class TrustFiles:
         )
 
     def write(self, *, certificate_pem: str, private_key_pem: str, ca_certificate_pem: str, key_ring: KeyRing) -> None:
-        """Durable on return. Cut short, it leaves a node that is no member, and not one with half of its keys.
-        PermissionDenied: the three do not belong together; then nothing is written. StorageFailed."""
+        """Durably store the credentials. An interrupted write leaves a non-member, never a partial set of keys.
+
+        Raises PermissionDenied, without writing, if the key and certificates do not match, and StorageFailed.
+        """
         x509.check_pair(certificate_pem, private_key_pem)
         x509.check_issued(certificate_pem, ca_certificate_pem)
         try:
@@ -121,11 +124,13 @@ class TrustFiles:
             raise self._cannot("write", error) from error
 
     def key_to_join_with(self) -> KeyPair:
-        """Durable on return, and the same one until has_joined(): a host that was let in, and ended before it had kept
-        the answer, asks again for the same key and spends no second use of its token. StorageFailed."""
+        """Return a durable key pair that stays the same until `has_joined`. Raises StorageFailed.
+
+        A node that crashes after being admitted retries with the same key, and so does not use its token twice.
+        """
         try:
             private_pem = self.joining_key_path.read_text("ascii")
-            return KeyPair(private_pem=private_pem, public_pem=x509.public_half(private_pem))
+            return KeyPair(private_pem=private_pem, public_pem=x509.public_key_of(private_pem))
         except FileNotFoundError:
             pass
         except (OSError, ValueError, GpulayerError) as error:
@@ -139,11 +144,11 @@ class TrustFiles:
         return keys
 
     def has_joined(self) -> None:
-        """The next time it joins with another key. OSError."""
+        """Delete the joining key, so that a later join uses a new one. Raises OSError."""
         self.joining_key_path.unlink(missing_ok=True)
 
     def replace_certificate(self, certificate_pem: str) -> None:
-        """A renewed one for the same key. PermissionDenied: not of this key, or not this CA's; StorageFailed."""
+        """Store a renewed certificate. Raises PermissionDenied if the key or CA differs, and StorageFailed."""
         ca_pem = self._text(self.ca_path)
         x509.check_pair(certificate_pem, self._text(self.key_path))
         x509.check_issued(certificate_pem, ca_pem)
@@ -153,23 +158,23 @@ class TrustFiles:
             raise self._cannot("write", error) from error
 
     def public_key_pem(self) -> str:
-        """Of the pair whose private half is here. StorageFailed."""
-        return x509.public_half(self._text(self.key_path))
+        """Return the node's public key. Raises StorageFailed."""
+        return x509.public_key_of(self._text(self.key_path))
 
     def remove(self) -> None:
-        """It is no member any more. OSError."""
+        """Delete all credentials. Raises OSError."""
         for path in (self.certificate_path, self.key_path, self.joining_key_path, self.key_ring_path, self.ca_path):
             path.unlink(missing_ok=True)
 
     def write_key_ring(self, ring: KeyRing) -> None:
-        """StorageFailed."""
+        """Durably store the gossip keys. Raises StorageFailed."""
         try:
             atomic_write(self.key_ring_path, encode(ring))
         except OSError as error:
             raise self._cannot("write", error) from error
 
     def contexts(self) -> Contexts:
-        """For links between peers, of what the files hold now. StorageFailed."""
+        """Build the TLS contexts for peer links from the current files. Raises StorageFailed."""
         client = x509.client_context(self._text(self.ca_path), check_names=False)
         try:
             client.load_cert_chain(self.certificate_path, self.key_path)
@@ -178,7 +183,7 @@ class TrustFiles:
         return Contexts(server=self.server_context(ask_for_client_certificate=True), client=client)
 
     def server_context(self, *, ask_for_client_certificate: bool) -> SSLContext:
-        """A server's, of what the files hold now; see trust.server_context. StorageFailed."""
+        """Build a server context from the current files; see `x509.server_context`. Raises StorageFailed."""
         try:
             return x509.server_context(
                 str(self.certificate_path),
@@ -195,7 +200,7 @@ class TrustFiles:
         sync_directory(self.directory.parent)
 
     def _close_to_others(self) -> None:
-        """Somebody may have copied or restored them with other modes."""
+        """Restore private permissions, which a copy or a restore may have lost."""
         for path, mode in ((self.directory, 0o700), (self.key_path, 0o600), (self.key_ring_path, 0o600)):
             with suppress(OSError):
                 if stat.S_IMODE(os.stat(path).st_mode) & 0o077:
@@ -203,14 +208,14 @@ class TrustFiles:
                     log.warning(
                         "trust.was_open",
                         path=str(path),
-                        hint="other users of this host may have read it; join again with a new key if that matters",
+                        hint="other users of this host may have read it; if that is a risk, rejoin with a new key",
                     )
 
     def _text(self, path: Path) -> str:
         try:
             return self._bytes(path).decode("ascii")
         except UnicodeDecodeError:
-            raise self._damaged(f"{path.name} is no PEM text") from None
+            raise self._damaged(f"{path.name} is not PEM text") from None
 
     def _bytes(self, path: Path) -> bytes:
         try:
@@ -224,7 +229,7 @@ class TrustFiles:
     def _damaged(self, what: str) -> StorageFailed:
         return StorageFailed(
             f"{self.directory} is damaged: {what}",
-            hint=f"on a host that is alone move this directory away: it is made anew; else {rejoin_hint()}",
+            hint=f"on a single-node cluster, move this directory away to have it recreated; otherwise {rejoin_hint()}",
             code="trust_damaged",
         )
 
@@ -232,6 +237,6 @@ class TrustFiles:
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         return StorageFailed(
             f"cannot {act} {error.filename or self.directory}: {error.strerror or error}",
-            hint="free some space" if is_full else "check that this user may read and write there",
+            hint="free up disk space" if is_full else "check that this user can read and write there",
             code="disk_full" if is_full else None,
         )

@@ -1,11 +1,10 @@
-"""Certificates and keys: the cluster's authority, a node's certificate, their files, and TLS contexts made of them.
+"""Create and verify the cluster's CA and node certificates, and build TLS contexts from them.
 
-A node certificate is what makes a host a member: signed by the cluster's CA, it names the node as a URI,
-`gpulayer://<cluster>/<node>`. Peers judge that name, whatever address they met at; clients of the API judge the IP
-addresses and DNS names that it has beside it. A second URI says as of which entry of the log the node was a member
-(decision 0031). ECDSA on P-256 throughout, TLS 1.3 only.
+A node certificate is signed by the cluster's CA and names the node as `gpulayer://<cluster>/<node>`. Peers verify that
+URI regardless of address; API clients verify the certificate's IP addresses and DNS names. A second URI records a log
+position at which the node was a member (decision 0031). All keys are ECDSA P-256, and only TLS 1.3 is allowed.
 
-Knows no sockets but for `fetch_authority`, and decides nothing about who may join.
+Only `fetch_authority` uses the network. Admission is decided elsewhere.
 """
 
 from __future__ import annotations
@@ -40,15 +39,15 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.trust import Authority, GossipKey, KeyRing
 
 CERTIFICATE_DAYS = 365
-# A node that was off for as long as this comes back with the certificate that it has.
+# Renewing this early lets a node that was offline for as long return with a valid certificate.
 RENEW_DAYS = CERTIFICATE_DAYS // 3
-# The CA has no successor: it outlives the cluster.
+# The CA is never rotated, so it must outlive the cluster.
 AUTHORITY_DAYS = 50 * 365
-# Clocks of hosts differ; a certificate is not refused because its reader's is behind.
+# Tolerates a verifier whose clock is behind.
 BACKDATED = timedelta(days=1)
 NAMES_MAX = 32
 GOSSIP_SECRET_BYTES = 32
-# More than a rotation has at any moment.
+# More than a rotation ever needs at once.
 RING_KEYS_MAX = 4
 PEM_CHARS_MAX = 16 * 1024
 PIN_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
@@ -59,12 +58,12 @@ _DNS_NAME = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_]([A-Za-z0-9_-]{0,62})(\.[A-Za-
 
 
 def rejoin_hint(node: str = "NAME") -> str:
-    """What brings a member back whose certificate is none any more. `node`: its name or id."""
-    return f"join it again: gpulayer token create --join --node {node}, on another node, prints the command for it"
+    """Return the hint for a member without a valid certificate. `node` is its name or id."""
+    return f"rejoin the node: run gpulayer token create --join --node {node} on another node to get the command"
 
 
 class Identity(Struct, frozen=True):
-    """Whose certificate it is."""
+    """The cluster and node that a certificate names."""
 
     cluster_id: str
     node: NodeId
@@ -82,17 +81,17 @@ class KeyPair(NamedTuple):
 
 
 class Contexts(Struct, frozen=True, kw_only=True):
-    """For links between peers; made anew when the certificate was renewed."""
+    """The TLS contexts for peer links; rebuilt after a certificate renewal."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
 
 
-# --- making -----------------------------------------------------------------------------------------------------
+# --- issuing ---
 
 
 def new_authority(cluster_id: str, *, at: datetime | None = None) -> Authority:
-    """A CA of its own for a new cluster. InvalidRequest: a cluster id that no certificate could name."""
+    """Create the CA of a new cluster. Raises InvalidRequest for an invalid cluster id."""
     _checked_identity(cluster_id, "n")
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"gpulayer cluster {cluster_id}"[:64])])
@@ -118,8 +117,8 @@ def new_key_pair() -> KeyPair:
     return KeyPair(private_pem=_private_pem(key), public_pem=_public_pem(key.public_key()))
 
 
-def public_half(private_pem: str) -> str:
-    """The public key (PEM) of a private one."""
+def public_key_of(private_pem: str) -> str:
+    """Return the PEM public key of a private key."""
     return _public_pem(_private_key(private_pem).public_key())
 
 
@@ -134,10 +133,10 @@ def issue(
     member_as_of: OrderStamp = BEFORE_ALL,
     at: datetime | None = None,
 ) -> str:
-    """A node's certificate, as PEM. `names`: the IP addresses and DNS names that its API is called by. `member_as_of`:
-    of a committed state whose registry has the node.
+    """Issue a node certificate as PEM. Raises InvalidRequest for an invalid name or a key that is not P-256.
 
-    InvalidRequest: a key that is not ECDSA on P-256, or something that is no name.
+    `names` are the IP addresses and DNS names of the node's API. `member_as_of` is the stamp of a committed state in
+    which the node is registered.
     """
     identity = _checked_identity(cluster_id, node)
     public_key = _public_key(public_key_pem)
@@ -169,7 +168,7 @@ def issue(
 
 
 def new_gossip_key(secret: bytes, installed_at_utc: float = 0.0) -> GossipKey:
-    """`secret`: 32 bytes of chance."""
+    """Build a gossip key from 32 random bytes."""
     if len(secret) != GOSSIP_SECRET_BYTES:
         raise ValueError(f"a gossip key has {GOSSIP_SECRET_BYTES} bytes, not {len(secret)}")
     return GossipKey(
@@ -178,60 +177,60 @@ def new_gossip_key(secret: bytes, installed_at_utc: float = 0.0) -> GossipKey:
 
 
 def is_usable(ring: KeyRing) -> bool:
-    """Whether these are keys, as new_gossip_key() makes them, and not too many."""
+    """Return whether the ring has a valid number of well-formed keys."""
     return 0 < len(ring.keys) <= RING_KEYS_MAX and all(
         len(key.secret) == GOSSIP_SECRET_BYTES and key.id == new_gossip_key(key.secret).id for key in ring.keys
     )
 
 
 def checked_names(names: Sequence[str]) -> tuple[str, ...]:
-    """Without repetition, IP addresses in their usual form. InvalidRequest: too many, or one that is no name."""
+    """Return the names normalized and without duplicates. Raises InvalidRequest."""
     found = dict.fromkeys(_checked_name(name) for name in names)
     if len(found) > NAMES_MAX:
         raise InvalidRequest(
-            f"{len(found)} names for one certificate, {NAMES_MAX} at most", hint="name the node by fewer --api-name"
+            f"a certificate can have at most {NAMES_MAX} names, not {len(found)}", hint="use fewer --api-name options"
         )
     return tuple(found)
 
 
-# --- reading ----------------------------------------------------------------------------------------------------
+# --- inspection ---
 
 
 def read_certificate(pem: str) -> x509.Certificate:
-    """The first certificate of the text. InvalidRequest: there is none."""
+    """Parse the first certificate of a PEM text. Raises InvalidRequest."""
     try:
         return x509.load_pem_x509_certificate(pem[:PEM_CHARS_MAX].encode())
     except ValueError as error:
-        raise InvalidRequest(f"not a certificate: {error}", hint="a PEM text is expected") from error
+        raise InvalidRequest(f"not a certificate: {error}", hint="provide a certificate in PEM format") from error
 
 
-def first_of(chain_pem: str) -> str:
-    """The first certificate of a PEM text, alone. InvalidRequest: there is none."""
+def first_certificate(chain_pem: str) -> str:
+    """Return the first certificate of a PEM chain. Raises InvalidRequest."""
     return _pem(read_certificate(chain_pem))
 
 
 def pin(certificate_pem: str) -> str:
-    """`sha256:…` of the certificate's DER: enough to know the CA by."""
+    """Return the certificate's `sha256:…` fingerprint, which identifies a CA."""
     return f"sha256:{read_certificate(certificate_pem).fingerprint(hashes.SHA256()).hex()}"
 
 
 def identity_of(certificate: Mapping[str, Any] | str | bytes | x509.Certificate) -> Identity:
-    """Whose it is: of a verified peer's `getpeercert()`, a PEM text, or DER. PermissionDenied: not of a gpulayer node.
+    """Return the identity in a `getpeercert()` result, PEM text or DER, without verifying the signature.
 
-    Says nothing about who signed it: TLS, or check_issued(), does.
+    Raises PermissionDenied if it is not a node certificate.
     """
     found = [match for uri in _uris(certificate) if (match := _IDENTITY.fullmatch(uri))]
     if len(found) != 1:
         raise PermissionDenied(
-            "the certificate is not that of a gpulayer node",
-            hint="is the address that of a gpulayer peer port?",
+            "the certificate does not identify a gpulayer node",
+            hint="check that the address is a gpulayer peer port",
             code="bad_certificate",
         )
     return Identity(found[0][1], NodeId(found[0][2]))
 
 
 def member_as_of(certificate: Mapping[str, Any] | str) -> OrderStamp:
-    """What issue() was told, of a verified peer's `getpeercert()` or a PEM text; BEFORE_ALL where it does not say."""
+    """Return the certificate's `member_as_of` stamp, or BEFORE_ALL if it has none."""
     for uri in _uris(certificate):
         if match := _MEMBER_AS_OF.fullmatch(uri):
             return OrderStamp(*map(int, match.groups()))
@@ -239,51 +238,54 @@ def member_as_of(certificate: Mapping[str, Any] | str) -> OrderStamp:
 
 
 def check_issued(certificate_pem: str, authority_pem: str) -> None:
-    """That the CA has signed it. PermissionDenied."""
+    """Raise PermissionDenied unless the CA signed the certificate."""
     try:
         read_certificate(certificate_pem).verify_directly_issued_by(read_certificate(authority_pem))
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm) as error:
         raise PermissionDenied(
-            "the certificate was not issued by this cluster's authority", hint=rejoin_hint(), code="bad_certificate"
+            "the certificate was not issued by this cluster's CA", hint=rejoin_hint(), code="bad_certificate"
         ) from error
 
 
 def check_pair(certificate_pem: str, private_pem: str) -> None:
-    """That the key is the certificate's. PermissionDenied."""
+    """Raise PermissionDenied unless the private key matches the certificate."""
     certified = cast(ec.EllipticCurvePublicKey, read_certificate(certificate_pem).public_key())
     if _public_pem(certified) != _public_pem(_private_key(private_pem).public_key()):
-        raise PermissionDenied("the key does not belong to the certificate", hint=rejoin_hint(), code="bad_certificate")
+        raise PermissionDenied("the key does not match the certificate", hint=rejoin_hint(), code="bad_certificate")
 
 
 def names_of(certificate_pem: str) -> tuple[str, ...]:
-    """Its IP addresses and DNS names."""
+    """Return the certificate's IP addresses and DNS names."""
     names = _alternative_names(read_certificate(certificate_pem))
     addresses = [str(address) for address in names.get_values_for_type(x509.IPAddress)]
     return (*addresses, *names.get_values_for_type(x509.DNSName))
 
 
 def days_left(certificate_pem: str, *, at: datetime | None = None) -> float:
-    """Until it expires; negative when it has."""
+    """Return the days until the certificate expires; negative if it has expired."""
     ends = read_certificate(certificate_pem).not_valid_after_utc
     return (ends - (at or datetime.now(UTC))).total_seconds() / 86400
 
 
 def needs_renewal(certificate_pem: str, names: Sequence[str], *, at: datetime | None = None) -> bool:
-    """It runs out within RENEW_DAYS, or lacks one of the names."""
+    """Return whether the certificate expires within RENEW_DAYS or lacks one of the names."""
     return days_left(certificate_pem, at=at) < RENEW_DAYS or not {*checked_names(names)} <= {*names_of(certificate_pem)}
 
 
-# --- TLS --------------------------------------------------------------------------------------------------------
+# --- TLS ---
 
 
 def server_context(
     certificate_path: str, key_path: str, authority_pem: str, *, ask_for_client_certificate: bool
 ) -> ssl.SSLContext:
-    """`ask_for_client_certificate`: one that is shown must be the CA's; none is no failure here, and the caller's to
-    judge (a joiner has none). The chain that is sent has the CA at its end, for those who know it by its pin."""
+    """Build a server context whose chain ends with the CA, for clients that know only its pin.
+
+    With `ask_for_client_certificate`, a presented certificate must be the CA's. The caller must handle clients without
+    one, such as joining nodes.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # Peers keep their links; a ticket would be one more secret, and a write that nobody waits for.
+    # Peer links are long-lived, so session tickets would only add a secret and an unsolicited write.
     context.num_tickets = 0
     context.load_cert_chain(certificate_path, key_path)
     if ask_for_client_certificate:
@@ -293,8 +295,7 @@ def server_context(
 
 
 def client_context(authority_pem: str, *, check_names: bool) -> ssl.SSLContext:
-    """Trusts this CA and nobody else. `check_names`: the address called must be among the certificate's names; peers
-    look at the node's identity instead."""
+    """Build a client context that trusts only this CA. Peers disable `check_names` and verify the node id instead."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = check_names
@@ -302,12 +303,12 @@ def client_context(authority_pem: str, *, check_names: bool) -> ssl.SSLContext:
     try:
         context.load_verify_locations(cadata=authority_pem)
     except ssl.SSLError as error:
-        raise InvalidRequest(f"not a CA certificate: {error}", hint="a PEM text is expected") from error
+        raise InvalidRequest(f"not a CA certificate: {error}", hint="provide a certificate in PEM format") from error
     return context
 
 
 def join_context() -> ssl.SSLContext:
-    """Shows no certificate and verifies none: only to look at what the other end presents, never to send anything."""
+    """Build an unverified client context for inspecting a server's chain. Never send data through it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -316,10 +317,10 @@ def join_context() -> ssl.SSLContext:
 
 
 def presented_authority(connection: ssl.SSLSocket | ssl.SSLObject, pinned: str | None = None) -> str:
-    """The CA certificate (PEM) that a server presented at the end of its chain. Nothing is proved yet: with a `pinned`
-    CA it is that one, and a second connection that trusts it alone shows whether the server's own is issued by it.
+    """Return the CA certificate (PEM) in the server's chain, which must match `pinned` if that is given.
 
-    PermissionDenied (code `wrong_authority`): it presents another CA, or none.
+    This does not authenticate the server; a second connection that trusts only this CA does. Raises PermissionDenied
+    (`wrong_authority`) if there is no such CA.
     """
     for der in reversed(_presented_chain(connection)):
         certificate = x509.load_der_x509_certificate(der)
@@ -327,41 +328,46 @@ def presented_authority(connection: ssl.SSLSocket | ssl.SSLObject, pinned: str |
         if found == pinned or (pinned is None and certificate.issuer == certificate.subject):
             return _pem(certificate)
     raise PermissionDenied(
-        "the certificate authority found there is not the one that the token names"
+        "the server's certificate authority does not match the token"
         if pinned
-        else "no certificate authority is presented there",
-        hint="is it the address of the cluster that the token is for? Someone may be in between",
+        else "the server presented no certificate authority",
+        hint="check that the address belongs to the token's cluster; if it does, the connection may be intercepted",
         code="wrong_authority",
     )
 
 
 def fetch_authority(host: str, port: int, pinned: str | None, *, seconds: float) -> str:
-    """The CA certificate of the cluster at this address, by its pin. Blocks, connects, sends nothing.
+    """Fetch the pinned CA certificate from a node. Blocks, and sends no data.
 
-    Unreachable; PermissionDenied (code `wrong_authority`)."""
+    Raises Unreachable or PermissionDenied (`wrong_authority`).
+    """
     try:
         plain = socket.create_connection((host, port), timeout=seconds)
     except OSError as error:
-        why = error.strerror or f"no answer within {seconds:g} s"
-        raise Unreachable(f"cannot reach {host}:{port}: {why}", hint="is a node running there?") from error
+        why = error.strerror or f"timed out after {seconds:g} s"
+        raise Unreachable(
+            f"cannot reach {host}:{port}: {why}", hint="check that a node is running at that address"
+        ) from error
     try:
         with plain, join_context().wrap_socket(plain, do_handshake_on_connect=True) as connection:
             return presented_authority(connection, pinned)
     except ssl.SSLError as error:
-        why = f"speaks no TLS ({error.reason or error})"
+        why = f"does not speak TLS ({error.reason or error})"
     except TimeoutError:
-        why = f"has said nothing for {seconds:g} s"
+        why = f"did not respond within {seconds:g} s"
     except OSError as error:
-        why = f"hung up: {error.strerror or error}"
-    raise Unreachable(f"what listens at {host}:{port} {why}", hint="is it the peer port of a node (7451)?")
+        why = f"closed the connection: {error.strerror or error}"
+    raise Unreachable(
+        f"the server at {host}:{port} {why}", hint="check that this is a node's peer port (7451 by default)"
+    )
 
 
-# --- within -----------------------------------------------------------------------------------------------------
+# --- helpers ---
 
 
 def _presented_chain(connection: ssl.SSLSocket | ssl.SSLObject) -> list[bytes]:
     public = getattr(connection, "get_unverified_chain", None)
-    if public is not None:  # from Python 3.13 on
+    if public is not None:  # Python 3.13 and later
         return list(public() or ())
     inner: Any = connection._sslobj  # type: ignore[union-attr]
     return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in inner.get_unverified_chain() or ()]
@@ -390,7 +396,9 @@ def _alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternative
 def _checked_identity(cluster_id: str, node: str) -> Identity:
     identity = Identity(cluster_id, NodeId(node))
     if not _IDENTITY.fullmatch(str(identity)):
-        raise InvalidRequest(f"{identity!s:.200} is not an identity", hint="ids have 1 to 64 of A-Z, a-z, 0-9, . _ -")
+        raise InvalidRequest(
+            f"invalid identity {identity!s:.200}", hint="use ids of 1 to 64 characters from A-Z, a-z, 0-9, . _ -"
+        )
     return identity
 
 
@@ -400,7 +408,7 @@ def _checked_name(name: str) -> str:
     except ValueError:
         if not _DNS_NAME.fullmatch(name):
             raise InvalidRequest(
-                f"{name!r:.300} is neither an IP address nor a DNS name", hint="write it without a port and brackets"
+                f"{name!r:.300} is neither an IP address nor a DNS name", hint="omit the port and any brackets"
             ) from None
         return name.lower()
 
@@ -430,9 +438,9 @@ def _public_key(pem: str) -> ec.EllipticCurvePublicKey:
     try:
         key = load_pem_public_key(pem[:PEM_CHARS_MAX].encode())
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise InvalidRequest("not a public key", hint="a PEM text of an ECDSA key is expected") from error
+        raise InvalidRequest("not a public key", hint="provide an ECDSA key in PEM format") from error
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise InvalidRequest("the public key is not ECDSA on P-256", hint="make one with curve P-256 (prime256v1)")
+        raise InvalidRequest("the public key is not ECDSA on P-256", hint="generate a key on curve P-256 (prime256v1)")
     return key
 
 
@@ -440,10 +448,10 @@ def _private_key(pem: str) -> ec.EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(pem[:PEM_CHARS_MAX].encode(), password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        # Without the cause's words: they might quote what they could not read.
-        raise InvalidRequest("not a private key", hint="a PEM text of an ECDSA key is expected") from error
+        # Omit the cause's message, which might quote the key.
+        raise InvalidRequest("not a private key", hint="provide an ECDSA key in PEM format") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise InvalidRequest("the private key is not ECDSA", hint="make one with curve P-256 (prime256v1)")
+        raise InvalidRequest("the private key is not ECDSA", hint="generate a key on curve P-256 (prime256v1)")
     return key
 
 

@@ -1,7 +1,7 @@
-"""What a sandbox and a shim's hello tell a starting daemon about an attempt, in the words of the core. Pure, but for
-the clocks and `output_tail`.
+"""Convert a sandbox's files and a shim's hello into the core's description of an attempt.
 
-Files and answers may be of another version of the shim: what is missing or strange is taken for what is safe.
+Pure, except for the clocks and `output_tail`. The input may come from another shim version, so missing or invalid
+values fall back to safe defaults.
 """
 
 from __future__ import annotations
@@ -34,30 +34,32 @@ from gpulayer.shim import log_format, notes
 
 Json: TypeAlias = dict[str, Any]
 
-# Room for the tracebacks of a server with several workers. Just written, so reading it does not wait for the disk.
+# Enough for the tracebacks of a multi-worker server. The data was just written, so it is in the page cache.
 TAIL_BYTES = 256 * 1024
 
-# What can keep a run from being executed, by code, and what to do about it.
+# The hint for each start failure code; a template for `str.format`.
 START_HINTS = {
-    "bad_command": "check the words after --, and that the program is on the node; a name without / is looked up in "
-    "the PATH of the job, which is the daemon's unless --env PATH gives yours; --workdir says where a path counts from",
-    "bad_workdir": "check --workdir on the node; without it the run starts in its sandbox",
-    "disk_full": "make room on the disk of the data directory",
-    "timeout": "raise --timeout if it needs longer",
-    "no_current_orders": "it starts by itself when its node hears the leader again; see gpulayer node list",
-    "spawn_failed": "look at the node's limits (processes, memory, open files) and at its disk",
+    "bad_command": (
+        "check the command after -- and that the program exists on {node}; a name without / is looked up in the "
+        "daemon's PATH unless you set --env PATH, and a relative path starts at --workdir"
+    ),
+    "bad_workdir": "check that the --workdir directory exists on {node}, or omit it to run in the sandbox",
+    "disk_full": "free up space on the disk that holds the data directory",
+    "timeout": "raise --timeout if the job needs more time",
+    "no_current_orders": "the replica starts when its node reaches the leader again; run `gpulayer node list`",
+    "spawn_failed": "check the disk and the resource limits (processes, memory, open files) on {node}",
 }
 
 
 class OnDisk(Struct, frozen=True, kw_only=True):
-    """One sandbox as a starting daemon reads it."""
+    """The contents of one sandbox at daemon startup."""
 
     attempt: AttemptId
     content: Json
     shim: ShimProcess | None
-    """Living, if that process is indeed a shim (the link finds out)."""
+    """A live process that appears to be the shim; connecting verifies it."""
     is_certain: bool
-    """It is: it holds the sandbox's lock."""
+    """Whether `shim` holds the sandbox's lock, which proves its identity."""
     records: list[notes.RunRecord]
 
     def is_of_boot(self, this_boot: str) -> bool:
@@ -67,14 +69,14 @@ class OnDisk(Struct, frozen=True, kw_only=True):
         last = self.records[-1]
         return Leftovers(
             run_id=run_id_from(self.attempt, last.run, last.marker),
-            pid=_whole(last.marker.get("pid")),
-            start_time=_whole(last.marker.get("start_time")),
+            pid=_integer(last.marker.get("pid")),
+            start_time=_integer(last.marker.get("start_time")),
             cgroup=self.cgroup,
         )
 
     @property
     def devices(self) -> tuple[DeviceShare, ...]:
-        """What it was given of devices, as far as that can be read."""
+        """The valid device shares in attempt.json."""
         listed = self.content.get("devices")
         return tuple(
             DeviceShare(uuid=each["uuid"], milli=each["milli"])
@@ -89,41 +91,41 @@ class OnDisk(Struct, frozen=True, kw_only=True):
     @property
     def port_count(self) -> int:
         """The number of consecutive ports that each run reserves. Version 0.1.0 did not record it."""
-        return min(max(_whole(self.content.get("ports")) or 1, 1), PORTS_MAX)
+        return min(max(_integer(self.content.get("ports")) or 1, 1), PORTS_MAX)
 
     @property
     def cgroup(self) -> str | None:
         return cgroup_of(self.attempt, self.content)
 
     def first_started_seconds_ago(self, this_boot: str) -> float | None:
-        """What the attempt's timeout counts from; as in the shim, within one boot."""
+        """Return the time since the attempt's first start in this boot, from which its timeout counts."""
         began = self.records[-1].marker.get("attempt_started_boottime") if self.is_of_boot(this_boot) else None
         return max(boottime() - began, 0.0) if _is_number(began) else None
 
 
 def cgroup_of(attempt: AttemptId, content: Json | None) -> str | None:
-    """The cgroup that attempt.json names. Believed only if it is this attempt's: all that is in it will be ended."""
+    """Return the cgroup in attempt.json, if it is named after this attempt. All processes in it may be killed."""
     path = content.get("cgroup") if content is not None else None
     return path if isinstance(path, str) and path.endswith(f"/{attempt}") else None
 
 
 def run_id_of(attempt: AttemptId, run: int, boot: str) -> str:
-    """New for every run, and after a reboot; can be told from a run's marker alone."""
+    """Return an id that is unique per run and boot, and that can be rebuilt from the run's marker."""
     return f"{attempt}.{run}-{boot[:8]}"
 
 
 def wants_port(order: Order) -> bool:
-    """A batch is awaited by nobody, so nobody would know its port."""
+    """Return whether the job needs a port. Batch jobs publish no endpoint, so they get none."""
     return order.spec.kind == "service" and order.spec.port
 
 
 def exit_of(run: int, note: Mapping[str, Any]) -> Exit:
-    """An exit note, from the file or an event, of this or another version of the shim."""
+    """Parse an exit note, from a file or an event of any shim version."""
     names = note.get("left_names")
     return Exit(
         run=run,
-        code=_whole(note.get("code")),
-        signal=_whole(note.get("signal")),
+        code=_integer(note.get("code")),
+        signal=_integer(note.get("signal")),
         ended_by=str(note.get("ended_by", "itself")),
         ended_at_utc=number(note.get("ended_at_utc"), 0.0),
         uptime_seconds=number(note.get("uptime_seconds"), 0.0),
@@ -133,19 +135,18 @@ def exit_of(run: int, note: Mapping[str, Any]) -> Exit:
 
 
 def not_executed(note: Mapping[str, Any]) -> Reason | None:
-    """Why a run was not executed, from its exit note; None if it was. The codes are those of the shim's answer to
-    `start`."""
+    """Return why the run's command was not executed, according to its exit note, or None if it was."""
     if note.get("ended_by") != "spawn_failed":
         return None
     code = str(note.get("error"))
     code = code if code in START_HINTS else "spawn_failed"
-    text = str(note.get("message") or "its command could not be executed")
-    return Reason(code=code, text=text, hint=START_HINTS[code])
+    text = str(note.get("message") or "the command could not be executed")
+    return Reason(code=code, text=text, hint=START_HINTS[code].format(node="the node"))
 
 
 def found_run(disk: OnDisk, hello: Json | None) -> FoundRun | None:
-    """The newest run of an attempt whose shim lives."""
-    if hello is None:  # it does not answer; what it wrote is all there is
+    """Return the newest run of an attempt whose shim is alive."""
+    if hello is None:  # the shim is silent, so only its files are available
         return _found_from_marker(disk)
     current, number = hello.get("run"), hello.get("last_run")
     record = next((each for each in disk.records if each.run == number), None)
@@ -166,7 +167,7 @@ def found_run(disk: OnDisk, hello: Json | None) -> FoundRun | None:
 
 
 def found_dead_run(disk: OnDisk, this_boot: str, *, gone: bool) -> FoundRun | None:
-    """The newest run of an attempt whose shim does not live: its note, or what is known without one."""
+    """Return the newest run of an attempt whose shim is dead, inferring the exit if none was recorded."""
     if not disk.records:
         return None
     run, marker, note = disk.records[-1]
@@ -182,7 +183,7 @@ def found_dead_run(disk: OnDisk, this_boot: str, *, gone: bool) -> FoundRun | No
 
 
 def _found_from_marker(disk: OnDisk) -> FoundRun | None:
-    """Alive unless its end is noted."""
+    """Return the newest recorded run, which counts as alive unless it has an exit note."""
     if not disk.records:
         return None
     run, marker, note = disk.records[-1]
@@ -203,12 +204,12 @@ def _found(
 ) -> FoundRun:
     note = marker.get("note")
     counts = note if isinstance(note, dict) else {}
-    # A shim that keeps no note: each run but the first was a restart, as far as anyone knows.
+    # Without stored counters, assume that every run but the first was a restart.
     restarts = int(number(counts.get("restarts"), run - 1))
-    port = _whole(marker.get("port"))
+    port = _integer(marker.get("port"))
     return FoundRun(
         run=run,
-        pid=_whole(marker.get("pid")),
+        pid=_integer(marker.get("pid")),
         port=port if port is not None and 0 < port < 65536 else None,
         started_at_utc=number(marker.get("started_at_utc"), 0.0),
         started_seconds_ago=_seconds_ago(marker),
@@ -238,7 +239,7 @@ def run_id_from(attempt: AttemptId, run: int, marker: Mapping[str, Any]) -> str:
 
 
 def _seconds_ago(marker: Mapping[str, Any]) -> float:
-    """By the clock that goes on while the host sleeps, where the run is of this boot; else by the calendar."""
+    """Return the run's age: by CLOCK_BOOTTIME if it started in this boot, otherwise by the wall clock."""
     started = marker.get("started_boottime")
     if _is_number(started) and marker.get("boot_id", boot_id()) == boot_id():
         return max(boottime() - float(started), 0.0)
@@ -253,12 +254,12 @@ def number(value: object, default: float) -> float:
     return float(value) if _is_number(value) else float(default)
 
 
-def _whole(value: object) -> int | None:
+def _integer(value: object) -> int | None:
     return value if type(value) is int and abs(value) < 2**63 else None
 
 
 def _is_number(value: object) -> TypeGuard[int | float]:
-    """One that can be reckoned with: JSON as Python reads it knows NaN, Infinity and integers without end."""
+    """Return whether `value` is a usable number. Python's JSON parser also yields NaN, Infinity and huge integers."""
     return isinstance(value, int | float) and not isinstance(value, bool) and abs(value) < 1e18 and math.isfinite(value)
 
 

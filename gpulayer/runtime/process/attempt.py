@@ -150,7 +150,7 @@ class AttemptShell:
             recover = partial(connection.locks.recover, connection.link, connection.first_hello)
             await self._warn_on_failure("shim.locks_not_taken_up", recover)
         elif connection.shim is None and found is not None and not found.gone:
-            devices.take_again(self.id, context.shares)
+            devices.relock(self.id, context.shares)
         if found is None:
             connection.flush_events()
             return

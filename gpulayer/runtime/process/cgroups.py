@@ -1,9 +1,8 @@
-"""One cgroup (v2) per attempt, where this daemon may make them: the surest way to know and to end all of a replica's
-tree.
+"""Create one cgroup (v2) per attempt, the most reliable way to find and kill a replica's processes.
 
-Without one the tree is still found, by descent and by GPULAYER_RUN_ID; so a host that does not allow it is no fault,
-and says so once. The path of each attempt's cgroup is written into its attempt.json: a daemon that comes back in
-another cgroup (another service unit, a login session) still finds it.
+Cgroups are optional: without them, processes are found by ancestry and GPULAYER_RUN_ID, and the daemon warns once. Each
+cgroup's path is stored in attempt.json, so a daemon that restarts in another cgroup (a different unit, a login session)
+still finds it.
 """
 
 from __future__ import annotations
@@ -20,42 +19,41 @@ CgroupMode: TypeAlias = Literal["auto", "off"]
 
 
 class Unavailable(Struct, frozen=True):
-    """No cgroups; why, for people."""
+    """The user-facing reason why cgroups cannot be used."""
 
     reason: str
 
 
 class CgroupBase(Struct, frozen=True):
-    """The directory that holds this daemon's attempts."""
+    """The parent cgroup of this daemon's attempts."""
 
     path: str
 
     def attempt(self, name: str) -> str:
-        """Where the cgroup of an attempt is, whether it exists or not."""
+        """Return the path of an attempt's cgroup, which need not exist."""
         return f"{self.path}/{name}"
 
     def make(self, name: str) -> str:
-        """Its path; OSError says why it could not be made."""
+        """Create an attempt's cgroup and return its path. Raises OSError."""
         path = self.attempt(name)
         for is_last in (False, True):
             try:
-                os.makedirs(path, 0o755, exist_ok=True)  # an earlier shim of the same attempt may have left it
+                os.makedirs(path, 0o755, exist_ok=True)  # an earlier shim of the attempt may have left it
                 break
-            except FileNotFoundError:  # the base was removed just now, because it was empty
+            except FileNotFoundError:  # the empty base was removed concurrently
                 if is_last:
                     raise
         return path
 
     def remove_if_empty(self) -> None:
-        """The base itself: a host should not collect directories of daemons that have nothing to do."""
+        """Remove the base cgroup if it is empty, so that idle daemons leave nothing behind."""
         try:
             os.rmdir(self.path)
         except OSError:
-            pass  # in use, or never made
+            pass  # in use, or never created
 
     def remove_leftovers(self, keep: Container[str]) -> list[str]:
-        """Removes what is empty and not in `keep`; the names of what went. One with processes stays, the kernel sees to
-        it."""
+        """Remove the empty cgroups that are not in `keep`, and return their names."""
         try:
             names = sorted(entry.name for entry in os.scandir(self.path) if entry.is_dir(follow_symlinks=False))
         except OSError:
@@ -66,24 +64,26 @@ class CgroupBase(Struct, frozen=True):
 def prepare(
     name: str, *, mode: CgroupMode = "auto", mountinfo: str | None = None, own: str | None = None
 ) -> CgroupBase | Unavailable:
-    """Tries whether `<our own cgroup>/<name>` can be made and used. The last two are what the kernel says in
-    /proc/self/mountinfo and /proc/self/cgroup."""
+    """Check that `<own cgroup>/<name>` can be created and used.
+
+    `mountinfo` and `own` override the contents of /proc/self/mountinfo and /proc/self/cgroup.
+    """
     if mode == "off":
-        return Unavailable("turned off in the configuration")
+        return Unavailable("disabled in the configuration")
     try:
         mount = find_mount(mountinfo if mountinfo is not None else _read("/proc/self/mountinfo"))
         path = own_path(own if own is not None else _read("/proc/self/cgroup"))
     except OSError as error:
         return Unavailable(f"cannot read /proc: {error}")
     if mount is None:
-        return Unavailable("no cgroup v2 is mounted")
+        return Unavailable("cgroup v2 is not mounted")
     if path is None:
-        return Unavailable("this process is in no cgroup of version 2")
+        return Unavailable("the daemon is not in a v2 cgroup")
     mount_point, root = mount
     if path == "/.." or path.startswith("/../"):
-        return Unavailable(f"our own cgroup, {path}, is outside of this cgroup namespace")
+        return Unavailable(f"the daemon's cgroup {path} is outside this cgroup namespace")
     if root != "/" and path != root and not path.startswith(root + "/"):
-        return Unavailable(f"our own cgroup, {path}, is not below the mounted {root}")
+        return Unavailable(f"the daemon's cgroup {path} is not under the mounted {root}")
     below = path[len(root) :] if root != "/" else path
     base = f"{mount_point}/{below.strip('/')}".rstrip("/") + f"/{name}"
     try:
@@ -91,8 +91,8 @@ def prepare(
     except FileExistsError:
         pass
     except OSError as error:
-        return Unavailable(f"cannot make {base}: {error.strerror}; with systemd, set Delegate=yes")
-    # A process moves between cgroups only if both the new one and what is above both are ours to write (cgroups(7)).
+        return Unavailable(f"cannot create {base}: {error.strerror}; with systemd, set Delegate=yes")
+    # Moving a process needs write access to the target cgroup and to the common ancestor (cgroups(7)).
     for procs in (f"{base}/cgroup.procs", f"{os.path.dirname(base)}/cgroup.procs"):
         if not os.access(procs, os.W_OK):
             return Unavailable(f"cannot write {procs}; with systemd, set Delegate=yes")
@@ -102,7 +102,7 @@ def prepare(
 
 
 def find_mount(mountinfo: str) -> tuple[str, str] | None:
-    """Where cgroup v2 is mounted, and which of its directories is seen there; also in the hybrid layout. proc(5)."""
+    """Return the cgroup v2 mount point and the cgroup mounted there. Supports the hybrid layout; see proc(5)."""
     found = None
     for line in mountinfo.splitlines():
         before, _, after = line.partition(" - ")
@@ -113,7 +113,7 @@ def find_mount(mountinfo: str) -> tuple[str, str] | None:
 
 
 def own_path(cgroup: str) -> str | None:
-    """From the line `0::/path` of /proc/<pid>/cgroup."""
+    """Return the path from the `0::/path` line of /proc/<pid>/cgroup."""
     for line in cgroup.splitlines():
         if line.startswith("0::"):
             return line[3:].removesuffix(" (deleted)")

@@ -1,4 +1,4 @@
-"""What a process of gpulayer's own inherits, so that the programs of its user do not change what it is."""
+"""Build the environment of gpulayer's own child processes, so that the user's modules cannot affect them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import gpulayer
 
 
 def without_users_modules(environ: Mapping[str, str]) -> dict[str, str]:
-    """Without the PYTHONPATH that is for the user's programs: a model/redaction.py there would be taken for Python's
-    own. It stays where gpulayer itself is found by it."""
+    """Return `environ` without PYTHONPATH, whose modules could shadow standard ones, unless gpulayer needs it."""
     environment = dict(environ)
     home = Path(gpulayer.__file__).resolve().parent.parent
     if home not in [Path(entry).resolve() for entry in environment.get("PYTHONPATH", "").split(os.pathsep)]:

@@ -15,8 +15,7 @@ from gpulayer.core.replica.gpu_ids import GpuNames
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.units import MILLI
 
-# Who the user is, where programs and libraries are, which language and time: what a login shell would give. Everything
-# else of the daemon's is its own business, its sockets, tokens and watchdog above all.
+# What a login shell would provide. The daemon's other variables (sockets, tokens, watchdog) must not leak into runs.
 INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TMPDIR", "LD_LIBRARY_PATH")
 INHERITED_PREFIX = "LC_"
 PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -51,9 +50,12 @@ def run_environment(
     volumes: Mapping[str, str] = MappingProxyType({}),
     gpus: GpuNames = _UUIDS_ONLY,
 ) -> dict[str, str]:
-    """The job's own variables win over what is inherited and what is convenient, not over what says who and where it
-    is. `kinds`: of the accelerators that it was given. `volumes`: the directories of this node by name, of which it is
-    told those that it asked for."""
+    """Return the run's environment. The job's variables override inherited ones and defaults, but not the run's
+    identity.
+
+    `kinds` lists the kinds of its accelerators. `volumes` maps the node's volume names to directories; only the
+    requested volumes are exported.
+    """
     assignment, spec = order.assignment, order.spec
     inherited = {key: value for key, value in base.items() if key in INHERITED or key.startswith(INHERITED_PREFIX)}
     held = list(zip_longest(gpus.indices, (share.uuid for share in assignment.devices)))
@@ -63,11 +65,11 @@ def run_environment(
     indices = ",".join(str(index) for index, _ in held if index is not None)
     inherited["HOME"] = inherited.get("HOME") or f"{sandbox}/work"
     # Indices are only valid in PCI order. An empty device list means no GPUs, whereas an unset one would mean all.
-    # Python holds output to a pipe back, 8 KiB at a time: the log of a service would be empty for minutes, and without
-    # its last words after a kill. It costs a program 14 µs a line instead of 1; an empty value turns it off.
+    # Python buffers piped output in 8 KiB blocks, which would delay logs by minutes and lose the last output after a
+    # kill. Unbuffered output costs 14 µs per line instead of 1; an empty PYTHONUNBUFFERED restores buffering.
     convenient = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", "PYTHONUNBUFFERED": "1"}
     if "rocm" in kinds:
-        # Alone: AMD's libraries read CUDA_VISIBLE_DEVICES as well, and an empty one would hide the device again.
+        # Leave CUDA_VISIBLE_DEVICES unset: AMD's libraries read it too, and an empty value would hide the device.
         convenient["ROCR_VISIBLE_DEVICES"] = uuids
     else:
         convenient |= {"CUDA_VISIBLE_DEVICES": indices if gpus.uses_indices else uuids, "ROCR_VISIBLE_DEVICES": ""}

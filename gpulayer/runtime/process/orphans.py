@@ -1,7 +1,7 @@
-"""What a killed shim left running, found and ended: by cgroup, by GPULAYER_RUN_ID, by the session that the run began.
+"""Find and kill the processes that a dead shim left behind, by cgroup, GPULAYER_RUN_ID and session.
 
-Never by name, and never by a pid alone: the next process of that number is somebody else's. Everything here reads /proc
-and waits; the supervisor calls it in threads.
+Processes are never matched by name, or by pid alone, because pids are reused. All functions read /proc and block, so
+the supervisor calls them in threads.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ _ENVIRON_PREFIX = RUN_ID.encode() + b"="
 
 
 class Leftovers(Struct, frozen=True):
-    """How the tree of one attempt's newest run is recognised when its shim is dead."""
+    """Identifies the process tree of a run whose shim is dead."""
 
     run_id: str
     pid: int | None = None
     start_time: int | None = None
-    """Of the run's first process; with its pid it names it for good."""
+    """The start time of the run's first process; guards against pid reuse."""
     cgroup: str | None = None
 
 
 def run_ids() -> dict[str, list[tree.ProcessStat]]:
-    """Every process that carries a GPULAYER_RUN_ID, by it. One walk through /proc, for any number of attempts."""
+    """Group all processes by their GPULAYER_RUN_ID, in one scan of /proc."""
     found: dict[str, list[tree.ProcessStat]] = {}
     for stat in tree.all_processes():
         run_id = _run_id(stat.pid)
@@ -43,7 +43,7 @@ def run_ids() -> dict[str, list[tree.ProcessStat]]:
 
 
 def find(left: Leftovers, by_run_id: dict[str, list[tree.ProcessStat]] | None = None) -> list[tree.ProcessStat]:
-    """The living processes of the tree: those with its run id, in its cgroup or in its session, and all below them."""
+    """Return the live processes with the run's id, cgroup or session, and their descendants."""
     if by_run_id is None:
         by_run_id = run_ids()
     roots = {stat.pid: stat for stat in by_run_id.get(left.run_id, ())}
@@ -55,7 +55,7 @@ def find(left: Leftovers, by_run_id: dict[str, list[tree.ProcessStat]] | None = 
     first = tree.process_stat(left.pid) if left.pid else None
     if first is not None and first.start_time == left.start_time:
         roots[first.pid] = first
-        # As long as the leader lives its session's number is no one else's.
+        # The session id cannot be reused while its leader is alive.
         roots |= {stat.pid: stat for stat in tree.all_processes() if stat.session == first.pid}
     found = dict(roots)
     for pid in roots:
@@ -65,8 +65,7 @@ def find(left: Leftovers, by_run_id: dict[str, list[tree.ProcessStat]] | None = 
 
 
 def end(left: Leftovers, *, signal_number: int, grace_seconds: float) -> list[tree.ProcessStat]:
-    """The stop signal once to each, the grace, then SIGKILL until nothing is left or five seconds are over; what is
-    left."""
+    """Send the stop signal, wait for the grace period, then send SIGKILL for up to 5 s. Return the survivors."""
     deadline = time.monotonic() + grace_seconds
     signalled: set[tuple[int, int]] = set()
     pause_seconds = 0.005
@@ -80,14 +79,14 @@ def end(left: Leftovers, *, signal_number: int, grace_seconds: float) -> list[tr
             if (stat.pid, stat.start_time) not in signalled:
                 signalled.add((stat.pid, stat.start_time))
                 tree.signal_process(stat, signal_number)
-                tree.signal_process(stat, signal.SIGCONT)  # a stopped process takes a signal only when it goes on
+                tree.signal_process(stat, signal.SIGCONT)  # a stopped process must resume to handle the signal
         time.sleep(min(pause_seconds, max(deadline - time.monotonic(), 0)))
         pause_seconds = min(pause_seconds * 2, 0.2)
     return tree.kill_all(lambda: find(left), cgroup=left.cgroup, timeout_seconds=KILL_SECONDS_MAX)
 
 
 def runs_below(sandboxes: Path) -> dict[AttemptId, int]:
-    """The attempts of these sandboxes of which processes are there, as their environment says, and the newest run."""
+    """Return the newest run number of each attempt that has live processes, according to their environments."""
     found: dict[AttemptId, int] = {}
     for stat in tree.all_processes():
         attempt = attempt_of(stat.pid, sandboxes) if not stat.is_zombie else None
@@ -98,10 +97,10 @@ def runs_below(sandboxes: Path) -> dict[AttemptId, int]:
 
 
 def attempt_of(pid: int, sandboxes: Path) -> AttemptId | None:
-    """Whose process it is, by the sandbox named in its environment."""
+    """Return the attempt whose sandbox is named in the process's environment."""
     named = variable(pid, b"GPULAYER_SANDBOX=")
     attempt = attempt_id(os.path.basename(named))
-    # The same directory by another path, after the daemon was started with another spelling of it, is the same.
+    # The daemon may have been restarted with a different path to the same directory.
     is_here = attempt is not None and os.path.realpath(os.path.dirname(named)) == os.path.realpath(sandboxes)
     return attempt if is_here else None
 
@@ -111,7 +110,7 @@ def _run_id(pid: int) -> str:
 
 
 def variable(pid: int, assignment: bytes) -> str:
-    """The value of a variable in the environment that a process was executed with; empty if it has none."""
+    """Return a variable from the process's initial environment, or "" if it is unset."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             environment = b"\0" + file.read()

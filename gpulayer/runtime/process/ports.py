@@ -1,9 +1,9 @@
-"""Reserve a block of consecutive ports for each run. No other run holds any of them, each can be bound, and the first
-is not one that the replica recently had.
+"""Choose and reserve a block of consecutive ports for each run.
 
-New for every run, so that a client of the old run is refused and not answered by someone else, and so that a new run
-never fails on what the old one has not let go of. Between the bind that proves it free and the
-service's own bind anyone may take it; the listener checks then name who did, and the next run gets another one.
+No other run holds any port of the block, each can be bound, and the first is not one that the replica used recently.
+Every run gets new ports, so that clients of the old run are refused instead of reaching another service, and so that
+the new run does not collide with sockets of the old one. Another program can still take a port before the service binds
+it; the listener check then names that program, and the next run gets a different port.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from gpulayer.model.replica import Reason
 from gpulayer.runtime.checks.listening_port import listening
 from gpulayer.runtime.process.adoption import wants_port
 
-# Below the kernel's ephemeral range (net.ipv4.ip_local_port_range, 32768 on), or outgoing connections would take them.
+# Below the kernel's ephemeral range (net.ipv4.ip_local_port_range, from 32768), which outgoing connections use.
 PORTS_DEFAULT = range(20000, 30000)
-# A client that keeps an address of a run this long ago has had many refusals to learn from.
+# A client with an older address than this has already seen many refused connections.
 REMEMBERED_PER_REPLICA = 16
 REPLICAS_REMEMBERED_MAX = 4096
 
 
 class NoPort(Exception):
-    """None is free; `reason` says why in the words that people see."""
+    """No suitable port is free. `reason` holds the user-facing explanation."""
 
     def __init__(self, reason: Reason) -> None:
         super().__init__(reason.text)
@@ -38,12 +38,12 @@ class NoPort(Exception):
 
 
 class Ports:
-    """`rng` decides where the search begins, so that two daemons on one host do not run after each other."""
+    """The node's port allocator. `rng` picks the starting point, so that two daemons on one host rarely collide."""
 
     def __init__(self, *, address: str, rng: Random, ports: range = PORTS_DEFAULT) -> None:
         if not ports or ports.step != 1 or ports[0] < 1 or ports[-1] > 65535:
             raise InvalidRequest(
-                f"service ports: {ports} is not a range within 1-65535", hint="write it like 20000-29999"
+                f"service ports: {ports} is not a range within 1-65535", hint="use a range such as 20000-29999"
             )
         self._ports = ports
         self._address = address
@@ -74,8 +74,8 @@ class Ports:
             taken = sum(port not in recent and is_taken(port) for port in others)
             text = (
                 f"{'no port is' if count == 1 else f'no {count} consecutive ports are'} free in {span}: "
-                f"{len(self._ports) - len(others)} are held by replicas of this node, {taken} by other programs, "
-                f"{had} were this replica's a moment ago"
+                f"{len(self._ports) - len(others)} held by replicas on this node, {taken} used by other "
+                f"programs, {had} recently used by this replica"
             )
         hint = "widen supervision.service_ports in the node's configuration, or stop the programs that hold the ports"
         raise NoPort(Reason(code="port_taken", text=text, hint=hint))
@@ -96,10 +96,10 @@ class Ports:
         self.remember(attempt.replica, port)
 
     def remember(self, replica: ReplicaId, port: int) -> None:
-        """A run of this replica had it."""
+        """Record that a run of `replica` used `port`."""
         recent = self._recent.pop(replica, deque(maxlen=REMEMBERED_PER_REPLICA))
         recent.append(port)
-        self._recent[replica] = recent  # at the end, so that the first is the one not heard of for longest
+        self._recent[replica] = recent  # reinserted, so the least recently used replica comes first
         if len(self._recent) > REPLICAS_REMEMBERED_MAX:
             del self._recent[next(iter(self._recent))]
 
@@ -118,7 +118,7 @@ def choose_port(ports: Ports, attempt: AttemptId, order: Order) -> int | None:
 
 
 def can_bind(address: str, port: int) -> bool:
-    """Whether a service could, on this address and on all. Without SO_REUSEADDR: not even an old connection is left."""
+    """Return whether the port can be bound on `address` and on the wildcard address, without SO_REUSEADDR."""
     wildcard = "::" if ":" in address or _HAS_IPV6 else "0.0.0.0"
     return _is_free(address, port) and _is_free(wildcard, port)
 

@@ -1,10 +1,8 @@
-"""Reads what the shims write (gpulayer/shim/log_format.py): lines, each with its time, stream and run.
+"""Read the logs that shims write (shim/log_format.py) as lines with a time, stream and run.
 
-Only files and no waiting: the daemon calls it for `gpulayer job logs` and for the last lines of a failed run, and
-follows by calling read_available() again. It reads beside the writer without a lock, since a record counts only when
-it is there as a whole; a slow reader costs the writer nothing, it misses what was rotated away and is told how much.
-Whatever a crash or a disk left in the files, nothing here raises for it: reading stops at the tear and goes on with
-the next segment.
+Reading needs no lock, because a record counts only once it is complete. To follow a log, call `read_available`
+repeatedly. A slow reader never blocks the writer: it skips rotated segments and reports how much it missed. Corruption
+raises no error: reading stops at the damage and resumes with the next segment.
 """
 
 from __future__ import annotations
@@ -23,37 +21,35 @@ from gpulayer.shim.log_format import RecordHeader
 Stream: TypeAlias = Literal["stdout", "stderr", "supervisor"]
 Kind: TypeAlias = Literal["output", "run_started", "run_ended", "supervisor", "gap", "rotated"]
 
-# A longer line is given in pieces: one line of a replica must not take the daemon's memory.
+# Longer lines are split, to bound the daemon's memory.
 LINE_BYTES_MAX = 64 * 1024
-# How much is read at once; a record may be longer and is then read in full.
+# The read size. A longer record is still read in full.
 BLOCK_BYTES = 256 * 1024
-# A record longer than this is not one: the writer's chunks are 256 KiB at most.
+# Anything longer is corrupt: the writer's chunks are at most 256 KiB.
 RECORD_BYTES_MAX = 64 * 1024 * 1024
-# What is above is no time: JSON knows Infinity, and integers without end.
+# Rejects Infinity and huge integers, which JSON can hold.
 UPTIME_SECONDS_MAX = 1e12
 
 _STREAMS: dict[int, Stream] = {log_format.STDOUT: "stdout", log_format.STDERR: "stderr"}
 
 
 class LogLine(NamedTuple):
-    """One line. (A tuple rather than a dataclass: a log has hundreds of thousands, and this is made three times as
-    fast.)"""
+    """One log line. A tuple, because it is created three times faster than a dataclass."""
 
     at_utc: float
-    """When its beginning was read from the replica."""
+    """When the start of the line was read from the replica."""
     stream: Stream
     run: int
     text: str
     kind: Kind = "output"
     partial: bool = False
-    """No newline (yet): the run ended first, the reader came to the end, or it is a piece of an overlong line."""
+    """No newline: the run ended, the reader reached the end, or this is part of an overlong line."""
     lost_bytes: int = 0
     lost_lines: int = 0
 
 
 class Cursor(NamedTuple):
-    """Where a reader stands, to go on from later or elsewhere (with the same `run`): a record, and how many lines
-    that came from there on were given already."""
+    """A resumable position: a record, and the number of lines already returned from it on. Valid for one `run`."""
 
     segment: int
     offset: int
@@ -64,15 +60,15 @@ class Cursor(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Cursor:
-        """ValueError if it is not one."""
+        """Parse the result of `str`. Raises ValueError."""
         segment, offset, lines = (int(part) for part in text.split("."))
         if min(segment, offset, lines) < 0:
-            raise ValueError(f"not a place in a log: {text!r}")
+            raise ValueError(f"invalid log cursor: {text!r}")
         return cls(segment, offset, lines)
 
 
 class LogReader:
-    """Goes through a logs directory once, from the oldest segment or a cursor, as far as the writer has come."""
+    """Reads a log directory forward, from the oldest segment or from a cursor."""
 
     def __init__(
         self,
@@ -88,20 +84,20 @@ class LogReader:
         self._fd = -1
         self._segment = 0
         self._position = 0
-        """Of the next record, in the segment's file."""
+        """The file offset of the next record."""
         self._first_offset = 0
-        """The segment's place in all that was ever written, see log_format."""
+        """The segment's offset in the whole log; see log_format."""
         self._block = b""
         self._block_start = 0
         self._lines: deque[LogLine] = deque()
         self._unfinished: dict[tuple[int, int], tuple[bytes, float]] = {}
-        """(run, stream) -> the beginning of a line and its time."""
+        """(run, stream) -> the start of an unfinished line, and its time."""
         self._anchor = Cursor(0, 0, 0)
-        """The last record before which no line was unfinished; `lines` counts what was taken from there on."""
+        """The last record before which no line was unfinished; `lines` counts the lines consumed since."""
         self._skip_lines = 0
         self._at_beginning = cursor is None
         self._end: tuple[int, int] | None = None
-        """Segment and offset from which on nothing is read; None: as far as the writer has come."""
+        """The segment and offset at which reading stops, or None to follow the writer."""
         if cursor is not None:
             self._go_to(cursor)
 
@@ -110,8 +106,7 @@ class LogReader:
         return self._anchor
 
     def read_available(self, max_lines: int = 10_000) -> list[LogLine]:
-        """The next lines, [] if there are none yet. A line without its newline is held back until it or its run
-        ends."""
+        """Return the next lines, if any. An unterminated line is held back until it or its run ends."""
         found: list[LogLine] = []
         while len(found) < max_lines:
             if not self._lines and not self._take_record():
@@ -126,7 +121,7 @@ class LogReader:
         return found
 
     def unfinished(self) -> list[LogLine]:
-        """The beginnings of lines that are not complete yet; for whoever will not read on."""
+        """Return the lines that are still held back, for a caller that will not read further."""
         lines = [
             LogLine(at_utc, _STREAMS.get(stream, "supervisor"), run, _text(begun), "output", True)
             for (run, stream), (begun, at_utc) in self._unfinished.items()
@@ -134,14 +129,13 @@ class LogReader:
         return [line for line in lines if self._since_utc is None or line.at_utc >= self._since_utc]
 
     def stop_at_present_end(self) -> None:
-        """Read no more than is there now: a replica may write faster than anybody can read, and that would have no
-        end. `go_on()` undoes it."""
+        """Stop at the current end of the log, because a replica may write faster than it is read. `go_on` undoes it."""
         if self._fd < 0:
-            self._open_next()  # before the end is looked up, or a fast writer may have removed all up to it by then
+            self._open_next()  # first, or a fast writer could rotate away everything up to the end
         self._end = newest_end(self._directory)
 
     def stop_at(self, end: tuple[int, int]) -> None:
-        """Read no further than newest_end() was at some moment before."""
+        """Stop at a position that `newest_end` returned earlier."""
         self._end = end
 
     def go_on(self) -> None:
@@ -158,16 +152,14 @@ class LogReader:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    # Records
-
     def _take_record(self) -> bool:
-        """Turns the next record into lines (perhaps none); False if there is no whole one."""
+        """Convert the next record into zero or more lines. Return False if there is no complete record."""
         if self._fd < 0 and not self._open_next():
             return False
         while self._is_at_end() or (record := self._next_record()) is None:
             if self._is_at_end():
                 return False
-            # Looked for before the last read: a segment is complete once a later one exists.
+            # Check before the final read: a segment is complete once a later one exists.
             if not self._has_later_segment():
                 return False
             if (record := self._next_record(reread=True)) is not None:
@@ -191,7 +183,7 @@ class LogReader:
         return self._end is not None and (self._segment, self._position) >= self._end
 
     def _next_record(self, *, reread: bool = False) -> tuple[RecordHeader, bytes] | None:
-        """The record at the position, if it is there as a whole."""
+        """Return the record at the current position, if it is complete."""
         header_bytes = log_format.RECORD_HEADER.size
         start = self._position - self._block_start
         header = None if reread else log_format.record_header(self._block, start) if start >= 0 else None
@@ -203,7 +195,7 @@ class LogReader:
                 return None
             if header_bytes + header.payload_bytes > len(self._block):
                 self._read_block(header_bytes + header.payload_bytes)
-                # Read anew, and checked anew: the writer may have cut this record back meanwhile and written another.
+                # Validate again: the writer may have truncated this record and written another.
                 header = log_format.record_header(self._block)
                 if header is None or header_bytes + header.payload_bytes > len(self._block):
                     return None
@@ -215,16 +207,14 @@ class LogReader:
         try:
             self._block = os.pread(self._fd, size, self._position)
         except OSError:
-            self._block = b""  # a bad sector is a tear
-
-    # Segments
+            self._block = b""  # treat a bad sector as the end of the segment
 
     def _has_later_segment(self) -> bool:
         numbers = log_format.segment_numbers(self._directory)
         return bool(numbers) and numbers[-1] > self._segment
 
     def _open_next(self) -> bool:
-        """The oldest segment after the present one that can be read. Says what lies between, if anything does."""
+        """Open the next readable segment, and queue a notice if data was skipped."""
         expected = self._first_offset + max(self._position - log_format.SEGMENT_HEADER.size, 0)
         for number in log_format.segment_numbers(self._directory):
             if number <= self._segment:
@@ -240,7 +230,7 @@ class LogReader:
         return False
 
     def _open(self, number: int) -> tuple[int, int]:
-        """(-1, 0) for one that is gone, or that is no segment: an interrupted beginning of one has no header."""
+        """Return a segment's descriptor and offset, or (-1, 0) if it is missing or has no header."""
         try:
             fd = os.open(self._directory / log_format.segment_name(number), os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
@@ -273,7 +263,7 @@ class LogReader:
             self._anchor = Cursor(cursor.segment, self._position, 0)
             self._skip_lines = cursor.lines
             return
-        # Rotated away: begin with what is left. How much was missed cannot be told from a segment that is gone.
+        # The segment was rotated away, so the amount lost is unknown. Start at the oldest remaining segment.
         self._segment = cursor.segment
         numbers = [number for number in log_format.segment_numbers(self._directory) if number > cursor.segment]
         if numbers:
@@ -283,21 +273,19 @@ class LogReader:
                 self._enter(numbers[0], fd, offset)
         self._lines.append(_rotated(0.0, self._run or 0, 0))
 
-    # Lines
-
     def _note_what_came_before(self, first: RecordHeader) -> None:
-        """At the beginning of the oldest segment: was there anything before it that the caller asked for?"""
+        """Queue a notice if requested output precedes the oldest remaining segment."""
         if self._first_offset == 0:
             return
         if self._run is None or (first.run == self._run and first.kind != log_format.RUN_STARTED):
             self._lines.append(_rotated(first.at_utc_ns / 1e9, first.run, self._first_offset))
 
     def _note_missing(self, missed_bytes: int, *, is_rotated: bool) -> None:
-        self._unfinished.clear()  # their ends are missing as well
+        self._unfinished.clear()  # their endings were lost too
         if is_rotated:
             self._lines.append(_rotated(0.0, self._run or 0, missed_bytes))
         else:
-            text = f"{missed_bytes} bytes of the log cannot be read"
+            text = f"{missed_bytes} bytes of the log are unreadable"
             self._lines.append(LogLine(0.0, "supervisor", self._run or 0, text, "gap", lost_bytes=missed_bytes))
 
     def _take(self, header: RecordHeader, payload: bytes) -> None:
@@ -321,13 +309,13 @@ class LogReader:
             case log_format.GAP:
                 self._take_gap(header.run, at_utc, _json(payload))
             case _:
-                pass  # a kind of a newer shim
+                pass  # a record kind from a newer shim
 
     def _take_gap(self, run: int, at_utc: float, gap: dict[str, Any]) -> None:
         lost_bytes, lost_lines = _count(gap, "lost_bytes"), _count(gap, "lost_lines")
         text = f"{lost_bytes} bytes ({lost_lines} lines) of output could not be stored: {gap.get('reason', '')}"
         for key in [key for key in self._unfinished if key[0] == run]:
-            begun, begun_at_utc = self._unfinished.pop(key)  # what followed is what was lost
+            begun, begun_at_utc = self._unfinished.pop(key)  # the rest of the line was lost
             self._lines.append(
                 LogLine(begun_at_utc, _STREAMS.get(key[1], "supervisor"), run, _text(begun), "output", True)
             )
@@ -367,7 +355,7 @@ def read(
     run: int | None = None,
     cursor: Cursor | None = None,
 ) -> Iterator[LogLine]:
-    """All that is there now: the whole log, what follows a cursor, or the last `tail` lines; of one run or of all."""
+    """Yield the current log, from `cursor` or only the last `tail` lines, for one run or for all."""
     if tail is not None:
         yield from _last(directory, tail, since_utc=since_utc, run=run)
         return
@@ -383,21 +371,21 @@ def last_lines(directory: Path, count: int, run: int | None = None) -> list[LogL
 
 
 def tail_cursor(directory: Path, count: int, run: int | None = None) -> Cursor:
-    """Where a reader begins that is to give the last `count` lines (or a few more) and then follow."""
+    """Return a cursor from which a reader gets at least the last `count` lines."""
     return _place_before(directory, count, run)
 
 
 def newest_end(directory: Path) -> tuple[int, int]:
-    """(number of the newest segment, its size); (0, 0) while there is none."""
+    """Return the newest segment's number and size, or (0, 0) if there is none."""
     try:
         numbers = log_format.segment_numbers(directory)
         return (numbers[-1], (directory / log_format.segment_name(numbers[-1])).stat().st_size) if numbers else (0, 0)
     except OSError:
-        return 0, 0  # rotated away in between
+        return 0, 0  # rotated concurrently
 
 
 def ended_text(run: int, note: dict[str, Any]) -> str:
-    """An exit note as a sentence."""
+    """Format an exit note as a log line."""
     ended_by = note.get("ended_by", "")
     if ended_by == "spawn_failed":
         return f"run {run} could not be started: {note.get('message', 'unknown reason')}"
@@ -408,8 +396,8 @@ def ended_text(run: int, note: dict[str, Any]) -> str:
     if isinstance(ended_by, str) and ended_by not in ("", "itself"):
         text += f" ({ended_by.removeprefix('stop:').replace('_', ' ')})"
     elif note.get("left_background"):
-        told = note.get("left_names")
-        names = ", ".join(map(str, told)) if isinstance(told, list) else ""
+        listed = note.get("left_names")
+        names = ", ".join(map(str, listed)) if isinstance(listed, list) else ""
         left = note["left_background"]
         processes = "1 process was" if left == 1 else f"{left} processes were"
         text += f"; {processes} left in the background{f' ({names})' if names else ''}"
@@ -424,11 +412,11 @@ def _how_it_ended(note: dict[str, Any]) -> str:
         name = signal.Signals(number).name
     except ValueError:
         name = f"signal {number}"
-    return f"was ended by {name}" + (" (core dumped)" if note.get("core_dumped") else "")
+    return f"was killed by {name}" + (" (core dumped)" if note.get("core_dumped") else "")
 
 
 def _started_text(run: int, marker: dict[str, Any]) -> str:
-    # Of `exit code 3 after 0.1 s; restart 2` the beginning stands in the line about the run before.
+    # Shorten `exit code 3 after 0.1 s; restart 2`, because the previous line already shows the exit.
     restart = re.search(r"; (restart \d+( of \d+)?)$", str(marker.get("cause", "")))
     details = [restart[1] if restart else str(marker["cause"])] if marker.get("cause") else []
     if marker.get("port") is not None:
@@ -449,11 +437,8 @@ def _last(directory: Path, count: int, *, since_utc: float | None, run: int | No
 
 
 def _place_before(directory: Path, count: int, run: int | None) -> Cursor:
-    """A record such that at least `count` lines come from there on; the beginning if there are fewer.
-
-    Looks only at headers and newlines, from the newest segment backwards.
-    """
-    # Two more: the first line of either stream may have begun before the place and would be a fragment.
+    """Return a position followed by at least `count` lines, or the start of the log. Scans backwards."""
+    # Add two, because the first line of each stream may be a fragment.
     wanted = count + 2
     for number in reversed(log_format.segment_numbers(directory)):
         try:
@@ -472,7 +457,7 @@ def _place_before(directory: Path, count: int, run: int | None) -> Cursor:
 
 
 def _records(content: bytes) -> list[tuple[int, RecordHeader]]:
-    """Position and header of each whole record of a segment, up to its end or its tear."""
+    """Return the position and header of each complete record in a segment."""
     found = []
     if log_format.segment_offset(content) is None:
         return []
@@ -487,8 +472,8 @@ def _records(content: bytes) -> list[tuple[int, RecordHeader]]:
 
 
 def _rotated(at_utc: float, run: int, lost_bytes: int) -> LogLine:
-    amount = f"{lost_bytes} bytes of" if lost_bytes else "Some"
-    text = f"{amount} older output were removed to make room for newer"
+    amount = f"{lost_bytes} bytes of older output" if lost_bytes else "some older output"
+    text = f"log rotation removed {amount}"
     return LogLine(at_utc, "supervisor", run, text, "rotated", lost_bytes=lost_bytes)
 
 

@@ -37,9 +37,9 @@ class RunStarter:
         """Return once the start has been sent to the shim or has failed, so that a stop cannot overtake it."""
         previous = self._tracker.run
         if order is None:
-            failure: Reason | None = Reason(code="spawn_failed", text="there is no order for it any more")
+            failure: Reason | None = Reason(code="spawn_failed", text="the assignment no longer exists")
         elif previous is not None and not previous.is_gone:
-            failure = Reason(code="spawn_failed", text=f"processes of run {previous.number} are still there")
+            failure = Reason(code="spawn_failed", text=f"processes of run {previous.number} are still alive")
         else:
             failure = await self._start(effect, order)
         if failure is not None:
@@ -57,7 +57,7 @@ class RunStarter:
             context.emit(StartRefused(run=effect.run, reason=refused.reason, observed=refused.observed))
             return None
         if self._services.is_withdrawn(context.id):  # while the devices were being locked
-            return Reason(code="cancelled", text="it was taken back before it was started")
+            return Reason(code="cancelled", text="the assignment was withdrawn before the start")
         gpus = self._gpu_names(order)
         if gpus.error is not None:
             return gpus.error
@@ -71,12 +71,12 @@ class RunStarter:
             return Reason(code=error.reason.code, text=f"{error.reason.text} (on {node})", hint=error.reason.hint)
         except (SpawnFailed, ShimGone, ShimSilent) as error:
             code = "disk_full" if isinstance(error, SpawnFailed) and error.code == "disk_full" else "spawn_failed"
-            text = f"no supervisor could be made for it on {node}: {error}"
-            return Reason(code=code, text=text, hint=START_HINTS[code])
+            text = f"cannot start a shim on {node}: {error}"
+            return Reason(code=code, text=text, hint=START_HINTS[code].format(node=node))
         except OSError as error:
             code = "disk_full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "spawn_failed"
-            text = f"it could not be prepared on {node} in {context.directory}: {error.strerror or error}"
-            return Reason(code=code, text=text, hint=START_HINTS[code])
+            text = f"cannot prepare the sandbox {context.directory} on {node}: {error.strerror or error}"
+            return Reason(code=code, text=text, hint=START_HINTS[code].format(node=node))
         run_id = run_id_of(context.id, effect.run, self._services.boot_id)
         run = self._tracker.run = Run(number=effect.run, run_id=run_id, port=port, gpus=gpus)
         assert context.nursery is not None
@@ -184,7 +184,7 @@ class RunStarter:
             if new_link is None:
                 await self._connection.handle_death(link.shim)
             else:
-                text = "the connection to its supervisor was lost before the start was sent"
+                text = "the connection to the shim was lost before the start was sent"
                 self._tracker.on_start_reply(run, {"error": {"code": "spawn_failed", "message": text}})
 
     async def _abort(self, link: ShimLink, run: Run) -> None:

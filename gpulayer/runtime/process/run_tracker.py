@@ -110,7 +110,7 @@ class RunTracker:
         else:
             code = {"timed_out": "timeout", "lease_expired": "no_current_orders"}.get(code, code)
             code = code if code in adoption.START_HINTS else "spawn_failed"
-            reason = Reason(code=code, text=text, hint=adoption.START_HINTS[code].replace("the node", node))
+            reason = Reason(code=code, text=text, hint=adoption.START_HINTS[code].format(node=node))
         self.release_port(run)
         self.fail_start(run.number, reason)
         if error.get("code") == "busy":
@@ -202,14 +202,14 @@ class RunTracker:
             return
         run.is_orphaned = True
         # Locks that only the shim held are now free, while its processes may still use the devices.
-        self._services.devices.take_again(attempt, self._context.shares)
+        self._services.devices.relock(attempt, self._context.shares)
         self._services.checks.forget(attempt, run.number)
         records = await trio.to_thread.run_sync(self._services.sandboxes.runs, attempt)
         record = next((each for each in records if each.run == run.number), None)
         self._log.warning("shim.died", pid=shim.pid, run=run.number)
         note = (record.exit or {}) if record is not None else {}
         if not run.is_started and (record is None or adoption.not_executed(note) is not None):
-            text = note.get("message") or f"its supervisor (pid {shim.pid}) ended before it executed anything"
+            text = note.get("message") or f"the shim (pid {shim.pid}) died before executing the command"
             self.on_start_reply(run, {"error": {"code": note.get("error"), "message": text}})
             return
         if record is not None:

@@ -1,13 +1,11 @@
-"""The directories that replicas run in: `<data>/sandboxes/<job>.<replica>.<attempt>/`, and what a starting daemon finds
-there.
+"""Create, read and prune the directories that replicas run in: `<data>/sandboxes/<job>.<replica>.<attempt>/`.
 
-    attempt.json   what the attempt is; written by the daemon before there is a shim
+    attempt.json   the attempt's settings; written by the daemon before the shim starts
     check.json     the stage of the newest run's health check; written by the daemon
-    shim.json, shim.sock, runs/, logs/   the shim's
-    work/          where the run starts, unless the job names a directory
+    shim.json, shim.sock, runs/, logs/   written by the shim
+    work/          the default working directory
 
-Everything here blocks; the supervisor calls it in threads. A name that is not an attempt's is a stranger's and is left
-alone.
+All functions block, so the supervisor calls them in threads. Directories with other names are left alone.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ FORMAT = 1
 # Sandboxes and logs are kept 7 days, or a tenth of the disk (docs/operating.md).
 KEPT_SECONDS = 7 * 86400.0
 KEPT_FRACTION_OF_DISK = 0.1
-# Ours is under 2 KiB; whoever wrote more than this did not write ours.
+# The files are under 2 KiB, so a larger one was not written by gpulayer.
 JSON_BYTES_MAX = 1024 * 1024
 CHECK_FILE_BYTES = 64
 
@@ -40,7 +38,7 @@ _NAME = re.compile(r"(j-[a-z0-9]{1,32})\.(0|[1-9][0-9]{0,8})\.([1-9][0-9]{0,8})"
 
 
 def attempt_id(name: str) -> AttemptId | None:
-    """The attempt whose sandbox has this name; None for a stranger's."""
+    """Parse a sandbox name. Return None if it is not an attempt id."""
     match = _NAME.fullmatch(name)
     return AttemptId(ReplicaId(JobId(match[1]), int(match[2])), int(match[3])) if match else None
 
@@ -50,10 +48,10 @@ class Sandboxes:
         self.root = data_dir / "sandboxes"
 
     def path(self, attempt: AttemptId) -> Path:
-        """InvalidRequest for an id that would lead out of the directory."""
+        """Return the sandbox's path. Raises InvalidRequest for an id that could escape the root."""
         name = str(attempt)
         if attempt_id(name) != attempt:
-            raise InvalidRequest(f"attempt {name!r} is not one", hint="they look like j-abcdefghij.0.1")
+            raise InvalidRequest(f"invalid attempt id {name!r}", hint="use an id such as j-abcdefghij.0.1")
         return self.root / name
 
     def logs(self, attempt: AttemptId) -> Path:
@@ -63,7 +61,7 @@ class Sandboxes:
         return self.path(attempt) / "work"
 
     def make(self, attempt: AttemptId, content: Json) -> Path:
-        """The directory with attempt.json in it, durable. Made anew or again: both are the same afterwards."""
+        """Durably create the sandbox and its attempt.json. Idempotent."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self.path(attempt)
         try:
@@ -71,7 +69,6 @@ class Sandboxes:
             _sync(self.root)
         except FileExistsError:
             pass
-        # Someone may have removed it by hand; a new run gets a new one.
         (path / "work").mkdir(mode=0o700, exist_ok=True)
         _write_durably(path, "attempt.json", json.dumps({"format": FORMAT, **content}).encode() + b"\n")
         return path
@@ -104,7 +101,7 @@ class Sandboxes:
         return cast(CheckStage, saved["stage"]) if is_valid else "starting"
 
     def runs(self, attempt: AttemptId) -> list[notes.RunRecord]:
-        """Every run that is still noted, oldest first."""
+        """Return the recorded runs, oldest first."""
         return notes.read_all(str(self.path(attempt) / "runs"))
 
     def prune(
@@ -115,8 +112,11 @@ class Sandboxes:
         kept_seconds: float = KEPT_SECONDS,
         kept_bytes: int | None = None,
     ) -> list[AttemptId]:
-        """Removes what ended more than `kept_seconds` ago, and then the oldest until the ended ones fit into
-        `kept_bytes` (a tenth of the disk). Never one in `live`: what has a shim, or an order. Returns what went."""
+        """Remove old sandboxes, except those in `live`, and return their attempts.
+
+        First removes those that ended more than `kept_seconds` ago, then the oldest until the rest fit in `kept_bytes`
+        (by default a tenth of the disk).
+        """
         now_utc = time.time() if now_utc is None else now_utc
         ended = sorted((self._ended_at_utc(each), each) for each in self.attempts() if each not in live)
         sizes = {attempt: _bytes_below(self.path(attempt)) for _, attempt in ended}
@@ -126,9 +126,8 @@ class Sandboxes:
         removed = []
         for ended_at_utc, attempt in ended:
             if now_utc - ended_at_utc <= kept_seconds and total <= kept_bytes:
-                break  # the rest is younger
-            # By descriptor, not following links (shutil.rmtree.avoids_symlink_attacks): a replica cannot lead us
-            # elsewhere.
+                break  # the rest are newer
+            # rmtree does not follow symlinks (avoids_symlink_attacks), so a replica cannot redirect it.
             shutil.rmtree(self.path(attempt), ignore_errors=True)
             if not self.path(attempt).exists():
                 total -= sizes[attempt]
@@ -147,13 +146,13 @@ class Sandboxes:
 
 
 def revision_in(sandbox: Path) -> int | None:
-    """Of the job, that ran there; None where nobody knows."""
+    """Return the job revision that ran in the sandbox, or None if it is unknown."""
     revision = (_read_json(sandbox / "attempt.json") or {}).get("revision")
     return revision if isinstance(revision, int) else None
 
 
 def _read_json(path: Path) -> Json | None:
-    """None if it is missing, torn or not ours."""
+    """Return the file's JSON object, or None if it is missing or invalid."""
     try:
         with open(path, "rb") as file:
             content = json.loads(file.read(JSON_BYTES_MAX))
@@ -163,7 +162,7 @@ def _read_json(path: Path) -> Json | None:
 
 
 def _write_durably(directory: Path, name: str, content: bytes) -> None:
-    """The whole of it or what was there before, whenever the power fails."""
+    """Replace the file atomically and durably."""
     fresh = directory / f"{name}.new"
     fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
@@ -186,7 +185,7 @@ def _sync(directory: Path) -> None:
 
 
 def _bytes_below(path: Path) -> int:
-    """What it takes on the disk; links are not followed, nor what disappears meanwhile."""
+    """Return the disk usage of a directory tree, without following symlinks."""
     total = 0
     unvisited = [str(path)]
     while unvisited:

@@ -179,7 +179,7 @@ class ShimConnection:
     async def kill(self, shim: ShimProcess) -> None:
         """Kill the shim and its process tree. Survivors are swept, as after any shim's death."""
         self._log.warning("shim.killed", pid=shim.pid)
-        await trio.to_thread.run_sync(shim_link.end_with_tree, shim, limiter=self._services.sweeps)
+        await trio.to_thread.run_sync(shim_link.kill_shim_and_tree, shim, limiter=self._services.sweeps)
 
     async def quit(self, link: ShimLink) -> None:
         """Ask the shim to exit, killing any processes that it still has. Kill the shim if it does not exit."""
@@ -203,7 +203,7 @@ class ShimConnection:
         """Kill a shim that was spawned but never connected. Blocks while it scans /proc."""
         for holder in shim_link.lock_holders(self._services.sandboxes.root):
             if holder.attempt == self._context.id:
-                shim_link.end_with_tree(holder.shim)
+                shim_link.kill_shim_and_tree(holder.shim)
 
 
 async def _has_died(shim: ShimProcess) -> bool:

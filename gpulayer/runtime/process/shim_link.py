@@ -1,8 +1,8 @@
-"""Talking to shims: a link to one shim's socket, and the spawner that makes them.
+"""Provide the client side of the shim protocol: a connection to one shim, and the spawner process that forks shims.
 
-A link says nothing about what to do. Replies and events are handed over in the order in which the shim sent them, so
-that no exit is heard before the start that it follows. The peer is who it should be before a word is exchanged: a pid
-from a file may belong to another program by now, and so may a socket (see `living_shim`).
+Replies and events are delivered in the order in which the shim sent them, so an exit never precedes its start. The
+peer's credentials are verified before any message is exchanged, because a recorded pid or socket may belong to another
+program by now.
 """
 
 from __future__ import annotations
@@ -33,32 +33,32 @@ Json: TypeAlias = dict[str, Any]
 
 log = structlog.get_logger()
 
-# The shim's own bound (shim/channel.py); a peer that sends more is no shim.
+# The same limit as in shim/channel.py.
 LINE_BYTES_MAX = 4 * 1024 * 1024
 READ_BYTES = 64 * 1024
 REQUESTS_WAITING_MAX = 256
 HELLO_SECONDS_MAX = 5.0
 # The shim's event loop does nothing else, so a shim that replies more slowly is stopped or broken.
 REPLY_SECONDS_MAX = 10.0
-# A shim syncs a few files before it listens, and gives up after 20 s by itself (shim/spawner.py).
+# A shim syncs a few files before it listens, and times out by itself after 20 s (shim/spawner.py).
 SPAWN_SECONDS_MAX = 25.0
 SPAWNER_END_SECONDS_MAX = 2.0
 _PEER_CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
-# The shim's bound for one message is 64 (shim/channel.py).
+# The shim accepts 64 descriptors per message (shim/channel.py).
 FDS_MAX = 48
 _RIGHTS_BYTES = socket.CMSG_SPACE(FDS_MAX * 4)
 
 
 class ShimGone(Exception):
-    """The link is down; whether the shim is, too, is for the caller to find out."""
+    """The connection is closed. The shim itself may still be alive."""
 
 
 class ShimSilent(Exception):
-    """Connected, and no answer in time."""
+    """The shim is connected but did not reply in time."""
 
 
 class SpawnFailed(Exception):
-    """There is no new shim; `code` and the text are the spawner's."""
+    """No shim was created. `code` and the message come from the spawner."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -66,7 +66,7 @@ class SpawnFailed(Exception):
 
 
 class ShimProcess(Struct, frozen=True):
-    """A shim, named for good by pid and start time."""
+    """A shim, identified by pid and start time so that pid reuse is harmless."""
 
     pid: int
     start_time: int
@@ -74,7 +74,7 @@ class ShimProcess(Struct, frozen=True):
     def is_alive(self) -> bool:
         stat = tree.process_stat(self.pid)
         if stat is None:
-            # Not to be read does not mean dead: we may be out of descriptors. (A look at the path takes none.)
+            # The read also fails when descriptors run out; checking the path needs none.
             return os.path.exists(f"/proc/{self.pid}")
         return stat.start_time == self.start_time and not stat.is_zombie
 
@@ -86,7 +86,7 @@ def boot_id() -> str:
 
 
 def living_shim(shim_json: Mapping[str, Any] | None, this_boot: str) -> ShimProcess | None:
-    """The shim that shim.json names, if that process still runs: same boot, same pid, same start time."""
+    """Return the shim that shim.json names, if a process with that boot id, pid and start time is alive."""
     if shim_json is None or shim_json.get("boot_id") != this_boot:
         return None
     pid, start_time = shim_json.get("pid"), shim_json.get("start_time")
@@ -97,17 +97,19 @@ def living_shim(shim_json: Mapping[str, Any] | None, this_boot: str) -> ShimProc
 
 
 class LockHolder(Struct, frozen=True):
-    """A living shim, known by the lock that it holds, whatever became of its files."""
+    """A live shim, identified by its open shim.lock even if its files were deleted."""
 
     attempt: AttemptId
     shim: ShimProcess
     is_in_place: bool
-    """Its sandbox is where it was, so it can be reached, or asked to listen again."""
+    """Whether its sandbox still exists, so that it can be reached or asked to listen again."""
 
 
 def lock_holders(sandboxes: Path) -> list[LockHolder]:
-    """Every shim that holds the shim.lock of a sandbox here. The name only spares the look at everyone's descriptors;
-    the lock is the proof: no run inherits it."""
+    """Return every shim that holds the shim.lock of a sandbox under `sandboxes`.
+
+    The process name only narrows the search. The lock is the proof, because no run inherits it.
+    """
     prefix = f"{os.path.realpath(sandboxes)}/"
     found: dict[int, LockHolder] = {}
     parents: dict[int, int] = {}
@@ -121,7 +123,7 @@ def lock_holders(sandboxes: Path) -> list[LockHolder]:
                 shim = ShimProcess(stat.pid, stat.start_time)
                 found[stat.pid] = LockHolder(attempt, shim, is_in_place=file == "shim.lock")
                 parents[stat.pid] = stat.ppid
-    return [holder for pid, holder in found.items() if parents[pid] not in found]  # a run that is about to be executed
+    return [holder for pid, holder in found.items() if parents[pid] not in found]  # skips forks that await exec
 
 
 def _open_files(pid: int) -> list[str]:
@@ -130,20 +132,22 @@ def _open_files(pid: int) -> list[str]:
         for name in os.listdir(f"/proc/{pid}/fd"):
             targets.append(os.readlink(f"/proc/{pid}/fd/{name}"))
     except OSError:
-        pass  # it has ended, or is another user's
+        pass  # exited, or owned by another user
     return targets
 
 
 def ask_to_listen(shim: ShimProcess) -> None:
-    """Its socket or shim.json was removed by hand: it makes them anew."""
+    """Signal the shim to recreate its socket and shim.json, which someone has deleted."""
     stat = tree.process_stat(shim.pid)
     if stat is not None and stat.start_time == shim.start_time:
         tree.signal_process(stat, LISTEN_AGAIN)
 
 
-def end_with_tree(shim: ShimProcess) -> None:
-    """Kills a shim that is of no use any more, its tree first: as long as it lives all of that hangs below it, also
-    what has no environment to be found by. Blocks."""
+def kill_shim_and_tree(shim: ShimProcess) -> None:
+    """Kill a shim and its process tree. Blocks.
+
+    The tree goes first: while the shim lives, even processes with a cleared environment are its descendants.
+    """
     stat = tree.process_stat(shim.pid)
     if stat is not None and stat.start_time == shim.start_time:
         tree.kill_all(lambda: tree.descendants(shim.pid))
@@ -151,8 +155,7 @@ def end_with_tree(shim: ShimProcess) -> None:
 
 
 class ShimLink:
-    """One connection. `run` reads it until it ends; `on_event` gets what the shim tells unasked, after the first
-    hello."""
+    """One connection to a shim. `run` reads it; `on_event` receives the events that follow the first hello."""
 
     def __init__(self, stream: trio.SocketStream, shim: ShimProcess, on_event: Callable[[Json], None]) -> None:
         self.shim = shim
@@ -161,14 +164,14 @@ class ShimLink:
         self._next_id = 0
         self._waiting: dict[int, Callable[[Json], None]] = {}
         self._received_fds: list[int] = []
-        """Descriptors that came along with an answer (SCM_RIGHTS), until whoever asked has taken them."""
+        """Descriptors received with a reply (SCM_RIGHTS) and not yet claimed by the requester."""
         self._send_lock = trio.Lock()
         self._greeted = False
         self.ended = trio.Event()
 
     @classmethod
     async def connect(cls, directory: Path, shim: ShimProcess, on_event: Callable[[Json], None]) -> ShimLink:
-        """ShimGone if nothing answers there, or somebody else."""
+        """Connect to the shim's socket. Raises ShimGone if nothing listens there, or a different process does."""
         try:
             directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
@@ -180,7 +183,7 @@ class ShimLink:
             raise ShimGone(f"{directory}: {error.strerror}") from error
         try:
             with trio.fail_after(HELLO_SECONDS_MAX):
-                # A socket's path has 107 bytes at most, and a data directory may have more.
+                # A socket path is limited to 107 bytes, and the data directory may be longer.
                 await connection.connect(f"/proc/self/fd/{directory_fd}/shim.sock")
             credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
             pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
@@ -189,7 +192,7 @@ class ShimLink:
             return cls(trio.SocketStream(connection), shim, on_event)
         except (OSError, trio.TooSlowError) as error:
             connection.close()
-            raise ShimGone(f"{directory}/shim.sock: {error or 'no answer'}") from error
+            raise ShimGone(f"{directory}/shim.sock: {error or 'timed out'}") from error
         except BaseException:
             connection.close()
             raise
@@ -197,7 +200,7 @@ class ShimLink:
             os.close(directory_fd)
 
     async def run(self) -> None:
-        """Returns when the shim has closed the connection, or was closed to for talking nonsense."""
+        """Dispatch messages until the shim closes the connection or violates the protocol."""
         received = bytearray()
         try:
             while part := await self._receive():
@@ -223,28 +226,28 @@ class ShimLink:
         return part
 
     async def hold(self, fds: Mapping[str, int], *, timeout_seconds: float) -> None:
-        """The shim keeps these open, by name, as long as it lives: what is locked through them outlives us."""
+        """Send named descriptors for the shim to keep open, so that their locks outlive the daemon."""
         try:
-            # Ours may be closed, and their numbers used anew, while this waits for its turn to send.
+            # The originals may be closed, and their numbers reused, while this request waits to be sent.
             copies = _copies(fds)
         except OSError as error:
-            raise ShimSilent(f"shim {self.shim.pid} was not given {', '.join(fds)}: {error.strerror}") from error
+            raise ShimSilent(f"cannot send {', '.join(fds)} to shim {self.shim.pid}: {error.strerror}") from error
         try:
             for names in _batches(list(copies)):
                 reply = await self.request(
                     "hold", timeout_seconds=timeout_seconds, fds=[copies[name] for name in names], names=names
                 )
                 if reply.get("ok") is not True:
-                    raise ShimSilent(f"shim {self.shim.pid} does not hold {', '.join(names)}: {reply.get('error')}")
+                    raise ShimSilent(f"shim {self.shim.pid} refused to hold {', '.join(names)}: {reply.get('error')}")
         finally:
             _close_all(copies.values())
 
     async def held(self, names: Iterable[str], *, timeout_seconds: float) -> dict[str, int]:
-        """Copies of those of the named descriptors that the shim holds. The caller closes them."""
+        """Return copies of the named descriptors that the shim holds. The caller closes them."""
         found: dict[str, int] = {}
         taken: list[int] = []
 
-        def take(reply: Json) -> None:  # in the reader's step, before another answer can bring others
+        def take(reply: Json) -> None:  # runs in the reader, before the next reply adds descriptors
             taken[:], self._received_fds = self._received_fds, []
 
         try:
@@ -252,7 +255,7 @@ class ShimLink:
                 reply = await self.request("held", timeout_seconds=timeout_seconds, on_reply=take, names=batch)
                 given = reply.get("names")
                 if not isinstance(given, list) or len(given) != len(taken):
-                    raise ShimSilent(f"shim {self.shim.pid} does not give what it holds: {str(reply)[:200]}")
+                    raise ShimSilent(f"shim {self.shim.pid} sent an invalid reply to 'held': {str(reply)[:200]}")
                 found |= {str(name): fd for name, fd in zip(given, taken, strict=True)}
                 taken.clear()
         except BaseException:
@@ -272,13 +275,13 @@ class ShimLink:
         fds: Sequence[int] = (),
         **fields: Any,
     ) -> Json:
-        """The reply. `on_reply` is called with it before any later event is heard. ShimGone, ShimSilent.
+        """Send a request, with `fds` attached, and return the reply. Raises ShimGone or ShimSilent.
 
-        `on_slow`: awaited when there is no reply after `slow_seconds`; then the reply is waited for again.
-        `fds` travel along with the first byte of it.
+        `on_reply` receives the reply before any later event is delivered. If there is no reply after `slow_seconds`,
+        `on_slow` is awaited and the wait continues.
         """
         if self.ended.is_set() or len(self._waiting) >= REQUESTS_WAITING_MAX:
-            raise ShimGone(f"no link to shim {self.shim.pid}")
+            raise ShimGone(f"not connected to shim {self.shim.pid}")
         self._next_id += 1
         number = self._next_id
         answered = trio.Event()
@@ -302,25 +305,25 @@ class ShimLink:
                 if on_sent is not None:
                     on_sent()
                 if on_slow is not None:
-                    with trio.move_on_after(slow_seconds) as patience:
+                    with trio.move_on_after(slow_seconds) as slow:
                         await answered.wait()
-                    if patience.cancelled_caught:
+                    if slow.cancelled_caught:
                         await on_slow()
                 await answered.wait()
         except trio.TooSlowError:
-            raise ShimSilent(f"shim {self.shim.pid} did not answer {op!r} within {timeout_seconds:g} s") from None
+            raise ShimSilent(f"shim {self.shim.pid} did not reply to {op!r} within {timeout_seconds:g} s") from None
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise ShimGone(f"shim {self.shim.pid} closed the connection") from error
         finally:
             self._waiting.pop(number, None)
         if not answers[0]:
-            raise ShimGone(f"shim {self.shim.pid} ended before it answered {op!r}")
+            raise ShimGone(f"shim {self.shim.pid} disconnected before replying to {op!r}")
         return answers[0]
 
     async def hello(
         self, *, timeout_seconds: float = HELLO_SECONDS_MAX, on_reply: Callable[[Json], None] | None = None
     ) -> Json:
-        """What the shim knows. What happened before it is in it; what happens after it comes as events."""
+        """Return the shim's current state. Later changes arrive as events."""
 
         def greet(reply: Json) -> None:
             self._greeted = True
@@ -341,11 +344,11 @@ class ShimLink:
             take({})
         _close_all(self._received_fds)
         self._received_fds = []
-        with trio.CancelScope(shield=True):  # does not wait: aclose() of a socket is a checkpoint and no more
+        with trio.CancelScope(shield=True):  # aclose() of a socket never blocks
             await self._stream.aclose()
 
     def _take(self, line: bytes | bytearray) -> bool:
-        """False for what no shim says."""
+        """Dispatch one message. Return False if it is malformed."""
         message = notes.parse(line)
         if message is None:
             return False
@@ -362,7 +365,7 @@ def _batches(names: list[str]) -> list[list[str]]:
 
 
 def _copies(fds: Mapping[str, int]) -> dict[str, int]:
-    """Descriptors of the same files. OSError, and then there is none."""
+    """Duplicate all descriptors, or none if OSError is raised."""
     copies: dict[str, int] = {}
     try:
         for name, fd in fds.items():
@@ -379,12 +382,12 @@ def _close_all(fds: Iterable[int]) -> None:
 
 
 class Spawner:
-    """The process that forks shims; made when the first is asked for, and again when it has died."""
+    """Manages the process that forks shims. Starts it on first use, and again after it dies."""
 
     def __init__(self, nofile: tuple[int, int] | None = None, *, tethered: bool = False) -> None:
-        """`tethered`: the shims end, and their runs before them, when this process does, however it ends."""
+        """With `tethered`, the shims kill their runs and exit when this process ends, however it ends."""
         self._nofile = nofile
-        # Nobody else has its other end, and nothing is ever written into it.
+        # Only this process holds the write end, and it never writes.
         self._tether = os.pipe2(os.O_CLOEXEC) if tethered else None
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: trio.socket.SocketType | None = None
@@ -395,7 +398,7 @@ class Spawner:
         return self._process.pid if self._process is not None else None
 
     async def spawn(self, directory: Path) -> ShimProcess:
-        """A shim that listens in this directory. SpawnFailed; code `spawner_died` leaves open whether there is one."""
+        """Create a shim that listens in `directory`. Raises SpawnFailed; after `spawner_died`, a shim may exist."""
         request: Json = {"op": "spawn", "dir": str(directory)}
         if self._nofile is not None:
             request["nofile"] = list(self._nofile)
@@ -418,38 +421,38 @@ class Spawner:
                 await connection.send(json.dumps(request).encode())
                 answer = await connection.recv(READ_BYTES)
             if not answer:
-                raise ConnectionResetError("it ended")
+                raise ConnectionResetError("connection closed")
             decoded = json.loads(answer)
         except (OSError, ValueError, trio.TooSlowError) as error:
             if self._process is not None:
-                self._process.kill()  # it may be stopped; a shim that it was making ends when nobody hears of it
+                self._process.kill()  # it may be stopped; an unacknowledged shim exits by itself
             await self.aclose()
-            raise SpawnFailed("spawner_died", f"the spawner did not answer: {error or 'too slow'}") from error
+            raise SpawnFailed("spawner_died", f"the spawner did not reply: {error or 'timed out'}") from error
         except trio.Cancelled:
-            self.close()  # its answer would be taken for that of the next request
+            self.close()  # otherwise its reply would be matched to the next request
             raise
         return decoded if isinstance(decoded, dict) else {}
 
     def start(self) -> None:
-        """Unless it is there; so that the first shim need not wait for it."""
+        """Start the spawner process unless it is running."""
         if self._socket is not None:
             return
         ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         main = Path(gpulayer.__file__).parent / "shim" / "__main__.py"
-        passed, words = [its.fileno()], ["--fd", str(its.fileno()), "--version", gpulayer.__version__]
+        passed, arguments = [its.fileno()], ["--fd", str(its.fileno()), "--version", gpulayer.__version__]
         if self._tether is not None:
             passed.append(self._tether[0])
-            words += ["--tether", str(self._tether[0])]
+            arguments += ["--tether", str(self._tether[0])]
         with its:
             self._process = subprocess.Popen(
-                [sys.executable, "-I", "-S", str(main), *words],
+                [sys.executable, "-I", "-S", str(main), *arguments],
                 pass_fds=passed,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
-                # Its own, so that a reader of the daemon's output sees the end when the daemon ends.
+                # An inherited stderr would keep the daemon's output pipe open after the daemon exits.
                 stderr=subprocess.DEVNULL,
                 cwd="/",
-                # Nothing of the daemon's, but what its interpreter may need to be loaded at all.
+                # Pass only what the interpreter may need in order to load.
                 env={key: os.environ[key] for key in ("LD_LIBRARY_PATH",) if key in os.environ},
                 start_new_session=True,
             )
@@ -458,7 +461,7 @@ class Spawner:
         log.debug("spawner.started", pid=self._process.pid)
 
     def close(self) -> None:
-        """Its end of the pair is closed, so it ends; the shims go on."""
+        """Close the socket, which makes the spawner exit. The shims keep running."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
@@ -468,16 +471,16 @@ class Spawner:
         _reap_later[:] = [each for each in _reap_later if each.poll() is None]
 
     async def aclose(self) -> None:
-        """As close(), and waits, briefly, until it has ended."""
+        """Close the socket and wait briefly for the spawner to exit."""
         process = self._process
         self.close()
         if process is None:
             return
-        with trio.CancelScope(shield=True):  # _wait has a bound of its own
+        with trio.CancelScope(shield=True):  # _wait has its own timeout
             await trio.to_thread.run_sync(_wait, process)
 
 
-# Processes that were told to end and had not yet; each is reaped at the next chance.
+# Spawners that had not exited when they were closed; the next close() reaps them.
 _reap_later: list[subprocess.Popen[bytes]] = []
 
 

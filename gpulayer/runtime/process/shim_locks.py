@@ -25,9 +25,9 @@ class ShimLocks:
         if not isinstance(names, list) or self.holder == link.shim:
             return
         if names:
-            devices.take_up(attempt, await link.held(map(str, names), timeout_seconds=REPLY_SECONDS_MAX))
+            devices.adopt_locks(attempt, await link.held(map(str, names), timeout_seconds=REPLY_SECONDS_MAX))
         if hello.get("gone") is not True:
-            devices.take_again(attempt, self._context.shares)
+            devices.relock(attempt, self._context.shares)
         if devices.shared_fds(attempt).keys() != set(names):
             await link.hold(devices.shared_fds(attempt), timeout_seconds=REPLY_SECONDS_MAX)
         self.holder = link.shim

@@ -1,9 +1,7 @@
-"""Does what the agent wants done to the processes of this node, and tells what happens to them.
+"""Apply the agent's effects to this node's processes, and report what happens to them.
 
-One task per attempt takes its effects in order and holds the link to its shim; nothing here decides whether something
-runs. A shim that is gone is not the end of the story: what it left is found (orphans.py) and ended, and only then is
-it said that nothing is left. The daemon may be killed at any moment: everything that its successor needs is on the disk
-or in the shims, and find_attempts() collects it.
+Each attempt has its own task (attempt.py). Nothing here decides whether a replica runs. The daemon may be killed at any
+moment: all that its successor needs is on disk or in the shims, and `find_attempts` collects it.
 """
 
 from __future__ import annotations
@@ -52,7 +50,7 @@ from gpulayer.runtime.process.shim_link import (
     Spawner,
     ask_to_listen,
     boot_id,
-    end_with_tree,
+    kill_shim_and_tree,
     living_shim,
     lock_holders,
 )
@@ -64,16 +62,16 @@ log = structlog.get_logger()
 
 CONNECTING_AT_ONCE_MAX = 64
 EVENTS_HELD_MAX = 100_000
-# After the start has settled, then hourly: what it enforces is counted in days.
+# Prune sandboxes shortly after startup and then hourly; retention is measured in days.
 HOUSEKEEPING_FIRST_SECONDS = 60.0
 HOUSEKEEPING_SECONDS = 3600.0
 
 
 class Supervisor:
-    """`emit` is called with every event, in order per attempt, from the loop's thread.
+    """Supervises all attempts on this node. Calls `emit` with every event, in order per attempt, in the trio thread.
 
-    Order of use: `await nursery.start(supervisor.run)`, `await find_attempts()`, hand what it found to the agent,
-    `start_events()`. Until then events are held back, so that none is heard before the attempt that it is about.
+    Start `run`, call `find_attempts`, pass the result to the agent, and then call `start_events`. Events are held back
+    until then, so that the agent knows each attempt before its events arrive.
     """
 
     def __init__(
@@ -98,23 +96,27 @@ class Supervisor:
         is_withdrawn: Callable[[AttemptId], bool] = lambda _: False,
         tethered: bool = False,
     ) -> None:
-        """`ports`: first and last. `nofile`: the limit of open files that runs get, if the daemon raised its own.
-        `wanted`: the attempts in the orders, whose sandboxes are never pruned. `is_withdrawn`: whether an order was
-        taken back since it was handed on. `tethered`: shims and replicas end with
-        this process, however it ends."""
+        """Configure the supervisor.
+
+        - `ports`: the first and last service port.
+        - `nofile`: the open-file limit for runs, if the daemon has raised its own.
+        - `wanted`: returns the assigned attempts, whose sandboxes are never pruned.
+        - `is_withdrawn`: returns whether an assignment was withdrawn after its effect was queued.
+        - `tethered`: shims and replicas exit with this process, however it ends.
+        """
         self._emit = emit
         self._held: list[AttemptEvent] | None = None
         self._cgroup_mode = cgroups
         self._wanted = wanted
         self._is_tethered = tethered
         self._cgroups_unavailable = ""
-        checks = ListenerChecks(advertise=advertise, emit=self._tell)
+        checks = ListenerChecks(advertise=advertise, emit=self._publish)
         self._services = Services(
             sandboxes=Sandboxes(data_dir.absolute()),
             spawner=Spawner(nofile, tethered=tethered),
             ports=Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1)),
             checks=checks,
-            emit=lambda attempt, event: self._tell(AttemptEvent(attempt=attempt, event=event)),
+            emit=lambda attempt, event: self._publish(AttemptEvent(attempt=attempt, event=event)),
             node_id=node_id,
             node_name=node_name,
             advertise=advertise,
@@ -133,26 +135,24 @@ class Supervisor:
         self._forgotten = trio.lowlevel.ParkingLot()
         self._nursery: trio.Nursery | None = None
 
-    # --- for the daemon -----------------------------------------------------------------------------------------
-
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until cancelled; then the links are closed, and shims and replicas go on."""
+        """Run until cancelled. Cancellation closes the links; shims and replicas keep running."""
         self._prepare_cgroups()
         if self._is_tethered:
-            # Made for a job that comes in a moment, and that somebody waits for.
+            # A local run submits its job immediately, and the user is waiting for it.
             self._services.spawner.start()
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._services.checks.run)
-                nursery.start_soon(self._keep_house)
+                nursery.start_soon(self._prune_sandboxes)
                 task_status.started()
         finally:
             self._nursery = None
             await self._services.spawner.aclose()
 
     def perform(self, effect: AttemptEffect) -> None:
-        """Never waits. Reports and announcements are the daemon's to route; they are ignored here."""
+        """Queue an effect without blocking. Reports and announcements are ignored; the daemon routes those."""
         if isinstance(effect.effect, StartRun | StopRun | Note | Discard):
             self._attempt(effect.attempt).enqueue(effect.effect, effect.order)
         elif isinstance(effect.effect, SetCheck) and effect.attempt in self._attempts:
@@ -163,22 +163,24 @@ class Supervisor:
         return self._attempts[attempt].check_status if attempt in self._attempts else None
 
     def start_events(self) -> None:
-        """What happened since find_attempts() is told now, and from now on everything at once."""
+        """Emit the events held back since `find_attempts`, and stop holding events back."""
         held, self._held = self._held, None
         for event in held or ():
             self._emit(event)
 
     def renew_leases(self, since: float) -> None:
-        """What runs with a lease may go on, counted from `since` (CLOCK_BOOTTIME)."""
+        """Renew the lease of every run that has one, counting from `since` (CLOCK_BOOTTIME)."""
         self._services.leased_since = since
         for attempt in self._attempts.values():
             attempt.renew_lease()
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What the operator should know, in a sentence each."""
+        """Warnings for the operator."""
         if self._cgroups_unavailable and self._cgroup_mode != "off":
-            return (f"replicas run without cgroups, and are supervised by descent: {self._cgroups_unavailable}",)
+            return (
+                f"cgroups are unavailable, so replicas are tracked by process ancestry: {self._cgroups_unavailable}",
+            )
         return ()
 
     def sandbox_path(self, attempt: AttemptId) -> Path:
@@ -188,13 +190,13 @@ class Supervisor:
         return self._services.sandboxes.logs(attempt)
 
     def listeners_checked_seconds_ago(self) -> float:
-        """How old the last look at the listening sockets is; 0 while there is none to look at."""
+        """Return the age of the last listener check, or 0 if no run is being checked."""
         return self._services.checks.checked_seconds_ago
 
-    # --- what is there at the start -----------------------------------------------------------------------------
+    # --- adoption at startup ---
 
     async def find_attempts(self) -> tuple[FoundAttempt, ...]:
-        """Every sandbox; living shims are connected to, and what dead ones left is being ended from now on."""
+        """Return the attempt of every sandbox. Connects to live shims and starts killing the orphans of dead ones."""
         assert self._nursery is not None, "run() first"
         self._held = []
         on_disk = await trio.to_thread.run_sync(self._read_sandboxes)
@@ -211,7 +213,7 @@ class Supervisor:
             if disk.attempt in greetings:
                 found.append(await self._adopt(disk, greetings[disk.attempt]))
             else:
-                found.append(await self._take_up_dead(disk, left.get(disk.attempt, [])))
+                found.append(await self._adopt_dead(disk, left.get(disk.attempt, [])))
         if self._services.cgroup_base is not None:
             keep = {str(attempt) for attempt in self._attempts}
             self._services.cgroup_base.remove_leftovers(keep)
@@ -234,14 +236,14 @@ class Supervisor:
         }
         for attempt, shim in certain.items():
             if living_shim(sandboxes.read_shim(attempt), this_boot) != shim:
-                ask_to_listen(shim)  # which writes shim.json anew, too
-        # Where the sandbox was removed by hand, nothing on the disk tells that something of it was executed; it must
-        # not be executed a second time beside that, and a batch not at all. Nobody can reach such a shim.
+                ask_to_listen(shim)  # also rewrites shim.json
+        # If a sandbox was deleted by hand, its shim is unreachable and nothing on disk records the run. Kill the shim
+        # and report the run, so that a service is not started twice and a batch job is not repeated.
         runs = orphans.runs_below(sandboxes.root)
         for holder in holders:
             if not holder.is_in_place:
                 log.warning("sandbox.removed", attempt=str(holder.attempt), shim=holder.shim.pid)
-                end_with_tree(holder.shim)
+                kill_shim_and_tree(holder.shim)
                 runs.setdefault(holder.attempt, 1)
         for attempt, run in runs.items():
             disk = found.get(attempt)
@@ -254,8 +256,7 @@ class Supervisor:
     async def _greet(
         self, disk: OnDisk, greetings: dict[AttemptId, Json | None], limiter: trio.CapacityLimiter
     ) -> None:
-        """Leaves a hello for a shim that answers, None for one that lives and does not, nothing where it is not a
-        shim."""
+        """Store the shim's hello in `greetings`: None if it is alive but silent, and no entry if it is not a shim."""
         assert disk.shim is not None
         async with limiter:
             attempt = self._attempt(disk.attempt)
@@ -268,7 +269,7 @@ class Supervisor:
                 log.warning("shim.not_there", attempt=str(disk.attempt), error=str(error))
 
     def _find_leftovers(self, dead: Iterable[OnDisk]) -> dict[AttemptId, list[tree.ProcessStat]]:
-        """One walk through /proc for all of them."""
+        """Find the orphans of all dead attempts with one scan of /proc."""
         this_boot = [disk for disk in dead if disk.records and disk.is_of_boot(self._services.boot_id)]
         if not this_boot:
             return {}
@@ -288,7 +289,7 @@ class Supervisor:
             last=found,
         )
 
-    async def _take_up_dead(self, disk: OnDisk, left: list[tree.ProcessStat]) -> FoundAttempt:
+    async def _adopt_dead(self, disk: OnDisk, left: list[tree.ProcessStat]) -> FoundAttempt:
         found = found_dead_run(disk, self._services.boot_id, gone=not left)
         self._remember_ports(disk, found)
         if found is not None and left:
@@ -308,7 +309,7 @@ class Supervisor:
         if found is not None and found.port is not None and not found.gone:
             self._services.ports.hold(disk.attempt, found.port, disk.port_count)
 
-    # --- inside -------------------------------------------------------------------------------------------------
+    # --- internals ---
 
     def _attempt(self, attempt: AttemptId) -> AttemptShell:
         assert self._nursery is not None, "run() first"
@@ -324,7 +325,7 @@ class Supervisor:
             self._forgotten.unpark_all()
 
     async def wait_for_nothing(self) -> None:
-        """Until no attempt is left here: each was discarded, and its shim has been let go. The caller bounds it."""
+        """Wait until every attempt has been discarded and its shim has exited. The caller sets the timeout."""
         while self._attempts:
             await self._forgotten.park()
 
@@ -339,7 +340,7 @@ class Supervisor:
         warnings = [attempt.check_gpu_use(by_shim) for attempt in self._attempts.values()]
         return [warning.text for warning in warnings if warning is not None]
 
-    def _tell(self, event: AttemptEvent) -> None:
+    def _publish(self, event: AttemptEvent) -> None:
         if self._held is None:
             self._emit(event)
             return
@@ -354,18 +355,18 @@ class Supervisor:
             self._cgroups_unavailable = prepared.reason
             log.info("cgroups.unavailable", reason=prepared.reason)
 
-    async def _keep_house(self) -> None:
-        """Sandboxes that have been kept long enough go."""
+    async def _prune_sandboxes(self) -> None:
+        """Periodically prune expired sandboxes."""
         await trio.sleep(HOUSEKEEPING_FIRST_SECONDS)
         while True:
-            kept = _Either(self._wanted(), self._attempts)
+            kept = _Union(self._wanted(), self._attempts)
             removed = await trio.to_thread.run_sync(self._services.sandboxes.prune, kept, abandon_on_cancel=True)
             if removed:
                 log.info("sandboxes.pruned", attempts=[str(attempt) for attempt in removed])
             await trio.sleep(HOUSEKEEPING_SECONDS)
 
 
-class _Either:
+class _Union:
     def __init__(self, *parts: Container[AttemptId]) -> None:
         self._parts = parts
 

@@ -1,10 +1,9 @@
-"""Up to where a log was acknowledged, noted beside it.
+"""Record the Raft log's highest acknowledged term and index in a side file, to detect lost writes.
 
-SQLite ends its write-ahead log at the first page that it cannot read. It cannot tell one that a power cut has cut
-short, which nobody was promised, from one that was synced and has changed since: what was acknowledged would be gone
-without a word. The note is written after each commit, before anybody is answered, and is not synced, so it costs no
-time. After a killed daemon it is exact; after a power cut it may be some seconds old, and then says less than was
-promised, never more.
+SQLite ends its WAL at the first unreadable page. It cannot distinguish a torn, unacknowledged write from later
+corruption of a synced one, so acknowledged entries could vanish silently. The watermark is written after each commit
+and before the reply, without an fsync. It is exact after a daemon crash. After a power failure it may be a few seconds
+old, which understates but never overstates what was acknowledged.
 """
 
 from __future__ import annotations
@@ -21,21 +20,21 @@ SUFFIX = "-promised"
 _NOTE = struct.Struct(">QQI")
 
 
-class Promise(Struct, frozen=True, kw_only=True):
-    """All up to `index` is on the disk, and so is the vote of `term`."""
+class Watermark(Struct, frozen=True, kw_only=True):
+    """All entries up to `index`, and the vote of `term`, are durable."""
 
     term: int = 0
     index: int = 0
 
 
-class PromiseFile:
-    """Of one log, used by its thread. A disk that does not take the note loses the check, and nothing else."""
+class WatermarkFile:
+    """The watermark file of one log, used by its writer thread. A write failure only disables the check."""
 
     def __init__(self, log: Path) -> None:
         self._path = Path(f"{log}{SUFFIX}")
         self._fd: int | None = None
-        self.last = Promise()
-        """What stands there."""
+        self.last = Watermark()
+        """The file's current value."""
 
     def open(self) -> None:
         with suppress(OSError):
@@ -43,14 +42,14 @@ class PromiseFile:
             found = os.pread(self._fd, _NOTE.size, 0)
             if len(found) == _NOTE.size and _crc(found) == _NOTE.unpack(found)[2]:
                 term, index, _ = _NOTE.unpack(found)
-                self.last = Promise(term=term, index=index)
+                self.last = Watermark(term=term, index=index)
 
-    def write(self, promise: Promise) -> None:
-        """A lower one, before the log gets shorter, is synced: an old note would accuse the disk."""
-        if promise == self.last or self._fd is None:
+    def write(self, watermark: Watermark) -> None:
+        """Store the watermark. A decrease is synced before the log shrinks, or the old value would signal data loss."""
+        if watermark == self.last or self._fd is None:
             return
-        is_lower = promise.index < self.last.index or promise.term < self.last.term
-        note = _NOTE.pack(promise.term, promise.index, 0)
+        is_lower = watermark.index < self.last.index or watermark.term < self.last.term
+        note = _NOTE.pack(watermark.term, watermark.index, 0)
         try:
             os.pwrite(self._fd, note[:-4] + _crc(note).to_bytes(4, "big"), 0)
             if is_lower:
@@ -59,7 +58,7 @@ class PromiseFile:
             self.close()
             with suppress(OSError):
                 self._path.unlink()
-        self.last = promise
+        self.last = watermark
 
     def close(self) -> None:
         if self._fd is not None:

@@ -1,18 +1,15 @@
-"""The data directory: who this node is, that it runs only once, and how often it has started.
+"""Open the data directory: establish the node's identity, lock out other daemons, and count restarts.
 
-Called first by the composition root; everything else that a node keeps lies in the directory that `open_data_dir` hands
-out. Knows nothing of keys or the log.
-
-    node.json     which node this is, and which machine and directory it was made on; its pinned feature level
-    cluster.json  which cluster it is of, whether the log lies here, and the name that the node has there
-                  (cluster-left.json once it has left, until the rest is removed: node/membership/wipe.py)
-    epoch         rises with every start of a daemon here; durable before the first packet is sent
-    lock          held as long as the daemon runs; contains its pid
-    trust/        certificates and keys (runtime/pki/x509.py)
-    peers.json    where other nodes were seen last (peer_cache.py)
-    peer-port     on which port others reached this node last (node/startup.py)
-    address       and at which address (node/membership/advertise.py)
-    voters.json   what others have promised who have the log (node/raft/peers.py)
+node.json     the node's id, the machine and inode it was created on, and the pinned feature level
+cluster.json  the cluster id, the node's name, and whether the Raft log is stored here
+              (renamed to cluster-left.json while a departed node is wiped: node/membership/wipe.py)
+epoch         incremented at each daemon start; durable before the first packet is sent
+lock          held while the daemon runs; contains its pid
+trust/        certificates and keys (runtime/pki/keystore.py)
+peers.json    the last known addresses of other nodes (peer_cache.py)
+peer-port     the last peer port (node/startup.py)
+address       the last advertise address (node/membership/advertise.py)
+voters.json   the high-water marks of the other Raft members (node/raft/peers.py)
 """
 
 from __future__ import annotations
@@ -42,32 +39,30 @@ from gpulayer.model.ids import NodeId, node_id
 FORMAT = 1
 _FILE_BYTES_MAX = 64 * 1024
 _MACHINE_ID_PATHS = ("/etc/machine-id", "/var/lib/dbus/machine-id")
-# A daemon that has the lock writes its pid within microseconds, unless it is stopped just then.
-HOLDER_LOOKS, HOLDER_LOOK_SECONDS = 20, 0.01
-# What the names begin with of the directories into which an old state is moved.
+# A daemon writes its pid within microseconds of taking the lock, unless it is paused.
+HOLDER_POLLS, HOLDER_POLL_SECONDS = 20, 0.01
+# The name prefix of the directories that --abandon-state creates.
 ABANDONED = "abandoned-"
-# What an earlier start may have left behind without having made a node: it is safe to begin anew beside these.
+# Files that an interrupted first start can leave; a new node may be created next to them.
 _HARMLESS = ("lock", "epoch", "node.json")
-# What a node that was made here leaves: without its node.json, each of them means that something was lost.
+# If any of these exists without node.json, data was lost.
 _TRACES = frozenset({"log.db", "cluster.json", "trust"})
-# Not the state of the node that is given up: runs of others (local_run_dirs.py), and what excludes them from our
-# devices.
+# Not part of the node's state: local runs (local_run_dirs.py) and the device locks shared with them.
 _NOT_ABANDONED = ("lock", "local", "devices")
 
 
-# What becomes of a directory that is a copy. `look`: it is read, and stays one. `take`: by a person's word its original
-# is gone for good, and this one is the node from here on.
+# How to treat a copied data directory. `look` opens it but leaves it marked as a copy. `take` makes it the node, after
+# the operator has confirmed that the original is gone.
 IfCopied: TypeAlias = Literal["refuse", "look", "take"]
 
 
 _RESTORE_HINT = (
-    "if there is a copy of the directory, put that in its place and run gpulayer cluster recover; else start as a new "
-    "node with --abandon-state"
+    "restore the directory from a copy and run gpulayer cluster recover, or start as a new node with --abandon-state"
 )
 
 
 class DataDir(Struct, frozen=True, kw_only=True):
-    """An open data directory. Closing it, or the end of the process, lets the next daemon in."""
+    """An open data directory, locked until it is closed or the process exits."""
 
     path: Path
     node_id: NodeId
@@ -75,13 +70,13 @@ class DataDir(Struct, frozen=True, kw_only=True):
     created_at_utc: float
     is_new: bool
     warnings: tuple[str, ...]
-    """What was put right while opening; for the log."""
+    """Repairs made while opening, for the log."""
     lock_fd: int
     is_copy: bool = False
-    """It was one when it was opened."""
+    """Whether it was a copy when it was opened."""
 
     def close(self) -> None:
-        """Release the lock. The file stays: removing it would let two daemons lock two files of the same name."""
+        """Release the lock. The file stays, because removing it would let two daemons lock different inodes."""
         os.close(self.lock_fd)
 
     def __enter__(self) -> Self:
@@ -101,14 +96,13 @@ def open_data_dir(
     successor_of: NodeId | None = None,
     if_copied: IfCopied = "refuse",
 ) -> DataDir:
-    """Create or open the data directory, lock it, and raise its epoch.
+    """Create or open the data directory, lock it, and increment its epoch.
 
-    `successor_of`: a new directory is that of this node, whose own one is lost for good.
+    `abandon_state` moves the contents to `abandoned-<utc>` and starts as a new node. With `successor_of`, a new
+    directory takes the id of that node, whose own directory is permanently lost. `machine_id` is for tests.
 
-    Refused: another daemon runs there, it belongs to another user, or it is a copy (code `cloned_data_dir`).
-    StorageFailed: it cannot be written, or what is in it is damaged, incomplete or of a newer version; an epoch that is
-    damaged is made anew.
-    `abandon_state` moves what is there into `abandoned-<utc>` and starts as a new node. `machine_id` is for tests.
+    Raises Refused if the directory is in use, belongs to another user, or is a copy (code `cloned_data_dir`). Raises
+    StorageFailed if it is unwritable, damaged, incomplete or from a newer version. A damaged epoch is repaired.
     """
     where = Path(os.path.abspath(os.fspath(path)))
     try:
@@ -143,20 +137,21 @@ def _made_private(where: Path) -> tuple[str, ...]:
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(where))
     if found.st_uid != os.geteuid():
         raise Refused(
-            f"data directory {where} belongs to user {found.st_uid}, this daemon runs as user {os.geteuid()}",
-            hint="run it as that user, or choose another directory with --data-dir",
+            f"data directory {where} belongs to user {found.st_uid}, but the daemon runs as user {os.geteuid()}",
+            hint="run the daemon as that user, or choose another directory with --data-dir",
         )
     if found.st_mode & 0o077:
-        # It holds sandboxes, and a socket that needs no token.
+        # The directory contains sandboxes and a socket that needs no token.
         where.chmod(0o700)
         return (
-            f"data directory {where} was open to other users (mode {stat.S_IMODE(found.st_mode):04o}); it is 0700 now",
+            f"data directory {where} was accessible to other users; changed its mode from "
+            f"{stat.S_IMODE(found.st_mode):04o} to 0700",
         )
     return ()
 
 
 def _locked(where: Path) -> int:
-    # Not inherited by what the daemon starts (PEP 446): a replica must not keep the directory locked.
+    # Close on exec, so that a replica cannot keep the directory locked.
     fd = os.open(where / "lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -177,13 +172,12 @@ def _locked(where: Path) -> int:
 
 
 def _holder(fd: int) -> str:
-    """Who has the lock, in words. What stands in the file may be of a daemon that is gone: the one that has just got
-    the lock writes its pid a moment later."""
-    for _ in range(HOLDER_LOOKS):
+    """Describe the lock's holder. Retries, because a new holder writes its pid just after taking the lock."""
+    for _ in range(HOLDER_POLLS):
         pid = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
         if pid.isdigit() and os.path.exists(f"/proc/{pid}"):
             return f"pid {pid}"
-        time.sleep(HOLDER_LOOK_SECONDS)
+        time.sleep(HOLDER_POLL_SECONDS)
     return "another process"
 
 
@@ -209,16 +203,18 @@ def _opened(
             "machine_id": machine,
             "inode": where.stat().st_ino,
         }
-        # The epoch first: a node.json without an epoch then always means that something was lost.
+        # Write the epoch first, so that node.json without an epoch always means data loss.
         atomic_write(where / "epoch", b"%d\n" % (_above_all_starts(where) if successor_of is not None else 0))
         atomic_write(where / "node.json", json.dumps(record, indent=1).encode() + b"\n")
     clones = _check_record(where, record, machine)
     if clones and if_copied == "refuse":
         raise Refused(
-            f"data directory {where} is a copy of that of node {record['node_id']}: {' and '.join(clones)}; "
-            "two nodes with one identity would take each other's work",
-            hint="move the original back to where it was; if that is gone for good, gpulayer cluster recover makes "
-            "this one the node; or start here as a new node with --abandon-state",
+            f"data directory {where} is a copy of the directory of node {record['node_id']} "
+            f"({' and '.join(clones)}); two nodes with the same id would take each other's work",
+            hint=(
+                "move the original directory back; if it is permanently lost, run gpulayer cluster recover to use "
+                "this copy; or start as a new node with --abandon-state"
+            ),
             code="cloned_data_dir",
         )
     _remove_unfinished(where)
@@ -226,7 +222,9 @@ def _opened(
     epoch = counted + 1
     if damage:
         epoch = _above_all_starts(where) + 1
-        warnings += (f"{where / 'epoch'} was damaged ({damage}); it goes on from {epoch}, above all earlier starts",)
+        warnings += (
+            f"{where / 'epoch'} was damaged ({damage}); continuing from epoch {epoch}, above all earlier ones",
+        )
     if clones and if_copied == "take":
         epoch = max(epoch, _above_all_starts(where))
         record |= {"machine_id": machine, "inode": where.stat().st_ino}
@@ -245,13 +243,14 @@ def _opened(
 
 
 def _check_record(where: Path, record: dict[str, Any], machine: str) -> list[str]:
-    """Why it is a copy; none: it is the original."""
+    """Validate node.json, and return the reasons why the directory is a copy, if any."""
     found = record.get("format")
     newest = FORMAT + SUPPORTED_LEVEL
     if isinstance(found, int) and found > newest:
         raise StorageFailed(
-            f"data directory {where} was written by a newer gpulayer (format {found}, this one reads {newest}): "
-            f"it requires feature level {found - FORMAT}, and this version supports level {SUPPORTED_LEVEL}",
+            f"data directory {where} was written by a newer gpulayer (format {found}; this version reads up to "
+            f"{newest}): it requires feature level {found - FORMAT}, and this version supports level "
+            f"{SUPPORTED_LEVEL}",
             hint="run the newer version, or choose another directory with --data-dir",
         )
     expected: dict[str, type | tuple[type, ...]] = {
@@ -263,13 +262,13 @@ def _check_record(where: Path, record: dict[str, Any], machine: str) -> list[str
     }
     wrong = [name for name, kind in expected.items() if not isinstance(record.get(name), kind)]
     if wrong or record["format"] < FORMAT or not record["node_id"]:
-        _damaged(where / "node.json", f"no usable {', '.join(wrong) or 'format'}")
+        _damaged(where / "node.json", f"missing or invalid {', '.join(wrong) or 'format'}")
     clones: list[str] = []
-    # A machine without an id says nothing about whether this is the same one.
+    # Without a machine id, the machine cannot be compared.
     if machine and record["machine_id"] and record["machine_id"] != machine:
-        clones.append("it was made on another machine")
+        clones.append("it was created on another machine")
     if record["inode"] != where.stat().st_ino:
-        clones.append("it is not the directory that it was made in")
+        clones.append("its inode has changed")
     return clones
 
 
@@ -281,7 +280,7 @@ def _refuse_remains(where: Path) -> None:
     )
     if _TRACES & set(remains):
         raise StorageFailed(
-            f"data directory {where} has lost its node.json, but {', '.join(remains[:5])} is still there",
+            f"data directory {where} has no node.json, but still contains {', '.join(remains[:5])}",
             hint=_RESTORE_HINT,
         )
 
@@ -301,16 +300,16 @@ def _abandoned(where: Path) -> tuple[str, ...]:
         number += 1
         target = where / f"{ABANDONED}{stamp}-{number}"
     target.mkdir(mode=0o700)
-    # node.json last: should this be cut short, the next start still finds the old node and says so.
+    # Move node.json last, so that the next start detects an interrupted move.
     for entry in sorted(moved, key=lambda entry: entry.name == "node.json"):
         shutil.move(entry, target / entry.name)
     sync_directory(target)
     sync_directory(where)
-    return (f"what was in data directory {where} was moved to {target}",)
+    return (f"moved the contents of data directory {where} to {target}",)
 
 
 def known_node_id(path: Path) -> NodeId | None:
-    """Whose data directory it is; None where no node was made in it yet. StorageFailed."""
+    """Return the id of the directory's node, or None if it has none yet. Raises StorageFailed."""
     try:
         record = _read_json(path / "node.json")
     except OSError as exc:
@@ -336,25 +335,25 @@ def pin_level(path: Path, level: int) -> None:
 
 
 class Membership(Struct, frozen=True, kw_only=True):
-    """Which cluster a data directory is of."""
+    """The contents of cluster.json."""
 
     cluster_id: str
     is_voter: bool = True
-    """Whether the log lies here."""
+    """Whether the Raft log is stored here."""
     name: str = ""
-    """Of this node, as the cluster knows it; empty where it was not noted."""
+    """This node's name in the cluster; empty if it was not recorded."""
     voter: str = ""
-    """Who led when it was last heard of."""
+    """The last known leader."""
     copies: int = 0
-    """How many other nodes have the log that lies here."""
+    """The number of other nodes that replicate this log."""
     is_restored: bool = False
-    """It came out of a backup, and nobody else has it yet."""
+    """The log was restored from a backup and has not been replicated yet."""
     is_needless: bool = False
-    """It came out of a backup, and its cluster was found to go on: it does not start without a person's word."""
+    """The log was restored, but the original cluster is still running, so starting needs the operator's decision."""
 
 
 def membership(path: Path) -> Membership | None:
-    """None: the data directory `path` is of no cluster yet. StorageFailed if the note of it is damaged."""
+    """Read cluster.json. Return None if the node is in no cluster yet. Raises StorageFailed if it is damaged."""
     noted = path / "cluster.json"
     record = _read_json(noted)
     if record is None:
@@ -362,12 +361,12 @@ def membership(path: Path) -> Membership | None:
     cluster_id, is_voter = record.get("cluster_id"), record.get("is_voter", True)
     name, voter = record.get("name", ""), record.get("voter", "")
     if not isinstance(cluster_id, str) or not cluster_id:
-        _damaged(noted, "no usable cluster_id")
+        _damaged(noted, "missing or invalid cluster_id")
     if not isinstance(is_voter, bool) or not isinstance(name, str) or not isinstance(voter, str):
-        _damaged(noted, "no usable is_voter, name or voter")
+        _damaged(noted, "invalid is_voter, name or voter")
     copies = record.get("copies", 0)
     if type(copies) is not int:
-        _damaged(noted, "no usable copies")
+        _damaged(noted, "invalid copies")
     is_restored = record.get("is_restored") is True
     return Membership(
         cluster_id=cluster_id,
@@ -381,41 +380,38 @@ def membership(path: Path) -> Membership | None:
 
 
 def note_membership(data: DataDir, member: Membership) -> None:
-    """Make it durable, if it is news. OSError if it cannot be written."""
+    """Durably store the membership if it has changed. Raises OSError."""
     if membership(data.path) != member:
         atomic_write(data.path / "cluster.json", json.dumps(asdict(member)).encode() + b"\n")
 
 
 def check_cluster(data: DataDir, cluster_id: str) -> None:
-    """Whether the log that was found is the one that this directory had; called before anything is made of it.
+    """Raise StorageFailed if this directory should hold a Raft log but `cluster_id` is not that log's.
 
-    A log that is gone looks like that of a new node: all jobs would be forgotten, their replicas ended as leftovers.
-    Where no log has to be, none can be lost.
+    A missing log looks like a new node's, which would forget all jobs and kill their replicas.
     """
     known = membership(data.path)
     if known is not None and known.is_voter and known.cluster_id != cluster_id:
-        found = f"that of cluster {cluster_id}" if cluster_id else "empty"
+        found = f"the log of cluster {cluster_id}" if cluster_id else "an empty log"
         raise StorageFailed(
-            f"data directory {data.path} has lost its log: it was that of cluster {known.cluster_id},"
-            f" the one that is there is {found}",
+            f"data directory {data.path} has lost the Raft log of cluster {known.cluster_id}; found {found}",
             hint=_RESTORE_HINT,
         )
 
 
 def _read_epoch(where: Path) -> tuple[int, str]:
-    """The epoch of the last start, and what is wrong with the file, if it does not tell."""
+    """Return the previous start's epoch, and an error text if the file is damaged."""
     try:
         text = (where / "epoch").read_bytes()[:_FILE_BYTES_MAX].decode("ascii", "replace").strip()
     except FileNotFoundError:
-        return 0, "it is missing"
+        return 0, "the file is missing"
     if not text.isdigit() or len(text) > 18:
         return 0, f"{text[:40]!r} is not a number"
     return int(text), ""
 
 
 def _above_all_starts(where: Path) -> int:
-    """What no epoch of this node has come to: nobody starts once a second for years. Where the clock was set back
-    since, the files tell how late it has been."""
+    """Return an epoch above all earlier ones: the current time, or the newest mtime if the clock was set back."""
     return int(max(time.time(), *(entry.lstat().st_mtime for entry in where.iterdir())))
 
 
@@ -441,22 +437,24 @@ def _damaged(path: Path, what: str) -> NoReturn:
 
 
 _HINTS = {
-    errno.EROFS: "the file system is read-only; mount it writable, or choose another directory with --data-dir",
-    errno.ENOSPC: "the disk is full; free some space",
-    errno.EDQUOT: "the quota is used up; free some space",
-    errno.ENOTDIR: "it is not a directory; choose another one with --data-dir",
+    errno.EROFS: "remount the file system read-write, or choose another directory with --data-dir",
+    errno.ENOSPC: "free up disk space",
+    errno.EDQUOT: "free up space within the disk quota",
+    errno.ENOTDIR: "choose a directory with --data-dir",
 }
 
 
 def _cannot(act: str, where: Path, exc: OSError) -> NoReturn:
-    # A full disk has a code of its own: it is the one that goes away by itself.
+    # A full disk has its own code, because that condition can clear by itself.
     code = "disk_full" if exc.errno in (errno.ENOSPC, errno.EDQUOT) else None
-    hint = _HINTS.get(exc.errno or 0, "check that this user may write there, or choose another one with --data-dir")
+    hint = _HINTS.get(
+        exc.errno or 0, "check that this user can write there, or choose another directory with --data-dir"
+    )
     raise StorageFailed(f"cannot {act} {where}: {exc.strerror or exc}", hint=hint, code=code) from exc
 
 
 def this_machine() -> str:
-    """A name for this machine, made from its machine id, which is not to be shown (machine-id(5)); "" without one."""
+    """Return a hash of the machine id, which is confidential (machine-id(5)), or "" if there is none."""
     for path in _MACHINE_ID_PATHS:
         with suppress(OSError):
             found = Path(path).read_bytes().strip()
@@ -466,20 +464,20 @@ def this_machine() -> str:
 
 
 def temporary_for(target: Path) -> Path:
-    """Where a file is written before it takes the place of `target`; open_data_dir() removes what a crash leaves."""
-    # Named after the writer, so that two of them do not write into one file.
+    """Return a temporary path for replacing `target`. `open_data_dir` removes any that a crash leaves."""
+    # Unique per thread, so that concurrent writers do not share a file.
     return target.with_name(f".{target.name}.{os.getpid()}-{threading.get_native_id()}.tmp")
 
 
 def _remove_unfinished(where: Path) -> None:
-    """With the lock held, so that nobody writes them any more. They may hold keys, and the environment of jobs."""
+    """Remove leftover temporary files, which may contain keys or job environments. Requires the lock."""
     for directory in (where, where / "trust"):
         for path in directory.glob(".*.[0-9]*-[0-9]*.tmp"):
             path.unlink(missing_ok=True)
 
 
 def atomic_write(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> None:
-    """Replace a file: after a crash or a power cut there is all of the old or all of the new; durable on return."""
+    """Replace a file atomically and durably."""
     target = Path(path)
     temporary = temporary_for(target)
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
@@ -498,7 +496,7 @@ def atomic_write(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in it durable. OSError."""
+    """Make a directory's entries durable. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

@@ -1,11 +1,11 @@
-"""The node's event feed, durable in a SQLite file of its own. Written by its own thread: nothing waits for it.
+"""Store the node's event feed in its own SQLite file, written by a background thread.
 
-What readers may rely on: the events of one source come in their order and once each, also across a
-restart and however often they are added again; whoever comes back too late is told that events were lost. The feed is a
-convenience: a file that is damaged is moved aside and begun anew, and the daemon goes on.
+Readers get the events of each source in order and exactly once, even across restarts and repeated adds. A reader that
+falls behind retention is told that events were lost. The feed is not critical: a damaged file is moved aside and
+recreated.
 
-An offset says per source what was read, so that it means the same on every node: `log.0.41000_n-8c1f.3.17`. To everyone
-else it is opaque.
+An offset holds one position per source, such as `log.0.41000_n-8c1f.3.17`, so it is valid on every node. Other modules
+treat it as opaque.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ log = structlog.get_logger()
 FORMAT = 1
 APPLICATION_ID = 0x67706C45  # "gplE"
 KEEP = 10_000
-# As many as are kept: what is dropped from a longer queue would be pruned anyway.
+# Equal to KEEP: events dropped from a longer queue would be pruned anyway.
 QUEUE_MAX = 10_000
 BATCH_MAX = 1_000
-# At most fifty syncs a second, so that a storm of events leaves the disk to the log; a person sees no delay.
+# At most 50 fsyncs per second, so that an event storm does not starve the Raft log.
 COMMIT_INTERVAL_SECONDS = 0.02
 READ_MAX = 1_000
-# A file that is damaged again and again lies on a disk that is; after this the feed is off until the next start.
+# Repeated damage means a bad disk, so the feed is then disabled until the next start.
 RESETS_MAX = 3
 CLOSE_SECONDS_MAX = 10.0
 OFFSET_LENGTH_MAX = 64 * 1024
@@ -53,12 +53,12 @@ _START = "start"
 _BEFORE_ALL: _Number = (-1, -1)
 _SOURCE = re.compile(r"[A-Za-z0-9-]{1,64}")
 _MARK = re.compile(r"([A-Za-z0-9-]{1,64})\.([0-9]{1,18})\.([0-9]{1,18})")
-# Who says that events were lost: the feed itself, since their sources do not know.
+# The source of the feed's own `events_lost` events.
 FEED = "feed"
 EVENTS_LOST = "events_lost"
 
 _SCHEMA = (
-    # AUTOINCREMENT: a position is not given again, even after everything was pruned.
+    # AUTOINCREMENT never reuses a position, even after all rows were pruned.
     "CREATE TABLE events (position INTEGER PRIMARY KEY AUTOINCREMENT, source TEXT NOT NULL, epoch INTEGER NOT NULL,"
     " seq INTEGER NOT NULL, at_utc REAL NOT NULL, kind TEXT NOT NULL, job TEXT NOT NULL, replica INTEGER,"
     " node TEXT NOT NULL, text TEXT NOT NULL, data TEXT NOT NULL, UNIQUE (source, epoch, seq))",
@@ -70,8 +70,7 @@ _COLUMNS = "source, epoch, seq, at_utc, kind, job, replica, node, text, data"
 
 
 class Page(Struct, frozen=True, kw_only=True):
-    """Some events, each with the offset after it. `next` is the place to go on: beyond the last of them where a filter
-    has passed over others."""
+    """Events, each with the offset that follows it. `next` also skips the trailing events that were filtered out."""
 
     items: list[tuple[Offset, Event]]
     next: Offset
@@ -82,7 +81,7 @@ def format_offset(marks: Mapping[str, _Number]) -> Offset:
 
 
 def parse_offset(text: str) -> dict[str, _Number]:
-    """What was read, per source; InvalidRequest for anything that `format_offset` does not make."""
+    """Return the offset's position for each source. Raises InvalidRequest."""
     marks: dict[str, _Number] = {}
     if text == _START:
         return marks
@@ -90,16 +89,15 @@ def parse_offset(text: str) -> dict[str, _Number]:
         match = _MARK.fullmatch(part)
         if match is None or match[1] in marks:
             raise InvalidRequest(
-                f"offset {text[:80]!r} is not one of this feed's",
-                hint="use one that came with an event, or none",
+                f"invalid event offset {text[:80]!r}",
+                hint="use an offset returned with an event, or omit it",
             )
         marks[match[1]] = (int(match[2]), int(match[3]))
     return marks
 
 
 async def open_event_store(path: str | os.PathLike[str], *, keep: int = KEEP) -> EventStore:
-    """Open or create the feed at `path`. A damaged one is moved to `<path>.corrupt-<n>`; StorageFailed only where no
-    file can be written at all."""
+    """Open or create the feed, moving a damaged file to `<path>.corrupt-<n>`. Raises StorageFailed if unwritable."""
     store = EventStore(Path(path), keep=keep, token=trio.lowlevel.current_trio_token())
     with trio.CancelScope(shield=True):
         await store._start()
@@ -107,31 +105,31 @@ async def open_event_store(path: str | os.PathLike[str], *, keep: int = KEEP) ->
 
 
 def is_event(event: Event) -> bool:
-    """Whether the store takes it: who has it from another node has to ask."""
+    """Return whether `add` accepts the event. Check events from other nodes with this first."""
     number = (event.epoch, event.seq)
     return bool(_SOURCE.fullmatch(event.source)) and min(number) >= 0 and max(number) < 10**18
 
 
 class EventStore:
-    """Made by `open_event_store`. All methods are called in the trio thread; `close` it before that ends."""
+    """An open feed; see `open_event_store`. Call all methods in the trio thread, and `close` before trio exits."""
 
     def __init__(self, path: Path, *, keep: int, token: trio.lowlevel.TrioToken) -> None:
         self.path = path
         self.written = 0
-        """Rises whenever something was added for readers to find; see `wait_for_more`."""
+        """Incremented after each committed batch; see `wait_for_more`."""
         self._token = token
-        self._file = _Feed(path, keep)
+        self._file = _FeedFile(path, keep)
         self._last: dict[str, _Number] = {}
         self._more = trio.Event()
         self._changed = Condition()
-        # Under the lock of _changed:
+        # Guarded by _changed:
         self._pending: deque[Event] = deque()
         self._requests: deque[_Request[Any]] = deque()
         self._added = self._done = self._dropped = 0
         self._closing = False
         self._thread = Thread(target=self._run, name="gpulayer-events", daemon=True)
 
-    # In the trio thread
+    # --- trio thread ---
 
     async def _start(self) -> None:
         request = _Request(self._file.open)
@@ -144,17 +142,19 @@ class EventStore:
             raise
 
     def last(self, source: str) -> _Number:
-        """(epoch, seq) of the newest event of a source ever added, queued ones too; (0, 0) without one."""
+        """Return (epoch, seq) of a source's newest event, including queued ones, or (0, 0)."""
         return self._last.get(source, (0, 0))
 
     def add(self, events: Iterable[Event]) -> None:
-        """Queue events; never waits. An event that is not newer than the last of its source is known already and left
-        out. With QUEUE_MAX waiting the oldest are dropped, and the feed will say so."""
+        """Queue events without blocking, skipping those that are not newer than their source's last event.
+
+        If more than QUEUE_MAX are queued, the oldest are dropped and the feed records the loss.
+        """
         fresh = []
         for event in events:
             number = (event.epoch, event.seq)
             if not is_event(event):
-                raise ValueError(f"event of source {event.source!r} with number {number}")
+                raise ValueError(f"invalid event: source {event.source!r}, number {number}")
             if number > self._last.get(event.source, _BEFORE_ALL):
                 self._last[event.source] = number
                 fresh.append(event)
@@ -168,50 +168,52 @@ class EventStore:
             self._changed.notify()
 
     async def flush(self) -> None:
-        """Returns when all that was added before is durable, or was given up with a warning. Never raises."""
-        with suppress(StorageFailed):  # closed: what was queued has been written by then
-            await self._ask(lambda: None, after=self._added)
+        """Wait until all events added so far are durable, or were dropped with a warning. Never raises."""
+        with suppress(StorageFailed):  # the store is closing, which flushes the queue
+            await self._request(lambda: None, after=self._added)
 
     async def read(
         self, after: Offset | str | None = None, limit: int = 100, job: str | None = None
     ) -> list[tuple[Offset, Event]]:
-        """Events after an offset, oldest first; each with the offset after it. None: from the oldest that is kept.
+        """Return the events after an offset, or from the oldest, each with the offset that follows it.
 
-        If some after the offset are kept no longer, the first item is an event of kind `events_lost`, whose data has
-        their `count` (at most so many). InvalidRequest for an offset that is none.
+        If some were pruned, the first item is an `events_lost` event, whose `count` is an upper bound. Raises
+        InvalidRequest for an invalid offset.
         """
         return (await self.read_page(after, limit, job)).items
 
     async def read_page(self, after: Offset | str | None = None, limit: int = 100, job: str | None = None) -> Page:
-        """Like `read`, for readers with a filter who come back: from `next` nothing is passed over twice."""
+        """Like `read`, but also return the offset from which a filtered reader should continue."""
         marks = None if after is None else parse_offset(after)
-        return await self._ask(lambda: self._file.read(marks, max(1, min(limit, READ_MAX)), job))
+        return await self._request(lambda: self._file.read(marks, max(1, min(limit, READ_MAX)), job))
 
     async def read_source(self, source: str, after: _Number, limit: int) -> tuple[Event, ...]:
-        """What is kept of one source after an (epoch, seq), oldest first. StorageFailed: it cannot be read."""
-        return await self._ask(lambda: self._file.read_source(source, after, limit))
+        """Return a source's events after an (epoch, seq), oldest first. Raises StorageFailed."""
+        return await self._request(lambda: self._file.read_source(source, after, limit))
 
     async def now(self) -> Offset:
-        """The offset of a reader who has read all that there is: for those who want only what comes."""
-        return await self._ask(self._file.end)
+        """Return the offset of the end of the feed."""
+        return await self._request(self._file.end)
 
     async def wait_for_more(self, since: int | None = None) -> int:
-        """Wait until `written` is above `since`, and return it. Take `written` before you read, or an event could come
-        in between; None: what it is now."""
+        """Wait until `written` exceeds `since` (by default its current value), and return it.
+
+        To avoid missing an event, save `written` before reading and pass it here.
+        """
         since = self.written if since is None else since
         while self.written <= since:
             await self._more.wait()
         return self.written
 
     async def close(self) -> None:
-        """Write what is queued, then let go of the file. Twice does no harm. A disk that hangs is not waited for."""
+        """Flush the queue and close the file. Idempotent. Gives up on a hung disk."""
         with self._changed:
             self._closing = True
             self._changed.notify()
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(self._thread.join, CLOSE_SECONDS_MAX)
 
-    async def _ask(self, act: Callable[[], T], after: int = 0) -> T:
+    async def _request(self, act: Callable[[], T], after: int = 0) -> T:
         request = _Request(act, after=after)
         with self._changed:
             if self._closing:
@@ -221,38 +223,38 @@ class EventStore:
         return await request.result()
 
     def _closed(self) -> StorageFailed:
-        return StorageFailed(f"{self.path} is closed", hint="the daemon is stopping; try again when it is back")
+        return StorageFailed(f"{self.path} is closed", hint="retry after the daemon has restarted")
 
-    def _tell_more(self) -> None:
+    def _notify_readers(self) -> None:
         self.written += 1
         self._more.set()
         self._more = trio.Event()
 
-    # In the store's own thread
+    # --- writer thread ---
 
     def _run(self) -> None:
         try:
             self._work()
         except BaseException:
-            # A bug: nobody may wait for ever for an answer, and the thread ends loudly.
+            # A bug: fail all waiters, then crash the thread visibly.
             self._give_up()
             raise
         finally:
             self._file.close()
 
     def _work(self) -> None:
-        """Until the store is closed and everything has been written."""
+        """Serve writes and requests until the store is closed and the queue is empty."""
         not_before = 0.0
         while True:
             batch, dropped, requests = self._take(not_before)
             if batch:
                 if self._file.write(batch, dropped):
-                    self._tell(self._tell_more)
+                    self._call_in_trio(self._notify_readers)
                 not_before = time.monotonic() + COMMIT_INTERVAL_SECONDS
                 with self._changed:
                     self._done += len(batch)
             for request in requests:
-                request.perform(self._tell)
+                request.perform(self._call_in_trio)
             with self._changed:
                 if self._closing and not self._pending and not self._requests:
                     return
@@ -263,14 +265,14 @@ class EventStore:
             unanswered = list(self._requests)
             self._requests.clear()
         for request in unanswered:
-            request.refuse(self._closed(), self._tell)
+            request.refuse(self._closed(), self._call_in_trio)
 
     def _take(self, not_before: float) -> tuple[list[Event], int, list[_Request[Any]]]:
-        """What to do next: events to write, once it is time, and requests that need not wait for any more of them."""
+        """Wait for work. Return the events to write, the number dropped, and the requests that are ready."""
         with self._changed:
             while not (ready := self._ready()) and not self._closing:
                 if self._pending and any(request.after > self._done for request in self._requests):
-                    break  # somebody waits for a flush
+                    break  # a flush is waiting
                 wait = not_before - time.monotonic() if self._pending else None
                 if wait is not None and wait <= 0:
                     break
@@ -288,14 +290,13 @@ class EventStore:
     def _ready(self) -> list[_Request[Any]]:
         return [request for request in self._requests if request.after <= self._done]
 
-    def _tell(self, act: Callable[[], None]) -> None:
-        # After the end of trio there is nobody left to be told.
+    def _call_in_trio(self, act: Callable[[], None]) -> None:
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(act)
 
 
 class _Request(Generic[T]):
-    """Something for the thread to do, and its outcome. `after`: only when so many events have been dealt with."""
+    """A call to run in the writer thread, once `after` events have been processed."""
 
     def __init__(self, act: Callable[[], T], *, after: int = 0) -> None:
         self.after = after
@@ -304,16 +305,16 @@ class _Request(Generic[T]):
         self._error: BaseException | None = None
         self._finished = trio.Event()
 
-    def perform(self, tell: Callable[[Callable[[], None]], None]) -> None:
+    def perform(self, call_in_trio: Callable[[Callable[[], None]], None]) -> None:
         try:
             self._outcome.append(self._act())
-        except BaseException as error:  # noqa: BLE001 - raised where it was asked for
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller
             self._error = error
-        tell(self._finished.set)
+        call_in_trio(self._finished.set)
 
-    def refuse(self, error: StorageFailed, tell: Callable[[Callable[[], None]], None]) -> None:
+    def refuse(self, error: StorageFailed, call_in_trio: Callable[[Callable[[], None]], None]) -> None:
         self._error = error
-        tell(self._finished.set)
+        call_in_trio(self._finished.set)
 
     async def result(self) -> T:
         await self._finished.wait()
@@ -322,8 +323,8 @@ class _Request(Generic[T]):
         return self._outcome[0]
 
 
-class _Feed:
-    """The file, used by one thread. Trouble with it ends here: moved aside, given up, or an error for one reader."""
+class _FeedFile:
+    """The database, used by one thread. On errors it recreates the file, disables the feed or fails one read."""
 
     def __init__(self, path: Path, keep: int) -> None:
         self._path = path
@@ -333,17 +334,16 @@ class _Feed:
         self._lost = 0
         self._is_failing = False
 
-    # Opening, and beginning anew
-
     def open(self) -> dict[str, _Number]:
-        """The newest number per source."""
+        """Open the file, and return the newest (epoch, seq) of each source."""
         try:
             return self._open()
         except (sqlite3.Error, OSError, _Foreign) as exc:
-            if not _is_damage(exc) or not self._begin_anew(exc):
+            if not _is_damage(exc) or not self._recreate(exc):
                 self._abandon()
                 raise StorageFailed(
-                    f"cannot open {self._path}: {exc}", hint="look whether it is in use, and at the disk"
+                    f"cannot open {self._path}: {exc}",
+                    hint="check the disk, and whether another process is using the file",
                 ) from exc
         return self._numbers()
 
@@ -363,7 +363,7 @@ class _Feed:
             db.execute(f"PRAGMA application_id={APPLICATION_ID}")
             db.execute(f"PRAGMA user_version={FORMAT}")
         elif (application_id, found) != (APPLICATION_ID, FORMAT):
-            raise _Foreign(f"it is of another program or version (format {found}, this one reads {FORMAT})")
+            raise _Foreign(f"written by another program or version (format {found}; this version reads {FORMAT})")
         db.execute("COMMIT")
         (check,) = db.execute("PRAGMA quick_check(1)").fetchone()
         if check != "ok":
@@ -374,8 +374,8 @@ class _Feed:
         rows = self._connection.execute("SELECT source, epoch, seq FROM sources")
         return {source: (epoch, seq) for source, epoch, seq in rows}
 
-    def _begin_anew(self, cause: Exception) -> bool:
-        """Move the file aside and make a new one, whose first event says so. False: the feed is off from here on."""
+    def _recreate(self, cause: Exception) -> bool:
+        """Move the file aside and create a new one that records the loss. Return False if the feed is now disabled."""
         self._abandon()
         self._resets += 1
         try:
@@ -386,7 +386,9 @@ class _Feed:
             self._open()
             db = self._connection
             db.execute("BEGIN IMMEDIATE")
-            self._insert(db, [self._loss("the event store was damaged and begun anew; what it held is lost", ())])
+            self._insert(
+                db, [self._loss("the event store was damaged and has been recreated; earlier events are lost", ())]
+            )
             db.execute("COMMIT")
         except (sqlite3.Error, OSError, _Foreign) as exc:
             self._abandon()
@@ -407,7 +409,7 @@ class _Feed:
     @property
     def _connection(self) -> sqlite3.Connection:
         if self._db is None:
-            raise StorageFailed(f"the event feed {self._path} is off", hint="its disk fails; see the daemon's log")
+            raise StorageFailed(f"the event feed {self._path} is disabled", hint="check the disk and the daemon's log")
         return self._db
 
     def _abandon(self) -> None:
@@ -419,10 +421,8 @@ class _Feed:
     def close(self) -> None:
         self._abandon()
 
-    # Writing
-
     def write(self, events: list[Event], dropped: int) -> bool:
-        """Add events, prune old ones. False: they could not be written, and the feed says so when it can again."""
+        """Insert events and prune old ones. Return False on failure; the next successful write records the loss."""
         self._lost += dropped
         for _ in range(2):
             if self._db is None:
@@ -431,7 +431,7 @@ class _Feed:
                 self._write(self._db, events)
             except (sqlite3.Error, OSError) as exc:
                 self._roll_back()
-                if _is_damage(exc) and self._begin_anew(exc):
+                if _is_damage(exc) and self._recreate(exc):
                     continue
                 self._warn(exc, len(events))
                 break
@@ -448,11 +448,16 @@ class _Feed:
         if self._lost:
             self._insert(
                 db,
-                [self._loss(f"{self._lost} events could not be written and are lost", (("count", str(self._lost)),))],
+                [
+                    self._loss(
+                        f"{self._lost} events were lost because they could not be written",
+                        (("count", str(self._lost)),),
+                    )
+                ],
             )
         self._insert(db, events)
         (count,) = db.execute("SELECT count(*) FROM events").fetchone()
-        # A tenth more than is promised, so that not every batch prunes.
+        # Allow 10% extra, so that not every batch prunes.
         if count > self._keep + self._keep // 10:
             self._prune(db, count - self._keep)
         failpoint("events.before_commit")
@@ -472,7 +477,7 @@ class _Feed:
         (upto,) = db.execute(
             "SELECT position FROM events ORDER BY position LIMIT 1 OFFSET ?", (surplus - 1,)
         ).fetchone()
-        # With max() SQLite takes the other columns from the row that has it: the newest of each source that goes.
+        # With max(), SQLite takes the other columns from the same row: each source's newest pruned event.
         gone = db.execute(
             "SELECT source, epoch, seq, count(*), max(position) FROM events WHERE position <= ? GROUP BY source",
             (upto,),
@@ -486,7 +491,7 @@ class _Feed:
     def _loss(self, text: str, details: tuple[tuple[str, str], ...]) -> Event:
         now = time.time()
         epoch, _ = self._numbers().get(FEED, _BEFORE_ALL)
-        # Numbered by the clock, and above the one before: a feed that was begun anew does not repeat its numbers.
+        # Numbered by the clock, so that a recreated feed does not repeat numbers.
         return Event(
             source=FEED,
             epoch=max(epoch + 1, int(now * 1000)),
@@ -503,11 +508,9 @@ class _Feed:
                 self._db.execute("ROLLBACK")
 
     def _warn(self, exc: Exception, count: int) -> None:
-        if not self._is_failing:  # once, not per batch
+        if not self._is_failing:  # warn once, not per batch
             self._is_failing = True
             log.warning("events.not_written", path=str(self._path), reason=str(exc), count=count)
-
-    # Reading
 
     def read(self, marks: dict[str, _Number] | None, limit: int, job: str | None) -> Page:
         with self._reading():
@@ -524,8 +527,8 @@ class _Feed:
             yield
         except sqlite3.Error as exc:
             if _is_damage(exc):
-                self._begin_anew(exc)
-            raise StorageFailed(f"cannot read {self._path}: {exc}", hint="try again; see the daemon's log") from exc
+                self._recreate(exc)
+            raise StorageFailed(f"cannot read {self._path}: {exc}", hint="retry, and check the daemon's log") from exc
 
     def _read(self, after: dict[str, _Number] | None, limit: int, job: str | None) -> Page:
         db = self._connection
@@ -545,8 +548,8 @@ class _Feed:
             ).fetchone()
             if row is not None:
                 start = row[0] if start is None else min(start, row[0])
-        if lost and after is not None:  # who asks from the beginning has missed nothing
-            text = f"up to {lost} events are not kept any more"
+        if lost and after is not None:  # a reader without an offset has missed nothing
+            text = f"up to {lost} events are no longer retained"
             items.append((format_offset(marks), self._loss(text, (("count", str(lost)),))))
         if start is not None:
             with closing(
@@ -572,11 +575,11 @@ class _Feed:
 
 
 class _Foreign(Exception):
-    """A good database, but not one of ours."""
+    """A valid database of another program or version."""
 
 
 def _is_damage(exc: Exception) -> bool:
-    """Of the file itself; a full disk, a lock or an error of the device (OperationalError) may pass, and it is good."""
+    """Return whether the file is corrupt. An OperationalError (full disk, lock, I/O error) may be transient."""
     return isinstance(exc, sqlite3.DatabaseError | _Foreign) and not isinstance(exc, sqlite3.OperationalError)
 
 

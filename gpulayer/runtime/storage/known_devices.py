@@ -1,7 +1,7 @@
-"""The devices that a node had last, kept over restarts: one that its driver lists no more is missed, and not forgotten.
+"""Persist a node's last known devices, so that a device that disappears during a restart is reported as missing.
 
-Of a node that holds the log they are in the log; this is for one that follows. A hint and no more: what the driver says
-counts. A file that cannot be read is an empty one.
+Only nodes without the Raft log need this file. It is a hint; the driver's list takes precedence. An unreadable file
+counts as empty.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from gpulayer.wire.codec import DecodeError, decode, encode
 log = structlog.get_logger()
 
 FILE_NAME = "devices.last"
-# Some hundred devices take a tenth of this.
+# Ten times the size of several hundred devices.
 FILE_BYTES_MAX = 1024 * 1024
-# A device that comes and goes is not written down each time: a write is a sync.
+# Limits the fsyncs that a flapping device causes.
 LOOK_SECONDS = 10.0
 
 
@@ -34,7 +34,7 @@ class _Kept(Struct, frozen=True, kw_only=True):
 
 
 class KnownDevices:
-    """`accelerators`, as they were kept; `run` keeps them."""
+    """The stored device list, which `run` keeps up to date."""
 
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / FILE_NAME
@@ -45,14 +45,14 @@ class KnownDevices:
         return self._kept.devices
 
     async def run(self, now: Callable[[], tuple[Accelerator, ...]]) -> None:
-        """For good. `now()`: what there is."""
+        """Store the result of `now()` periodically, until cancelled."""
         while True:
             await self.keep(now())
             await next_look(LOOK_SECONDS)
 
     async def keep(self, devices: Iterable[Accelerator]) -> None:
-        """Make it durable, if it is news. Where it cannot be written that is logged, and it is news again."""
-        found = _Kept(devices=tuple(map(_lasting, devices)))
+        """Durably store the devices if they have changed. A failure is logged, and the next call retries."""
+        found = _Kept(devices=tuple(map(_without_foreign_use, devices)))
         if found == self._kept:
             return
         try:
@@ -62,8 +62,8 @@ class KnownDevices:
             log.warning("devices.not_kept", path=str(self._path), reason=error.strerror or str(error))
 
 
-def _lasting(device: Accelerator) -> Accelerator:
-    """Without what somebody else holds of it, which is another one's to know after a restart."""
+def _without_foreign_use(device: Accelerator) -> Accelerator:
+    """Return the device without its foreign usage, which is detected again after a restart."""
     return replace(device, foreign="", foreign_milli=0)
 
 

@@ -1,9 +1,8 @@
-"""The directories of local runs: `<data-dir>/local/<random>`, one for each, made by its node and removed at its end.
+"""Create and clean up the private data directory of each local run, `<data-dir>/local/<random>`.
 
-Each has the lock of any data directory (data_dir.py), which is held as long as its node lives. A node that was killed
-leaves its directory, and for a moment its shims, which end by themselves (shim/shim.py, the tether). Whoever finds that
-puts it right: the command that the node worked for, if it is still there, else the next local run. Everything here
-blocks.
+The run's node holds the directory's lock (data_dir.py) and removes the directory when it exits. A killed node leaves
+the directory behind, and its tethered shims exit by themselves. The command that started the node then cleans up or, if
+it is gone too, the next local run does. All functions block.
 """
 
 from __future__ import annotations
@@ -23,24 +22,24 @@ from gpulayer.model.errors import StorageFailed
 from gpulayer.runtime.process import orphans
 from gpulayer.runtime.process.adoption import OnDisk, number
 from gpulayer.runtime.process.sandboxes import Sandboxes
-from gpulayer.runtime.process.shim_link import ShimProcess, boot_id, end_with_tree, lock_holders
+from gpulayer.runtime.process.shim_link import ShimProcess, boot_id, kill_shim_and_tree, lock_holders
 from gpulayer.runtime.storage.data_dir import DataDir, open_data_dir
 from gpulayer.shim import tree
 
 NAME = "local"
-# Beyond the grace that its job gave it, until a shim has noticed that all of its run is gone, and has ended.
+# Time beyond the job's grace period for a shim to notice that its run is gone, and to exit.
 END_SECONDS = 10.0
-# What a dead shim left is signalled by us, and nobody is there to read its last words.
+# The grace period for a dead shim's orphans, whose output nothing reads.
 ORPHAN_GRACE_SECONDS = 3.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 
 
 def open_private_dir(data_dir: Path) -> DataDir:
-    """A new one, locked until it is closed. StorageFailed, Refused."""
+    """Create and lock a new directory. Raises StorageFailed or Refused."""
     parent = data_dir / NAME
     try:
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with _making_or_finding(parent):
+        with _parent_locked(parent):
             path = parent / secrets.token_hex(4)
             try:
                 return open_data_dir(path)
@@ -49,16 +48,18 @@ def open_private_dir(data_dir: Path) -> DataDir:
                 raise
     except OSError as error:
         raise StorageFailed(
-            f"cannot make a directory for this run in {parent}: {error.strerror or error}",
-            hint="free some space, or choose another place with --data-dir"
+            f"cannot create a directory for this run in {parent}: {error.strerror or error}",
+            hint="free up disk space, or choose another directory with --data-dir"
             if error.errno in (errno.ENOSPC, errno.EDQUOT)
-            else "choose a place where you may write with --data-dir",
+            else "choose a writable directory with --data-dir",
         ) from error
 
 
 def remove_leftovers(data_dir: Path) -> None:
-    """Of runs whose node was killed: what they left running is ended, then their directories go. Not those of which a
-    shim lives: it is ending its run, as its job says, and a later run finds it done."""
+    """Kill the processes and remove the directories of local runs whose node was killed.
+
+    A directory with a live shim is left for a later run, because that shim is still stopping its run.
+    """
     parent = data_dir / NAME
     with suppress(OSError):
         for path in sorted(parent.iterdir()):
@@ -73,8 +74,10 @@ def remove_leftovers(data_dir: Path) -> None:
 
 
 def end_runs(path: Path, *, at_once: Callable[[], bool] = lambda: False) -> list[tree.ProcessStat]:
-    """Ends what a node left running in its directory, as each job says; killed where `at_once` says so, which is asked
-    again and again, or where that takes longer than its grace. Its cgroups go, too. Returns what cannot be ended."""
+    """Stop all runs in the directory, remove their cgroups, and return the processes that could not be killed.
+
+    Each run gets its job's grace period, unless `at_once`, which is polled, returns True.
+    """
     on_disk = _sandboxes(path)
     end_shims(path, at_once=at_once)
     left = []
@@ -90,32 +93,31 @@ def end_runs(path: Path, *, at_once: Callable[[], bool] = lambda: False) -> list
 
 
 def end_shims(path: Path, *, at_once: Callable[[], bool] = lambda: False) -> int:
-    """Ends the shims of the sandboxes there, and with them their runs, as end_runs() does; how many there were. What
-    they hold shows that they are of this directory and of no copy of it."""
+    """Stop the shims that hold locks in this directory, with their runs, and return how many were asked to stop."""
     graces = [number(each.content.get("stop_grace_seconds"), 0.0) for each in _sandboxes(path)]
     deadline = time.monotonic() + max(graces, default=0.0) + END_SECONDS
-    told: set[ShimProcess] = set()
+    signalled: set[ShimProcess] = set()
     while holders := lock_holders(path / "sandboxes"):
         is_over = time.monotonic() >= deadline
         for holder in holders:
             if is_over or at_once():
-                end_with_tree(holder.shim)
-            elif holder.shim not in told:
-                told.add(holder.shim)
+                kill_shim_and_tree(holder.shim)
+            elif holder.shim not in signalled:
+                signalled.add(holder.shim)
                 _ask_to_end(holder.shim)
         if is_over:
             break
-        time.sleep(LOOK_SECONDS)
-    return len(told)
+        time.sleep(POLL_SECONDS)
+    return len(signalled)
 
 
 def remove(path: Path) -> bool:
-    """Removes the directory with all that is in it, also where a run took away its own right to do that."""
+    """Remove the directory tree, even where a run has dropped its permissions. Return whether it is gone."""
     shutil.rmtree(path, ignore_errors=True)
     if path.exists():
         for directory, below, _ in os.walk(path):
             for name in below:
-                # Not through a link: that would be somebody else's directory.
+                # A symlink could point to someone else's directory.
                 if not os.path.islink(inside := os.path.join(directory, name)):
                     with suppress(OSError):
                         os.chmod(inside, 0o700)
@@ -124,8 +126,8 @@ def remove(path: Path) -> bool:
 
 
 @contextmanager
-def _making_or_finding(parent: Path) -> Iterator[None]:
-    """One at a time: a directory that is being made and not locked yet would look like a leftover. OSError."""
+def _parent_locked(parent: Path) -> Iterator[None]:
+    """Serialize creation and cleanup, because a new directory looks abandoned until it is locked. Raises OSError."""
     fd = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)
@@ -135,9 +137,9 @@ def _making_or_finding(parent: Path) -> Iterator[None]:
 
 
 def _abandoned(path: Path) -> int | None:
-    """The lock of a directory whose node is gone, now ours; None where it lives, or where another is tidying up."""
+    """Lock an abandoned directory and return the descriptor, or None if another process holds the lock."""
     try:
-        with _making_or_finding(path.parent):
+        with _parent_locked(path.parent):
             fd = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -146,7 +148,7 @@ def _abandoned(path: Path) -> int | None:
                 os.close(fd)
                 return None
     except OSError:
-        return None  # not a directory, or not ours
+        return None  # not a directory, or another user's
 
 
 def _sandboxes(path: Path) -> list[OnDisk]:

@@ -1,18 +1,17 @@
-"""What a node has heard of its orders, durable: the stamp below which it believes nobody, the orders, the registry.
+"""Durably store a node's assignments, the node registry, and the newest leader stamp that it has accepted.
 
-One file. Not async: node/worker/orders.py calls it in a thread, one call at a time.
+All functions block; node/worker/orders.py calls them in a thread, one at a time. The file contains:
 
-    two blocks of 4 KiB, the same in both: the newest (generation, term)      overwritten in place, rarely
-    records, each with length and checksum: all orders, then what changed     appended, one sync each
-    zeros: room that is kept, so that a full disk refuses no withdrawal
+    two identical 4 KiB blocks with the newest (generation, term)          rarely overwritten, in place
+    checksummed records: all assignments, then changes                     appended, one sync each
+    zeros: reserved space, so that a withdrawal fits even on a full disk
 
-The file is written anew, and put in the place of the old one, when changes take more room than the orders.
+The file is rewritten atomically when the changes outgrow the assignments.
 
-Damage. A record that cannot be read ends the reading: after a power cut that is one that nobody had been promised, else
-some orders of this term are forgotten. Either is safe, because a restarted node starts nothing before the leader has
-told it all its orders, and within a term there is only one who tells; what protects from an older leader (P4) is the
-term, which is kept three times: in the records and in both blocks. Only if none of the three can be read nobody knows
-what was heard, and the store refuses to be opened.
+Reading stops at the first damaged record, which is either an unacknowledged torn write or a loss of assignments from
+the current term. Both are safe: a restarted node starts nothing until the leader has resent all of its assignments, and
+a term has only one leader. Fencing of older leaders (P4) needs only the term, which is stored in both blocks and in the
+records. The store refuses to open only if all three copies are unreadable.
 """
 
 from __future__ import annotations
@@ -41,13 +40,13 @@ from gpulayer.wire.codec import BYTES_MAX, DecodeError, EncodeError, decode, enc
 
 FILE_NAME = "orders"
 BLOCK_BYTES = 4096
-# What a node may hear while its disk is full: some hundred withdrawals.
+# Room for several hundred withdrawals on a full disk.
 RESERVE_BYTES = 256 * 1024
-# Below this there is nothing to gain from writing the file anew.
+# Rewriting the file gains nothing below this size.
 CHANGES_BYTES_MIN = 64 * 1024
-# Some ten thousand orders, or dozens with an environment of the largest size.
+# Tens of thousands of assignments, or dozens with the largest environment.
 FILE_BYTES_MAX = 256 * 1024 * 1024
-# One record is decoded at once, and the codec has a bound.
+# A record is decoded in one piece, within the codec's size limit.
 RECORD_BYTES = 4 * 1024 * 1024
 
 _MAGIC = b"gpulayer orders 1"
@@ -56,26 +55,27 @@ _CRC = struct.Struct(">I")
 _HEAD = struct.Struct(">II")
 RECORDS_AT = 2 * BLOCK_BYTES
 _DAMAGE_HINT = (
-    "if the leader of the cluster is the one it should be, move the file away: the node then follows whoever leads now"
+    "check that the cluster's current leader is the intended one, then move the file away; the node will follow "
+    "that leader"
 )
 
 
 class OrdersRecord(Struct, frozen=True, kw_only=True):
-    """One record. `is_whole`: `changed` are all orders, and the ones before do not count."""
+    """One record. If `is_whole`, `changed` replaces all earlier assignments."""
 
     stamp: OrderStamp
     is_whole: bool
     changed: tuple[Order, ...] = ()
     gone: tuple[AttemptId, ...] = ()
     registry: tuple[NodeId, ...] | None = None
-    """None: as it was."""
+    """None if unchanged."""
     continues: bool = False
-    """The record before it, which could not hold all orders."""
+    """Whether it continues a full set that did not fit in the previous record."""
 
 
 class Recovered(Struct, frozen=True, kw_only=True):
     heard: HeardOrders | None
-    """None: nothing was ever heard here."""
+    """None if nothing was ever stored."""
     warnings: tuple[str, ...] = ()
 
 
@@ -83,10 +83,10 @@ class Recovered(Struct, frozen=True, kw_only=True):
 class _File:
     fd: int
     end: int
-    """Of the last record."""
+    """The offset after the last record."""
     size: int
     whole_bytes: int
-    """Of the records that hold all orders; what follows are changes."""
+    """The size of the records that hold the full set; changes follow them."""
 
     @property
     def changes_bytes(self) -> int:
@@ -94,37 +94,35 @@ class _File:
 
 
 class OrderStore:
-    """Made by open_order_store()."""
+    """An open assignment store; see `open_order_store`."""
 
     def __init__(self, path: Path, heard: HeardOrders | None, file: _File | None) -> None:
-        """`file`: what can be added to; None: it is written anew."""
+        """`file` is the file to append to, or None if the next write must rewrite it."""
         self.path = path
         self._file = file
-        """What is on the disk, where that is known to be what this object thinks. Not so after a failed write."""
+        """None if the file may not match this object, as after a failed write."""
         self._stamp = heard.stamp if heard is not None else BEFORE_ALL
         self._orders: dict[AttemptId, Order] = {o.assignment.id: o for o in heard.orders} if heard is not None else {}
         self._registry = heard.registry if heard is not None else ()
 
     def persist(self, heard: HeardOrders) -> None:
-        """Durable on return. StorageFailed: it is not known to be; the store goes on, and may be asked again.
-
-        The time it takes is that of one sync, and of writing what changed since the last call."""
+        """Durably store the changes since the last call, with one sync. Raises StorageFailed, which may be retried."""
         assert heard.is_whole
-        assert heard.stamp >= self._stamp, "what was heard is never taken back"
+        assert heard.stamp >= self._stamp, "the stamp never decreases"
         orders = {order.assignment.id: order for order in heard.orders}
         try:
             if self._file is None or not self._append(self._file, heard, orders):
-                self._write_anew(heard, orders)
+                self._rewrite(heard, orders)
         except OSError as error:
             self.close()
             code = "disk_full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else None
             raise StorageFailed(
-                f"cannot keep the orders of this node in {self.path}: {error.strerror or error}",
-                hint="nothing new is begun or stopped here until it can; make room, or look at the disk",
+                f"cannot store this node's assignments in {self.path}: {error.strerror or error}",
+                hint="free up space or check the disk; until then, this node starts and stops no replicas",
                 code=code,
             ) from error
         except EncodeError as error:
-            raise StorageFailed(f"cannot keep the orders of this node in {self.path}: {error}") from error
+            raise StorageFailed(f"cannot store this node's assignments in {self.path}: {error}") from error
         self._stamp, self._orders, self._registry = heard.stamp, orders, heard.registry
 
     def close(self) -> None:
@@ -132,24 +130,22 @@ class OrderStore:
             os.close(self._file.fd)
             self._file = None
 
-    # --- writing --------------------------------------------------------------------------------------------------
-
     def _append(self, file: _File, heard: HeardOrders, orders: Mapping[AttemptId, Order]) -> bool:
-        """False: the file shall be written anew, and nothing was added."""
+        """Append the changes. Return False if the caller must rewrite the file instead."""
         changed = tuple(order for id, order in orders.items() if self._orders.get(id) != order)
         gone = tuple(id for id in self._orders if id not in orders)
         registry = heard.registry if heard.registry != self._registry else None
         data = _records(heard.stamp, changed, gone=gone, registry=registry, is_whole=False)
         if file.changes_bytes + len(data) > max(CHANGES_BYTES_MIN, file.whole_bytes):
-            # Without room for a second file this one grows on, into what is kept.
+            # If there is no room for a second file, keep appending into the reserve.
             with suppress(OSError):
-                self._write_anew(heard, orders)
+                self._rewrite(heard, orders)
             if self._file is not file:
                 return self._file is not None
         if file.end + len(data) > file.size:
             file.size = _reserve(file.fd, file.end + len(data) + RESERVE_BYTES)
         if (heard.stamp.generation, heard.stamp.term) != (self._stamp.generation, self._stamp.term):
-            # Before the record, and both: whatever a power cut leaves of this is one that was heard.
+            # Write both blocks before the record, so that any state left by a power failure holds a received term.
             _write_blocks(file.fd, heard.stamp)
             failpoint("orders.after_term")
         _write_all(file.fd, data, file.end)
@@ -158,8 +154,8 @@ class OrderStore:
         file.end += len(data)
         return True
 
-    def _write_anew(self, heard: HeardOrders, orders: Mapping[AttemptId, Order]) -> None:
-        """The old file stays until the new one is durable; without one in use afterwards, if its name may not be."""
+    def _rewrite(self, heard: HeardOrders, orders: Mapping[AttemptId, Order]) -> None:
+        """Rewrite the file atomically. If the directory sync fails, no file is left open for appending."""
         data = _records(heard.stamp, tuple(orders.values()), registry=heard.registry, is_whole=True)
         temporary = temporary_for(self.path)
         fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -181,17 +177,14 @@ class OrderStore:
         self._file = _File(fd=fd, end=RECORDS_AT + len(data), size=size, whole_bytes=len(data))
 
 
-# --- reading ------------------------------------------------------------------------------------------------------
-
-
 def open_order_store(directory: Path) -> tuple[OrderStore, Recovered]:
-    """Read what a data directory holds. StorageFailed: it cannot be read, or nothing certain can be told from it."""
+    """Read the store in a data directory. Raises StorageFailed if it is unreadable or has no valid term."""
     path = directory / FILE_NAME
     try:
         data = _content(path)
     except OSError as error:
         raise StorageFailed(
-            f"cannot read {path}: {error.strerror or error}", hint="look at the disk, and at who owns the file"
+            f"cannot read {path}: {error.strerror or error}", hint="check the disk and the file's owner"
         ) from error
     if data is None:
         return OrderStore(path, None, None), Recovered(heard=None)
@@ -200,15 +193,15 @@ def open_order_store(directory: Path) -> tuple[OrderStore, Recovered]:
     stamps = [stamp for stamp in (*blocks, read.heard.stamp if read.heard is not None else None) if stamp is not None]
     if not stamps:
         raise StorageFailed(
-            f"{path} is damaged: no term can be read in it, so it cannot be told which leader is an old one",
+            f"{path} is damaged: it has no readable term, so this node cannot recognize a stale leader",
             hint=_DAMAGE_HINT,
         )
     warnings = [f"{path}: {read.trouble}"] if read.trouble else []
     warnings += [f"{path}: block {number} is damaged" for number, stamp in enumerate(blocks) if stamp is None]
     heard, newest = read.heard, max(stamps)
     if heard is None or (heard.stamp.generation, heard.stamp.term) < (newest.generation, newest.term):
-        warnings.append(f"{path}: no orders of term {newest.term} can be read; the leader is asked for all of them")
-        # What is known of an older term says still what runs here, which is looked after until the leader answers.
+        warnings.append(f"{path}: no assignments of term {newest.term} are readable; requesting them from the leader")
+        # An older term's assignments still describe the running replicas, until the leader responds.
         heard = replace(heard or HeardOrders(stamp=newest), stamp=newest, is_whole=False)
     file: _File | None = None
     if not warnings:
@@ -225,12 +218,12 @@ def _content(path: Path) -> bytes | None:
     with open(fd, "rb") as file:
         found = os.fstat(file.fileno())
         if not stat.S_ISREG(found.st_mode) or found.st_size > FILE_BYTES_MAX:
-            raise OSError(f"it is no file, or larger than {FILE_BYTES_MAX // 2**20} MiB")
+            raise OSError(f"not a regular file, or larger than {FILE_BYTES_MAX // 2**20} MiB")
         return file.read()
 
 
 def _read_block(data: bytes) -> OrderStamp | None:
-    """The lowest stamp of the newest term."""
+    """Return the lowest stamp of the block's term, or None if the block is damaged."""
     if len(data) < _BLOCK.size + _CRC.size:
         return None
     magic, generation, term = _BLOCK.unpack_from(data)
@@ -242,7 +235,7 @@ def _read_block(data: bytes) -> OrderStamp | None:
 
 @dataclass(slots=True)
 class _Read:
-    """What the records up to the first unreadable one say, and what is wrong with that."""
+    """The state built from the records before the first damaged one, and a description of the damage."""
 
     heard: HeardOrders | None = None
     end: int = RECORDS_AT
@@ -263,17 +256,17 @@ def _read_records(data: bytes) -> _Read:
         try:
             record: OrdersRecord = decode(OrdersRecord, content)
         except DecodeError as error:
-            read.trouble = f"the record at byte {read.end} is of another version, or damaged: {error}"
+            read.trouble = f"the record at byte {read.end} is damaged or from another version: {error}"
             break
         if read.heard is None and not record.is_whole:
-            read.trouble = "it does not begin with all orders"
+            read.trouble = "the first record is not a full set of assignments"
             break
         _take(read, record, orders)
         read.end += _HEAD.size + length
         if record.is_whole or record.continues:
             read.whole_bytes = read.end - RECORDS_AT
     if not read.trouble and data.count(0, read.end) != len(data) - read.end:
-        read.trouble = f"what was written last, at byte {read.end}, was not finished, or is damaged; it does not count"
+        read.trouble = f"ignoring an incomplete or damaged last record at byte {read.end}"
     if read.heard is not None:
         read.heard = replace(read.heard, orders=tuple(orders.values()))
     return read
@@ -303,7 +296,7 @@ def _records(
     registry: tuple[NodeId, ...] | None,
     is_whole: bool,
 ) -> bytes:
-    """In one record, or as many as it takes."""
+    """Encode the assignments in as many records as needed."""
     groups: list[list[Order]] = [[]]
     size = 0
     for order in changed:
@@ -330,7 +323,7 @@ def _write_blocks(fd: int, stamp: OrderStamp) -> None:
 
 def _reserve(fd: int, size: int) -> int:
     os.ftruncate(fd, size)
-    if hasattr(os, "posix_fallocate"):  # else there is no promise for a full disk
+    if hasattr(os, "posix_fallocate"):  # without it, no space is reserved
         os.posix_fallocate(fd, 0, size)
     return size
 

@@ -1,7 +1,7 @@
-"""Where other nodes were seen last, kept over restarts: so a cluster that was all off comes back in any order.
+"""Persist the last known addresses of peers, so that a powered-off cluster can restart in any order.
 
-Dead and suspect members are remembered like living ones: after an outage of everything, nobody is alive. It is a hint
-and no more: who is at such an address is told by its certificate. A file that cannot be read is an empty one.
+Dead and suspect members are kept too, because after a full outage no member is alive. The addresses are only hints;
+certificates establish identity. An unreadable file counts as empty.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ log = structlog.get_logger()
 
 PEERS_MAX = 64
 ADDRESSES_MAX = 4
-# Members come by dozens when a rack starts, and each write is a sync. A daemon that is killed soon after has to find
-# them all the same: where ports change with each start, they do not find it.
+# Each write is an fsync, and a rack adds members by the dozen. The delay must stay short, though: if ports change at
+# each start, a killed daemon can only rejoin through this file.
 WRITE_SECONDS = 1.0
-# 64 peers of four addresses take a fifth of this.
+# Five times the size of 64 peers with four addresses each.
 _FILE_BYTES_MAX = 256 * 1024
 
 
@@ -34,15 +34,14 @@ class CachedPeer(Struct, frozen=True, kw_only=True):
     id: NodeId
     name: str
     addresses: tuple[Address, ...]
-    """The preferred one first."""
+    """In order of preference."""
     epoch: int = 0
 
 
 class PeerCache:
-    """`update` it with what is seen; `run` writes. One for each data directory."""
+    """The peer cache of one data directory. `update` changes it, and `run` writes it."""
 
     def __init__(self, path: Path) -> None:
-        """`path`: of the file, usually peers.json in the data directory."""
         self._path = path
         self._peers = _read(path)
         self._written = self._peers
@@ -50,21 +49,21 @@ class PeerCache:
 
     @property
     def peers(self) -> tuple[CachedPeer, ...]:
-        """The newest first."""
+        """The cached peers, most recently seen first."""
         return self._peers
 
     def update(self, seen: Iterable[CachedPeer], *, gone: Collection[NodeId] = ()) -> None:
-        """Remember these before all others, the first ones first; forget those that have left."""
+        """Move `seen` to the front of the cache, and remove the nodes in `gone`."""
         known = {peer.id: peer for peer in seen if peer.addresses}
         for peer in self._peers:
             known.setdefault(peer.id, peer)
         peers = tuple(peer for peer in known.values() if peer.id not in gone)[:PEERS_MAX]
-        if set(peers) != set(self._peers):  # another order alone is no news
+        if set(peers) != set(self._peers):  # a new order alone is not worth a write
             self._peers = peers
             self._changed.set()
 
     async def run(self, seconds: float = WRITE_SECONDS) -> None:
-        """Writes what has changed: at once, then once in so many seconds at most. Never returns."""
+        """Write changes until cancelled: the first immediately, then at most once per `seconds`."""
         while True:
             await self._changed.wait()
             self._changed = trio.Event()
@@ -72,14 +71,14 @@ class PeerCache:
             await trio.sleep(seconds)
 
     def write(self) -> None:
-        """Now, if there is something to write: for the end of the daemon."""
+        """Write pending changes now. Blocks."""
         peers = self._peers
         if peers == self._written:
             return
         try:
             atomic_write(self._path, json.dumps({"peers": [_to_json(peer) for peer in peers]}).encode() + b"\n")
         except OSError as error:
-            # A full disk must not end what works; the next change tries again.
+            # A full disk must not stop the daemon; the next change retries.
             log.warning("peers.not_remembered", path=str(self._path), reason=error.strerror)
             return
         self._written = peers
@@ -103,17 +102,17 @@ def _to_json(peer: CachedPeer) -> dict[str, object]:
 
 
 def _from_json(record: dict[str, object]) -> CachedPeer:
-    """ValueError or TypeError for what is none."""
+    """Parse one peer. Raises ValueError or TypeError."""
     id, name, epoch, addresses = record["id"], record["name"], record["epoch"], record["addresses"]
     if not (isinstance(id, str) and isinstance(name, str) and type(epoch) is int and isinstance(addresses, list)):
-        raise ValueError("a peer that is none")
+        raise ValueError("invalid peer record")
     found = tuple(_address(host, port) for host, port in addresses[:ADDRESSES_MAX])
     if not id or not found:
-        raise ValueError("a peer without an id or without an address")
+        raise ValueError("peer record without an id or an address")
     return CachedPeer(id=NodeId(id), name=name, addresses=found, epoch=epoch)
 
 
 def _address(host: object, port: object) -> Address:
     if not isinstance(host, str) or type(port) is not int or not 1 <= port <= 65535:
-        raise ValueError(f"{host!r:.80} and {port!r:.80} are no address")
+        raise ValueError(f"invalid address: host {host!r:.80}, port {port!r:.80}")
     return Address(str(ip_address(host)), port)

@@ -1,6 +1,6 @@
-"""The file of the Raft log: what is in it, how it is checked when it is opened, how it is written. Not async.
+"""Define the SQLite file of the Raft log, verify it on opening, and write to it.
 
-raft_store.py owns that thread and is what everyone else calls.
+All functions block. Only the writer thread of raft_store.py uses this module.
 """
 
 from __future__ import annotations
@@ -21,23 +21,22 @@ from msgspec.structs import replace
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.failpoints import failpoint
-from gpulayer.runtime.storage.ack_watermark import Promise, PromiseFile
+from gpulayer.runtime.storage.ack_watermark import Watermark, WatermarkFile
 from gpulayer.runtime.storage.data_dir import sync_directory
 
 FORMAT = 1
-# In the header of the file, "gplL": another program's database, or one of our others, is not taken for a log.
+# "gplL" in the file header, so that no other database is mistaken for a Raft log.
 APPLICATION_ID = 0x67706C4C
-# The write-ahead log is copied into the database in idle moments, and at the latest when it has grown to this.
+# The WAL is checkpointed when the store is idle, or at the latest at this size.
 WAL_BYTES_MAX = 64 * 1024 * 1024
-# A transaction that ends things is some pages in the write-ahead log; this much for it, and the rest of the reserve for
-# those that follow.
+# Free space for one transaction that stops or removes something; the rest of the reserve serves later ones.
 ENDING_BYTES = 1024 * 1024
-# Locks and syncs of these do not hold what Raft needs of them. 9p and other FUSE file systems are mostly local.
+# Their locks and syncs are too weak for Raft. 9p and other FUSE file systems are usually local.
 NETWORK_FILESYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "smbfs", "fuse.sshfs")
 
 _NO_CHECKPOINT_ON_CLOSE = 1006  # SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE
 
-# What SQLite and the system raise for a disk that does not do as it is told.
+# The exceptions that a failing disk causes.
 BROKEN = (sqlite3.Error, OSError, MemoryError)
 
 _SCHEMA = (
@@ -47,17 +46,17 @@ _SCHEMA = (
     " crc32 INTEGER NOT NULL)",
     'CREATE TABLE snapshot ("index" INTEGER PRIMARY KEY, term INTEGER NOT NULL, crc32 INTEGER NOT NULL,'
     " complete INTEGER NOT NULL)",
-    # Apart from its row, so that marking it complete does not write it again.
+    # A separate table, so that marking a snapshot complete does not rewrite its blob.
     'CREATE TABLE snapshot_blob ("index" INTEGER PRIMARY KEY, blob BLOB NOT NULL)',
 )
 
 
 class LogDamaged(StorageFailed):
-    """It is this node's log, and not what was written."""
+    """The file is this node's log, but its contents are corrupt."""
 
 
 class Entry(Struct, frozen=True, kw_only=True):
-    """One entry of the log; what `payload` means is its writer's business."""
+    """One log entry, with an opaque payload."""
 
     index: int
     term: int
@@ -66,7 +65,7 @@ class Entry(Struct, frozen=True, kw_only=True):
 
 
 class HardState(Struct, frozen=True, kw_only=True):
-    """What a voter must never forget. (generation, term) never falls; the vote of a term never changes."""
+    """Raft's persistent state. (generation, term) never decreases, and a term's vote never changes."""
 
     cluster_id: str
     generation: int = 0
@@ -75,31 +74,31 @@ class HardState(Struct, frozen=True, kw_only=True):
 
 
 class Recovered(Struct, frozen=True, kw_only=True):
-    """What was on the disk, every checksum verified. `snapshot` is (index, term, blob)."""
+    """The verified contents of the file. `snapshot` is (index, term, blob)."""
 
     hard_state: HardState | None = None
     snapshot: tuple[int, int, bytes] | None = None
     entries: tuple[Entry, ...] = ()
-    promised: Promise | None = None
-    """Where more had been acknowledged than is here: up to where."""
+    promised: Watermark | None = None
+    """The acknowledged position, if the log ends before it."""
 
 
 class LogStats(Struct, frozen=True, kw_only=True):
     first_index: int
-    """0 when no entry is kept."""
+    """0 if the log has no entries."""
     last_index: int
-    """Of the last entry, or of the snapshot when no entry follows it."""
+    """The index of the last entry, or of the snapshot if no entry follows it."""
     snapshot_index: int
     wal_bytes: int
     commits: int
     last_commit_seconds: float
     pending: int
     oldest_pending_seconds: float
-    """How long the oldest unanswered write has been waiting: a disk that hangs shows here."""
+    """The age of the oldest unfinished write, which reveals a stalled disk."""
 
 
 class Write(Struct, frozen=True, kw_only=True):
-    """An append (entries, hard state, truncation, in one transaction) or a snapshot."""
+    """Either an append (truncation, entries and hard state, applied atomically) or a snapshot."""
 
     entries: Sequence[Entry] = ()
     hard_state: HardState | None = None
@@ -113,7 +112,7 @@ class Write(Struct, frozen=True, kw_only=True):
 
 
 class LogFile:
-    """The database, used by one thread. Keeps in memory where the log begins and ends, to check before it writes."""
+    """The database, used by one thread. Tracks the log's bounds in memory to validate writes."""
 
     def __init__(self, path: Path, node_id: NodeId, reserve_bytes: int, disk_free_min_bytes: int) -> None:
         self._path = path
@@ -122,23 +121,21 @@ class LogFile:
         self._reserve_bytes = reserve_bytes
         self._disk_free_min_bytes = disk_free_min_bytes
         self._db: sqlite3.Connection | None = None
-        self._ends = _Ends()
-        self._promise = PromiseFile(path)
+        self._ends = _Bounds()
+        self._watermark = WatermarkFile(path)
         self._commits = 0
         self._last_commit_seconds = 0.0
         self.wants_checkpoint = False
         self.disk_low = False
 
-    # Opening
-
     def open(self) -> Recovered:
         _refuse_network(self._path)
         try:
-            # Once by hand, because SQLite says "unable to open" to whatever the system gave as the reason.
+            # Open the file directly first, because SQLite reports every errno as "unable to open".
             os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
             recovered = self._open()
             sync_directory(self._path.parent)
-            self._look_at_disk()
+            self._check_disk()
         except sqlite3.Error as exc:
             self.abandon()
             raise _unusable(self._path, exc) from exc
@@ -152,12 +149,12 @@ class LogFile:
 
     def _open(self) -> Recovered:
         db = self._db = sqlite3.connect(self._path, isolation_level=None, timeout=0.0)
-        # Exclusive before the first access: then no -shm file is needed and no other process gets in between.
+        # Exclusive from the first access, so that no -shm file is needed and no other process can interfere.
         db.execute("PRAGMA locking_mode=EXCLUSIVE")
         (journal_mode,) = db.execute("PRAGMA journal_mode=WAL").fetchone()
         if journal_mode != "wal":
-            raise _damaged(self._path, f"its journal mode is {journal_mode} and cannot be made wal")
-        # Set although it is the default, because some builds of SQLite have NORMAL for WAL: that loses commits.
+            raise _damaged(self._path, f"cannot change its journal mode from {journal_mode} to wal")
+        # Some SQLite builds default to NORMAL in WAL mode, which can lose commits.
         db.execute("PRAGMA synchronous=FULL")
         db.execute("PRAGMA wal_autocheckpoint=0")
         db.execute("PRAGMA cell_size_check=ON")
@@ -166,7 +163,7 @@ class LogFile:
         (found,) = db.execute("PRAGMA user_version").fetchone()
         (tables,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
         if not application_id and not found and not tables:
-            # Also what a start that was cut short left behind: all of this is one transaction.
+            # An interrupted first start also leaves an empty file, because this is one transaction.
             for statement in _SCHEMA:
                 db.execute(statement)
             db.execute(f"PRAGMA application_id={APPLICATION_ID}")
@@ -179,23 +176,22 @@ class LogFile:
         elif found != FORMAT:
             age = "a newer" if found > FORMAT else "an older"
             raise StorageFailed(
-                f"{self._path} was written by {age} gpulayer (format {found}, this one reads {FORMAT})",
+                f"{self._path} was written by {age} gpulayer (format {found}; this version reads {FORMAT})",
                 hint="run that version, or start as a new node with --abandon-state",
             )
         db.execute("COMMIT")
         (check,) = db.execute("PRAGMA quick_check(1)").fetchone()
         if check != "ok":
             raise _damaged(self._path, str(check).replace("\n", " "))
-        # What a killed run has left is read from the system's memory, and may never have reached the disk: who is told
-        # of it would promise what the next power cut takes away.
+        # A killed daemon's last writes may exist only in the page cache. Sync them before they can be acknowledged.
         self.wants_checkpoint = True
         self.checkpoint()
         recovered = Recovered(
             hard_state=self._read_hard_state(db), snapshot=self._read_snapshot(db), entries=self._read_entries(db)
         )
         self._ends = self._checked_ends(recovered)
-        self._promise.open()
-        promised, here = self._promise.last, self._ends.promise
+        self._watermark.open()
+        promised, here = self._watermark.last, self._ends.watermark
         is_shorter = promised.index > here.index or promised.term > here.term
         return replace(recovered, promised=promised) if is_shorter else recovered
 
@@ -205,10 +201,10 @@ class LogFile:
             return None
         cluster_id, node_id, generation, term, voted_for, crc = row
         if crc != _crc_of_hard_state(*row[:5]):
-            raise _damaged(self._path, "the checksum of its hard state (term and vote) is wrong")
+            raise _damaged(self._path, "checksum mismatch in the hard state (term and vote)")
         if node_id != self._node_id:
             raise StorageFailed(
-                f"{self._path} belongs to node {node_id}, this is node {self._node_id}",
+                f"{self._path} belongs to node {node_id}, but this is node {self._node_id}",
                 hint="put each node's log back into its own data directory",
             )
         return HardState(cluster_id=cluster_id, generation=generation, term=term, voted_for=voted_for)
@@ -222,7 +218,7 @@ class LogFile:
             return None
         index, term, crc, blob = row
         if not isinstance(blob, bytes) or crc != _crc(blob, index, term):
-            raise _damaged(self._path, f"the checksum of its snapshot at index {index} is wrong")
+            raise _damaged(self._path, f"checksum mismatch in the snapshot at index {index}")
         return index, term, blob
 
     def _read_entries(self, db: sqlite3.Connection) -> tuple[Entry, ...]:
@@ -231,39 +227,37 @@ class LogFile:
             'SELECT "index", term, kind, payload, crc32 FROM log ORDER BY "index"'
         ):
             if not isinstance(payload, bytes) or crc != _crc(payload, index, term, kind):
-                raise _damaged(self._path, f"the checksum of entry {index} is wrong")
+                raise _damaged(self._path, f"checksum mismatch in entry {index}")
             if entries and index != entries[-1].index + 1:
                 raise _damaged(self._path, f"entry {entries[-1].index + 1} is missing")
             entries.append(Entry(index=index, term=term, kind=kind, payload=payload))
         return tuple(entries)
 
-    def _checked_ends(self, recovered: Recovered) -> _Ends:
+    def _checked_ends(self, recovered: Recovered) -> _Bounds:
         entries, snapshot_index = recovered.entries, 0
         if recovered.snapshot is not None:
             snapshot_index, snapshot_term, _ = recovered.snapshot
             if entries and not entries[0].index <= snapshot_index + 1 <= entries[-1].index + 1:
                 span = f"entries {entries[0].index} to {entries[-1].index}"
-                raise _damaged(self._path, f"{span} do not join the snapshot at index {snapshot_index}")
+                raise _damaged(self._path, f"{span} are not contiguous with the snapshot at index {snapshot_index}")
             for entry in entries[max(0, snapshot_index - entries[0].index) :][:1] if entries else ():
                 if entry.index == snapshot_index and entry.term != snapshot_term:
-                    raise _damaged(self._path, f"entry {entry.index} and the snapshot differ in term")
+                    raise _damaged(self._path, f"entry {entry.index} and the snapshot have different terms")
         elif entries and entries[0].index != 1:
             raise _damaged(self._path, f"entries 1 to {entries[0].index - 1} are missing, and there is no snapshot")
-        return _Ends(
+        return _Bounds(
             first=entries[0].index if entries else 0,
             last=entries[-1].index if entries else snapshot_index,
             snapshot=snapshot_index,
             hard_state=recovered.hard_state,
         )
 
-    # Writing
-
     def write(self, batch: Sequence[Write]) -> list[StorageFailed | ValueError | None]:
-        """One transaction for all of the batch; the answer for each. What breaks the rules is left out of it."""
-        self._look_at_disk()
+        """Commit the valid writes of a batch in one transaction. Return an error or None for each write."""
+        self._check_disk()
         ends = self._ends
         answers: list[StorageFailed | ValueError | None] = []
-        accepted: list[tuple[Write, _Ends]] = []
+        accepted: list[tuple[Write, _Bounds]] = []
         if self.disk_low:
             self._make_room_to_end()
         for write in batch:
@@ -284,7 +278,7 @@ class LogFile:
                 self.checkpoint(shrink=True)
         return answers
 
-    def _commit(self, accepted: list[tuple[Write, _Ends]], ends: _Ends) -> None:
+    def _commit(self, accepted: list[tuple[Write, _Bounds]], ends: _Bounds) -> None:
         db = self._connection
         failpoint("log.before_begin")
         db.execute("BEGIN IMMEDIATE")
@@ -295,14 +289,14 @@ class LogFile:
             else:
                 self._put_append(db, write, before)
         failpoint("log.before_commit")
-        if ends.last < self._promise.last.index:
-            self._promise.write(ends.promise)
+        if ends.last < self._watermark.last.index:
+            self._watermark.write(ends.watermark)
         db.execute("COMMIT")
         failpoint("log.after_commit")
         self._ends = ends
-        self._promise.write(ends.promise)
+        self._watermark.write(ends.watermark)
 
-    def _put_append(self, db: sqlite3.Connection, write: Write, before: _Ends) -> None:
+    def _put_append(self, db: sqlite3.Connection, write: Write, before: _Bounds) -> None:
         if write.hard_state is not None and write.hard_state != before.hard_state:
             hard = write.hard_state
             row = (hard.cluster_id, self._node_id, hard.generation, hard.term, hard.voted_for)
@@ -329,8 +323,8 @@ class LogFile:
         failpoint("log.after_insert")
 
     def _put_snapshot(
-        self, db: sqlite3.Connection, index: int, term: int, blob: bytes, keep_entries: int, ends: _Ends
-    ) -> _Ends:
+        self, db: sqlite3.Connection, index: int, term: int, blob: bytes, keep_entries: int, ends: _Bounds
+    ) -> _Bounds:
         failpoint("snapshot.before_blob")
         db.execute("INSERT OR REPLACE INTO snapshot VALUES (?, ?, ?, 0)", (index, term, _crc(blob, index, term)))
         db.execute("INSERT OR REPLACE INTO snapshot_blob VALUES (?, ?)", (index, blob))
@@ -344,42 +338,42 @@ class LogFile:
         continues = row == (term,) or (row is None and ends.last == index)
         db.execute('DELETE FROM log WHERE "index" <= ?', (index - keep_entries if continues else ends.last,))
         (first,) = db.execute('SELECT min("index") FROM log').fetchone()
-        return _Ends(
+        return _Bounds(
             first=first or 0, last=ends.last if continues else index, snapshot=index, hard_state=ends.hard_state
         )
 
     def idle(self) -> None:
-        """What is done while nobody waits. A disk that was low is looked at again: no write may come to do it."""
+        """Do idle work. Rechecks a low disk, because no further write may arrive to do so."""
         if self.disk_low:
-            self._look_at_disk()
+            self._check_disk()
         self.checkpoint()
 
     def checkpoint(self, *, shrink: bool = False) -> None:
-        """Copy the write-ahead log into the database. Normally its file stays as it is and is written from the start
-        again, which is faster than growing it anew; `shrink` gives its space back."""
+        """Copy the WAL into the database. `shrink` also truncates the WAL, although reusing it is faster."""
         if not self.wants_checkpoint:
             return
         try:
             self._connection.execute(f"PRAGMA wal_checkpoint({'TRUNCATE' if shrink else 'PASSIVE'})").fetchone()
         except sqlite3.OperationalError as exc:
-            # The disk is full: nothing is lost, everything is still in the write-ahead log. Tried again at the next
-            # idle moment.
+            # A full disk loses nothing: the data stays in the WAL until the next idle checkpoint.
             if exc.sqlite_errorcode != sqlite3.SQLITE_FULL:
                 raise
-            self._look_at_disk()
+            self._check_disk()
             return
         self.wants_checkpoint = False
 
     def refusal(self, *, ends_something: bool) -> StorageFailed | None:
-        """Why nothing new should be begun; for any thread. What ends something may be written while the disk is nearly
-        full too: else whoever fills it could not be stopped."""
+        """Return an error if the disk is too full for a new write. Thread-safe.
+
+        Writes that end something are allowed on a nearly full disk, so that the job that fills it can be stopped.
+        """
         free = self._free_bytes()
         if not ends_something:
             return self._disk_full() if self._is_low(free) else None
         return self._disk_full() if free < ENDING_BYTES and not self._reserve.exists() else None
 
-    def _look_at_disk(self) -> None:
-        """Is there room for new work? Only where its end can be written, too: with a reserve, or with room for one."""
+    def _check_disk(self) -> None:
+        """Update `disk_low`, and create the reserve file if there is room. New work needs a reserve or room for one."""
         needed = self._disk_free_min_bytes + self._reserve_bytes
         if self._reserve_bytes and not self._reserve.exists() and self._free_bytes() > needed:
             self._take_reserve()
@@ -390,8 +384,7 @@ class LogFile:
         return free < needed or (free < needed + self._reserve_bytes and not self._reserve.exists())
 
     def _make_room_to_end(self) -> None:
-        """What was promised is written as long as the disk takes it at all. The reserve is let go for it, not
-        before."""
+        """Release the reserve file, but only once the disk has no room for another transaction."""
         if self._free_bytes() < ENDING_BYTES:
             with suppress(FileNotFoundError):
                 self._reserve.unlink()
@@ -402,7 +395,7 @@ class LogFile:
             try:
                 os.posix_fallocate(fd, 0, self._reserve_bytes)
             except OSError:
-                self._reserve.unlink()  # no room, or a file system that cannot: it is a convenience, not a promise
+                self._reserve.unlink()  # no space, or unsupported; the reserve is best effort
             finally:
                 os.close(fd)
 
@@ -414,12 +407,12 @@ class LogFile:
         return StorageFailed(
             f"the disk of {self._path} is almost full: {self._free_bytes() // 2**20} MiB free,"
             f" {self._disk_free_min_bytes // 2**20} MiB needed; nothing was written",
-            hint="free some space, or move the data directory to a larger disk",
+            hint="free up disk space, or move the data directory to a larger disk",
             code="disk_full",
         )
 
     def stats(self, *, pending: int, oldest_pending_seconds: float) -> LogStats:
-        """The only method for other threads: it reads single values that are each whole."""
+        """Return statistics. Thread-safe, because each value is read atomically."""
         ends = self._ends
         return LogStats(
             first_index=ends.first,
@@ -444,27 +437,27 @@ class LogFile:
         return self._db
 
     def close(self) -> None:
-        """With a last checkpoint, which SQLite makes by itself."""
+        """Close the database, which makes SQLite run a final checkpoint."""
         self._connection.close()
         self._db = None
-        self._promise.close()
+        self._watermark.close()
 
     def abandon(self) -> None:
-        """Let go without trusting the disk any further: what matters is in the write-ahead log, for the next start."""
-        self._promise.close()
+        """Close without further writes to a failing disk. The next start recovers from the WAL."""
+        self._watermark.close()
         db, self._db = self._db, None
         if db is None:
             return
         with suppress(sqlite3.Error):
-            # From Python 3.12. Before, SQLite tries a checkpoint when it closes, and keeps the log if that fails.
+            # Needs Python 3.12. Earlier versions attempt a checkpoint, and keep the WAL if it fails.
             if setconfig := getattr(db, "setconfig", None):
                 setconfig(_NO_CHECKPOINT_ON_CLOSE, True)
         with suppress(sqlite3.Error):
             db.close()
 
 
-class _Ends(Struct, frozen=True, kw_only=True):
-    """Where the log begins and ends, and the hard state: enough to see that a write makes sense."""
+class _Bounds(Struct, frozen=True, kw_only=True):
+    """The log's bounds and hard state, against which writes are validated."""
 
     first: int = 0
     last: int = 0
@@ -472,47 +465,52 @@ class _Ends(Struct, frozen=True, kw_only=True):
     hard_state: HardState | None = None
 
     @property
-    def promise(self) -> Promise:
-        return Promise(term=self.hard_state.term if self.hard_state is not None else 0, index=self.last)
+    def watermark(self) -> Watermark:
+        return Watermark(term=self.hard_state.term if self.hard_state is not None else 0, index=self.last)
 
-    def after(self, write: Write) -> _Ends:
-        """Where it ends after `write`; ValueError if that may not happen. What a snapshot does is found out later."""
+    def after(self, write: Write) -> _Bounds:
+        """Return the state after `write`, or raise ValueError. A snapshot's effect is computed when it is stored."""
         if write.snapshot is not None:
             index, term, blob = write.snapshot
             if index < max(1, self.snapshot) or term < 0 or type(blob) is not bytes:
-                raise ValueError(f"a snapshot at index {index}, after one at {self.snapshot}")
+                raise ValueError(f"invalid snapshot at index {index}; the current snapshot is at {self.snapshot}")
             return self
         last = self.last
         if write.truncate_from is not None:
             if write.truncate_from <= self.snapshot:
-                raise ValueError(f"truncation from {write.truncate_from}, below the snapshot at {self.snapshot}")
+                raise ValueError(f"cannot truncate from {write.truncate_from}; the snapshot is at {self.snapshot}")
             last = min(last, write.truncate_from - 1)
         first = self.first if self.first <= last else 0
         term = 0
         for entry in write.entries:
             if entry.index != last + 1:
-                raise ValueError(f"entry {entry.index} would follow entry {last}")
+                raise ValueError(f"entry {entry.index} cannot follow entry {last}")
             if entry.term < term or type(entry.payload) is not bytes:
-                raise ValueError(f"entry {entry.index} of term {entry.term} would follow one of term {term}")
+                raise ValueError(f"entry {entry.index} of term {entry.term} cannot follow an entry of term {term}")
             first, last, term = first or entry.index, entry.index, entry.term
-        return _Ends(first=first, last=last, snapshot=self.snapshot, hard_state=self._hard_state_after(write))
+        return _Bounds(first=first, last=last, snapshot=self.snapshot, hard_state=self._hard_state_after(write))
 
     def _hard_state_after(self, write: Write) -> HardState | None:
         old, new = self.hard_state, write.hard_state
         if new is None or old is None:
             return new or old
         if (new.generation, new.term) < (old.generation, old.term):
-            raise ValueError(f"term {new.term} of generation {new.generation} after {old.term} of {old.generation}")
+            raise ValueError(
+                f"term {new.term} of generation {new.generation} cannot follow term {old.term} of generation "
+                f"{old.generation}"
+            )
         same_term = (new.generation, new.term) == (old.generation, old.term)
         if same_term and old.voted_for is not None and new.voted_for != old.voted_for:
-            raise ValueError(f"a vote for {new.voted_for} in term {new.term}, after one for {old.voted_for}")
+            raise ValueError(f"cannot vote for {new.voted_for} in term {new.term}; already voted for {old.voted_for}")
         if old.cluster_id and new.cluster_id != old.cluster_id:
-            raise ValueError(f"cluster {new.cluster_id} in the log of cluster {old.cluster_id}")
+            raise ValueError(
+                f"cannot store the state of cluster {new.cluster_id} in the log of cluster {old.cluster_id}"
+            )
         return new
 
 
 def _crc(content: bytes, index: int, term: int, kind: str = "") -> int:
-    """Over the numbers too: a row that moved is as wrong as one that changed."""
+    """Return a checksum that also covers the index and term, so that a misplaced row is detected."""
     return zlib.crc32(content, zlib.crc32(f"{index} {term} {kind} ".encode()))
 
 
@@ -520,19 +518,19 @@ def _crc_of_hard_state(cluster_id: str, node_id: str, generation: int, term: int
     return zlib.crc32(repr((cluster_id, str(node_id), generation, term, voted_for)).encode())
 
 
-# What a failure is called, and what to do about it --------------------------------------------------------------------
+# --- errors ---
 
 
 def filesystem_of(path: Path, mountinfo: str) -> str:
-    """The type of the file system that `path` is on, by the text of /proc/self/mountinfo (proc(5)); "" if unknown."""
+    """Return the file system type of `path` according to `mountinfo` (proc(5)), or "" if it is unknown."""
     best, found = -1, ""
     for line in mountinfo.splitlines():
         left, separator, right = line.partition(" - ")
-        words = left.split(" ")
-        if not separator or len(words) < 5:
+        error_text = left.split(" ")
+        if not separator or len(error_text) < 5:
             continue
-        point = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), words[4])
-        # Later lines are mounted over earlier ones, so the last of equals is the one in sight.
+        point = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), error_text[4])
+        # A later mount hides an earlier one at the same point.
         if len(point) >= best and path.is_relative_to(point):
             best, found = len(point), right.split(" ")[0]
     return found
@@ -542,11 +540,11 @@ def _refuse_network(path: Path) -> None:
     try:
         mountinfo = Path("/proc/self/mountinfo").read_text(errors="surrogateescape")
     except OSError:
-        return  # without /proc there is no telling
+        return  # cannot be checked without /proc
     kind = filesystem_of(Path(os.path.realpath(path.parent)), mountinfo)
     if kind in NETWORK_FILESYSTEMS:
         raise StorageFailed(
-            f"{path} is on a network file system ({kind}), which does not keep what it says it has written",
+            f"{path} is on a network file system ({kind}), which does not guarantee durable writes",
             hint="put the data directory on a local disk with --data-dir",
         )
 
@@ -554,8 +552,10 @@ def _refuse_network(path: Path) -> None:
 def _damaged(path: Path, what: str) -> LogDamaged:
     return LogDamaged(
         f"{path} is damaged: {what}",
-        hint="if there is a copy of the data directory, put that in its place and run gpulayer cluster recover; else "
-        "start as a new node with --abandon-state",
+        hint=(
+            "restore the data directory from a copy and run gpulayer cluster recover, or start as a new node with "
+            "--abandon-state"
+        ),
     )
 
 
@@ -564,31 +564,31 @@ def _unusable(path: Path, exc: sqlite3.Error) -> StorageFailed:
     if primary in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
         return StorageFailed(f"{path} is in use by another process", hint="stop that process first")
     if primary == sqlite3.SQLITE_FULL:
-        return StorageFailed(f"cannot open {path}: the disk is full", hint="free some space", code="disk_full")
+        return StorageFailed(f"cannot open {path}: the disk is full", hint="free up disk space", code="disk_full")
     if primary in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-        return _damaged(path, words(exc))
-    return StorageFailed(f"cannot open {path}: {words(exc)}", hint="look at the disk and at the kernel's log (dmesg)")
+        return _damaged(path, error_text(exc))
+    return StorageFailed(f"cannot open {path}: {error_text(exc)}", hint="check the disk and the kernel log (dmesg)")
 
 
 _HINTS = {
-    errno.EROFS: "the file system is read-only; mount it writable, or choose another directory with --data-dir",
-    errno.ENOSPC: "the disk is full; free some space",
-    errno.EDQUOT: "the quota is used up; free some space",
-    errno.EACCES: "let the user of this daemon read and write it",
-    errno.EPERM: "let the user of this daemon read and write it",
-    errno.ENOENT: "make the directory first",
+    errno.EROFS: "remount the file system read-write, or choose another directory with --data-dir",
+    errno.ENOSPC: "free up disk space",
+    errno.EDQUOT: "free up space within the disk quota",
+    errno.EACCES: "give the daemon's user read and write access to the file",
+    errno.EPERM: "give the daemon's user read and write access to the file",
+    errno.ENOENT: "create the directory first",
     errno.EISDIR: "move that directory away",
-    errno.ELOOP: "it is a symbolic link; put the file itself there",
+    errno.ELOOP: "replace the symbolic link with the file itself",
 }
 
 
 def _cannot_open(path: Path, exc: OSError) -> StorageFailed:
     code = "disk_full" if exc.errno in (errno.ENOSPC, errno.EDQUOT) else None
-    hint = _HINTS.get(exc.errno or 0, "look at the disk and at the kernel's log (dmesg)")
-    return StorageFailed(f"cannot open {path}: {words(exc)}", hint=hint, code=code)
+    hint = _HINTS.get(exc.errno or 0, "check the disk and the kernel log (dmesg)")
+    return StorageFailed(f"cannot open {path}: {error_text(exc)}", hint=hint, code=code)
 
 
-def words(exc: BaseException) -> str:
+def error_text(exc: BaseException) -> str:
     if isinstance(exc, OSError) and exc.strerror:
         return exc.strerror
     name = getattr(exc, "sqlite_errorname", "")

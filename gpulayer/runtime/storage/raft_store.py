@@ -1,9 +1,8 @@
-"""The Raft log, the vote and the snapshots, durable in one SQLite file. Payloads are opaque bytes here.
+"""Store the Raft log, hard state and snapshots durably in one SQLite file, with an async interface.
 
-One thread owns the file. Whoever asks is answered when what it asked for is on the disk: term, vote, truncation and
-entries in one transaction, with everything that was queued while the last one was being synced. The first write that
-fails ends the store for good, since nobody knows then what is on the disk; of a disk that is merely filling up it warns
-in time (`refusal`). Decides nothing about terms or entries: it refuses what breaks its own rules, our mistake then.
+One thread owns the file and commits queued writes in groups. A caller is answered only once its write is durable. The
+first I/O error fails the store permanently, because the state of the disk is then unknown; `refusal` warns before the
+disk fills up. Payloads are opaque. A write that would break the log's invariants is a caller bug and raises ValueError.
 """
 
 from __future__ import annotations
@@ -31,17 +30,16 @@ from gpulayer.runtime.storage.raft_db import (
     LogStats,
     Recovered,
     Write,
-    words,
+    error_text,
 )
 
-# One transaction takes this much of what is queued: enough to share a sync among many, and an answer is never more than
-# some milliseconds of writing away.
+# Large enough to share one fsync among many writes, and small enough to commit within milliseconds.
 BATCH_ENTRIES_MAX = 256
 BATCH_BYTES_MAX = 1024 * 1024
 IDLE_SECONDS = 0.5
-# Callers keep few writes in flight; more than this waiting means that nobody looks at the answers.
+# Callers keep few writes in flight, so a longer queue means that they ignore the results.
 QUEUE_MAX = 10_000
-# A stop of the daemon is not held up longer by a disk that does not answer; what was acknowledged is safe.
+# A hung disk delays shutdown by at most this long. Acknowledged writes are already durable.
 CLOSE_SECONDS_MAX = 10.0
 RESERVE_BYTES = 8 * 1024 * 1024
 DISK_FREE_MIN_BYTES = 64 * 1024 * 1024
@@ -50,8 +48,8 @@ Done = Callable[[StorageFailed | ValueError | None], None]
 
 
 @dataclass(slots=True, eq=False)
-class _Waiting:
-    """A write on its way; `done` is called in the trio thread, once."""
+class _QueuedWrite:
+    """A queued write. `done` is called once, in the trio thread."""
 
     write: Write
     done: Done
@@ -65,7 +63,7 @@ async def open_store(
     reserve_bytes: int = RESERVE_BYTES,
     disk_free_min_bytes: int = DISK_FREE_MIN_BYTES,
 ) -> tuple[LogStore, Recovered]:
-    """Open or create the log at `path` and read it all. StorageFailed says what is wrong with it and what to do."""
+    """Open or create the log at `path`, and read all of it. Raises StorageFailed."""
     store = LogStore(
         Path(path),
         node_id=node_id,
@@ -73,14 +71,14 @@ async def open_store(
         disk_free_min_bytes=disk_free_min_bytes,
         token=trio.lowlevel.current_trio_token(),
     )
-    # Not to be cancelled half-way: the thread would keep the file locked for whoever tries again.
+    # If this were cancelled, the thread would keep the file locked.
     with trio.CancelScope(shield=True):
         recovered = await store._start()
     return store, recovered
 
 
 class LogStore:
-    """Made by `open_store`. All methods are called in the trio thread; `close` it before that ends."""
+    """An open Raft log; see `open_store`. Call all methods in the trio thread, and `close` before trio exits."""
 
     def __init__(
         self,
@@ -93,18 +91,18 @@ class LogStore:
     ) -> None:
         self.path = path
         self.failed: StorageFailed | None = None
-        """The first failure, once there was one. Nothing is written after it."""
+        """The first failure, after which nothing is written."""
         self._token = token
         self._file = LogFile(path, node_id, reserve_bytes, disk_free_min_bytes)
-        self._queue: deque[_Waiting] = deque()
+        self._queue: deque[_QueuedWrite] = deque()
         self._changed = Condition()
-        self._writing: tuple[_Waiting, ...] = ()
+        self._writing: tuple[_QueuedWrite, ...] = ()
         self._closing = False
         self._thread = Thread(target=self._run, name="gpulayer-log", daemon=True)
         self._opened = trio.Event()
         self._outcome: Recovered | StorageFailed | None = None
 
-    # In the trio thread
+    # --- trio thread ---
 
     async def _start(self) -> Recovered:
         self._thread.start()
@@ -123,11 +121,10 @@ class LogStore:
         hard_state: HardState | None = None,
         truncate_from: int | None = None,
     ) -> None:
-        """Entries `truncate_from` and later go, `entries` follow the last one left, the hard state is replaced: all
-        of it durable on return, or none. Cancelled, it may still happen.
+        """Atomically and durably truncate from `truncate_from`, append `entries` and replace the hard state.
 
-        StorageFailed: see `failed`. ValueError: it would break the log (a gap, a term or vote that changes back);
-        nothing was written.
+        A cancelled call may still take effect. Raises StorageFailed (see `failed`), or ValueError without writing if
+        the result would have a gap, a lower term or a changed vote.
         """
         await self._wait_for(
             lambda done: self.append_soon(entries, hard_state=hard_state, truncate_from=truncate_from, done=done)
@@ -141,8 +138,7 @@ class LogStore:
         truncate_from: int | None = None,
         done: Done,
     ) -> None:
-        """Like `append`, for callers that may not wait: `done` is called in the trio thread with None or the error.
-        Writes happen, and are answered, in the order in which they were asked for."""
+        """Queue an `append`. `done` receives None or the error in the trio thread, in the order of the calls."""
         write = Write(
             entries=tuple(entries),
             hard_state=hard_state,
@@ -151,27 +147,29 @@ class LogStore:
         self._put(write, done)
 
     async def save_snapshot(self, index: int, term: int, blob: bytes, *, keep_entries: int = 10_000) -> None:
-        """Replace the snapshot, and drop entries up to `index - keep_entries`. Durable on return, or the old one stays.
+        """Atomically and durably replace the snapshot, and drop the entries up to `index - keep_entries`.
 
-        A log that does not contain (index, term) is not a continuation of the snapshot and is dropped whole: the next
-        entry is `index + 1` (Raft §7, InstallSnapshot). Allowed while `disk_low`: it is what frees space.
+        A log that does not contain (index, term) is dropped entirely, and continues at `index + 1` (Raft §7,
+        InstallSnapshot). Allowed while `disk_low`, because it frees space.
         """
         await self._wait_for(
             lambda done: self.save_snapshot_soon(index, term, blob, keep_entries=keep_entries, done=done)
         )
 
     def save_snapshot_soon(self, index: int, term: int, blob: bytes, *, keep_entries: int = 10_000, done: Done) -> None:
-        """Like `save_snapshot`, and in the order of the writes, as append_soon()."""
+        """Queue a `save_snapshot`, in order with the other writes."""
         self._put(Write(snapshot=(index, term, blob), keep_entries=keep_entries), done)
 
     def refusal(self, *, ends_something: bool) -> StorageFailed | None:
-        """Why nothing new should be written now, for lack of room; it is written if it comes all the same.
-        `ends_something`: it stops, ends or forgets, and there is a reserve for that."""
+        """Return an error if the disk is too full for a new write. Advisory: a submitted write is still attempted.
+
+        `ends_something` marks a write that stops or removes something, which may use the reserve.
+        """
         return self._file.refusal(ends_something=ends_something)
 
     @property
     def disk_low(self) -> bool:
-        """Nothing new is to be begun. As it is now: where nothing is written any more, no write would find out."""
+        """Whether the disk is too full for new work. Measured on each call, so it recovers without a write."""
         return self.refusal(ends_something=False) is not None
 
     def stats(self) -> LogStats:
@@ -181,7 +179,7 @@ class LogStore:
         return self._file.stats(pending=pending, oldest_pending_seconds=max(0.0, time.monotonic() - oldest))
 
     async def close(self) -> None:
-        """Write what is queued, then let go of the file. Twice does no harm. A disk that hangs is not waited for."""
+        """Flush the queue and close the file. Idempotent. Gives up on a hung disk."""
         with self._changed:
             self._closing = True
             self._changed.notify()
@@ -204,17 +202,17 @@ class LogStore:
     def _put(self, write: Write, done: Done) -> None:
         with self._changed:
             if self.failed is not None:
-                raise _again(self.failed)
+                raise _copy(self.failed)
             if self._closing:
-                raise StorageFailed(f"{self.path} is closed", hint="the daemon is stopping; try again when it is back")
+                raise StorageFailed(f"{self.path} is closed", hint="retry after the daemon has restarted")
             if len(self._queue) >= QUEUE_MAX:
                 raise StorageFailed(
-                    f"{QUEUE_MAX} writes wait for {self.path} already", hint="wait until the disk answers"
+                    f"{QUEUE_MAX} writes to {self.path} are already queued", hint="wait until the disk responds"
                 )
-            self._queue.append(_Waiting(write, done))
+            self._queue.append(_QueuedWrite(write, done))
             self._changed.notify()
 
-    # In the store's own thread
+    # --- writer thread ---
 
     def _run(self) -> None:
         try:
@@ -222,10 +220,10 @@ class LogStore:
         except StorageFailed as error:
             outcome = error
         except BaseException as error:
-            bug = StorageFailed(f"cannot open {self.path}: {words(error)}")
-            self._tell(lambda: self._set_opened(bug))
+            bug = StorageFailed(f"cannot open {self.path}: {error_text(error)}")
+            self._call_in_trio(lambda: self._set_opened(bug))
             raise
-        self._tell(lambda: self._set_opened(outcome))
+        self._call_in_trio(lambda: self._set_opened(outcome))
         if isinstance(outcome, StorageFailed):
             return
         try:
@@ -233,18 +231,18 @@ class LogStore:
                 self._answer(batch, self._file.write([waiting.write for waiting in batch]))
             self._file.close()
         except BROKEN as error:
-            self._latch(error)
+            self._fail(error)
         except BaseException as error:
-            # A bug: nobody may wait for ever for an answer, and the thread ends loudly.
-            self._latch(error)
+            # A bug: fail all waiters, then crash the thread visibly.
+            self._fail(error)
             raise
 
     def _set_opened(self, outcome: Recovered | StorageFailed) -> None:
         self._outcome = outcome
         self._opened.set()
 
-    def _take(self) -> tuple[_Waiting, ...]:
-        """What shall be written next, together; empty when the store is closing and everything has been written."""
+    def _take(self) -> tuple[_QueuedWrite, ...]:
+        """Wait for the next batch. Return () once the store is closing and the queue is empty."""
         while True:
             with self._changed:
                 self._writing = ()
@@ -252,24 +250,27 @@ class LogStore:
                     has_chores = self._file.wants_checkpoint or self._file.disk_low
                     self._changed.wait(IDLE_SECONDS if has_chores else None)
                 if self._queue:
-                    self._writing = _joined(self._queue)
+                    self._writing = _next_batch(self._queue)
                     return self._writing
                 if self._closing:
                     return ()
-            # Nothing came for a while, or the wake-up was spurious: either way nobody is waiting.
+            # A timeout or a spurious wakeup; no write is waiting.
             self._file.idle()
 
-    def _answer(self, batch: tuple[_Waiting, ...], answers: list[StorageFailed | ValueError | None]) -> None:
-        def tell() -> None:
+    def _answer(self, batch: tuple[_QueuedWrite, ...], answers: list[StorageFailed | ValueError | None]) -> None:
+        def notify() -> None:
             for waiting, error in zip(batch, answers, strict=True):
                 waiting.done(error)
 
-        self._tell(tell)
+        self._call_in_trio(notify)
 
-    def _latch(self, cause: BaseException) -> None:
+    def _fail(self, cause: BaseException) -> None:
         failure = StorageFailed(
-            f"voter: storage failed: cannot write {self.path}: {words(cause)}",
-            hint="this node votes no more until it is restarted; look at the disk first. Replicas go on running",
+            f"voter: storage failed: cannot write {self.path}: {error_text(cause)}",
+            hint=(
+                "check the disk, then restart the daemon; until then this node does not vote, but its replicas keep "
+                "running"
+            ),
         )
         self._file.abandon()
         with self._changed:
@@ -278,20 +279,19 @@ class LogStore:
             self._queue.clear()
             self._writing = ()
 
-        def tell() -> None:
+        def notify() -> None:
             for waiting in unanswered:
-                waiting.done(_again(failure))
+                waiting.done(_copy(failure))
 
-        self._tell(tell)
+        self._call_in_trio(notify)
 
-    def _tell(self, act: Callable[[], None]) -> None:
-        # After the end of trio there is nobody left to be told.
+    def _call_in_trio(self, act: Callable[[], None]) -> None:
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(act)
 
 
-def _joined(queue: deque[_Waiting]) -> tuple[_Waiting, ...]:
-    """Take from the queue what goes into one transaction: a snapshot alone, else appends up to the limits."""
+def _next_batch(queue: deque[_QueuedWrite]) -> tuple[_QueuedWrite, ...]:
+    """Dequeue one transaction's writes: a single snapshot, or appends up to the batch limits."""
     taken = [queue.popleft()]
     if taken[0].write.snapshot is not None:
         return tuple(taken)
@@ -305,8 +305,8 @@ def _joined(queue: deque[_Waiting]) -> tuple[_Waiting, ...]:
     return tuple(taken)
 
 
-def _again(error: StorageFailed) -> StorageFailed:
-    """A new exception with the same words: one raised twice collects both tracebacks."""
+def _copy(error: StorageFailed) -> StorageFailed:
+    """Copy an exception, because raising one instance twice accumulates tracebacks."""
     return StorageFailed(error.message, hint=error.hint, code=error.code)
 
 

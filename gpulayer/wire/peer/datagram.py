@@ -1,11 +1,11 @@
-"""One sealed datagram: its header, and the keys with which its body is sealed and opened. Pure: counters are handed in.
+"""Encrypt and decrypt gossip datagrams. Pure: the caller supplies the counters.
 
     magic 2 | version 1 | flags 1 | key id 4 | node 8 | epoch 8 | run id 8 | counter 8 | body … | tag 16
 
-Numbers are big endian. The header goes in clear, and is authenticated together with the cluster's id and the
-node that it is for: what was caught on its way to one node is nothing to another. The body is sealed with
-ChaCha20-Poly1305 (RFC 8439) under a key that only this run of this node seals with, so that a counter is a nonce that
-never comes twice. That key is HKDF-SHA256 (RFC 5869) of the cluster's gossip key over the run and a purpose.
+Integers are big endian. The header is plaintext, authenticated together with the cluster id and the recipient's id, so
+a packet captured on its way to one node is invalid for any other. The body is encrypted with ChaCha20-Poly1305 (RFC
+8439). Each daemon run has its own key, so its counter is a unique nonce. That key is HKDF-SHA256 (RFC 5869) of the
+cluster's gossip key over the run and a purpose string.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from gpulayer.wire.peer.gossip import pack_node_id, unpack_node_id
 MAGIC = b"gG"
 VERSION = 1
 CHANNEL = 1
-"""Of the low four bits of the flags: a datagram. What was sealed for another channel opens on none but that."""
+"""The low four bits of the flags. A packet sealed for one channel is invalid on any other."""
 MESSAGES = 0
-"""Of the high four bits: the body is a payload of gossip (gossip.py)."""
+"""The high four bits of the flags give the kind. This kind's body is a gossip payload (gossip.py)."""
 CHALLENGE = 1
-"""The body is a token: whoever sealed as this run just now can send it back."""
+"""The body is a token, which the recipient echoes to prove that it is live."""
 ANSWER = 2
-"""The body is that token, and from which counter on packets are recent."""
+"""The body is the echoed token, and the counter above which the sender's packets are recent."""
 
 _HEADER = struct.Struct(">2sBB4s24sQ")
 _COUNTER = struct.Struct(">Q")
 HEADER_BYTES = _HEADER.size
 TAG_BYTES = 16
 OVERHEAD = HEADER_BYTES + TAG_BYTES
-"""What a datagram takes beside its body."""
-# Fits the smallest MTU of IPv6 (1,280 bytes, RFC 8200 §5) with its headers and a tunnel's around it.
+"""The size of a datagram beyond its body."""
+# Fits the minimum IPv6 MTU (1,280 bytes, RFC 8200 §5), with room for the headers of a tunnel.
 DATAGRAM_BYTES_MAX = 1200
 
 _RUN = struct.Struct(">8sQQ")
-# Each packet names one; in a large cluster as many as there are nodes.
+# The cache needs one entry per node.
 RUNS_KEPT = 4096
 _PURPOSE = b"gpulayer gossip datagram 1"
 _NO_SALT = bytes(32)
@@ -55,7 +55,7 @@ Malformed: TypeAlias = Literal["truncated", "other_protocol", "other_version", "
 
 
 class Header(Struct, frozen=True):
-    """What a datagram says in clear. Nothing of it is true before the body was opened."""
+    """A datagram's plaintext header, which is unauthenticated until the body is opened."""
 
     kind: int
     key_id: int
@@ -64,7 +64,7 @@ class Header(Struct, frozen=True):
 
 
 def read_header(packet: bytes) -> Header | Malformed:
-    """Without any look at the body."""
+    """Parse the header, or return why it is malformed."""
     if len(packet) < OVERHEAD:
         return "truncated"
     magic, version, flags, key_id, run, counter = _HEADER.unpack_from(packet)
@@ -88,7 +88,7 @@ def packed_run(run: Run) -> bytes:
 
 
 class RunCipher:
-    """Seals or opens what one run sends under one gossip key in one cluster."""
+    """Seals or opens the datagrams of one run, under one gossip key."""
 
     __slots__ = ("_aead", "_cluster_id", "_key_id", "_run")
 
@@ -99,12 +99,12 @@ class RunCipher:
         self._cluster_id = cluster_id
 
     def seal(self, kind: int, counter: int, body: bytes, to: NodeId) -> bytes:
-        """A whole datagram. `counter`: never twice in the life of the run, whatever the kind, the key and `to`."""
+        """Return a complete datagram. A run must never reuse `counter`, for any kind, key or recipient."""
         head = b"".join((MAGIC, bytes((VERSION, CHANNEL | kind << 4)), self._key_id, self._run, _COUNTER.pack(counter)))
         return head + self._aead.encrypt(_nonce(counter), body, head + pack_node_id(to) + self._cluster_id)
 
     def open(self, packet: bytes, counter: int, to: NodeId) -> bytes | None:
-        """The body; None if it was not sealed by this run for `to`, or changed since. `counter`: as its header says."""
+        """Return the body, or None if authentication fails. `counter` comes from the header."""
         head = packet[:HEADER_BYTES]
         try:
             return self._aead.decrypt(
@@ -119,7 +119,7 @@ def _nonce(counter: int) -> bytes:
 
 
 class RunKeys:
-    """The keys of all runs under one gossip key, each made when it is asked for."""
+    """Derives each run's key from one gossip key, on demand."""
 
     __slots__ = ("_cluster_id", "_extracted", "key_id")
 
@@ -129,6 +129,6 @@ class RunKeys:
         self._extracted = hmac.digest(_NO_SALT, key.secret, "sha256")
 
     def cipher(self, run: Run) -> RunCipher:
-        # HKDF's expansion to 32 bytes is one HMAC (RFC 5869 §2.3): cheap enough for a packet that turns out forged.
+        # Expanding to 32 bytes is one HMAC (RFC 5869 §2.3), which is cheap enough even for forged packets.
         key = hmac.digest(self._extracted, packed_run(run) + _PURPOSE + b"\x01", "sha256")
         return RunCipher(key, self.key_id, run, self._cluster_id)

@@ -1,7 +1,6 @@
-"""Peer frames on a byte stream: four bytes of length, then the CBOR of one PeerFrame. Sans-IO and bounded by stage.
+"""Frame peer messages on a byte stream: a four-byte length, then the CBOR of one PeerFrame. Sans-IO.
 
-Before the hello of a link was checked little is read (FIRST_BYTES_MAX), afterwards what a frame may be at most. The
-length is judged before anything of the frame is kept.
+The size limit is FIRST_BYTES_MAX until the hello is validated. A frame's length is checked as soon as it arrives.
 """
 
 from __future__ import annotations
@@ -13,28 +12,28 @@ from gpulayer.wire.codec import DecodeError, EncodeError, decode, encode
 from gpulayer.wire.peer.messages import PeerFrame
 
 HEADER_BYTES = 4
-# A hello with its four addresses has some 400 bytes.
+# A hello with four addresses is about 400 bytes.
 FIRST_BYTES_MAX = 16 * 1024
-# A joiner has shown no certificate. Its capabilities, with 64 devices, have some 30 KiB.
+# A joining node is unauthenticated. Its capabilities are about 30 KiB with 64 devices.
 JOIN_BYTES_MAX = 256 * 1024
-# A MiB of content and what is around it. More would hold the loop for longer than heartbeats should wait.
+# 1 MiB of content plus overhead. Larger frames would block the event loop and delay heartbeats.
 FRAME_BYTES_MAX = 1024 * 1024 + 64 * 1024
 
 _LENGTH = struct.Struct(">I")
 
 
 def encode_frame(frame: PeerFrame) -> bytes:
-    """Length and content. EncodeError: it breaks its type hints, or has more than FRAME_BYTES_MAX bytes."""
+    """Return the length-prefixed frame. Raises EncodeError if it is invalid or exceeds FRAME_BYTES_MAX."""
     content = encode(frame)
     if len(content) > FRAME_BYTES_MAX:
-        raise EncodeError(f"{type(frame).__name__} has {len(content)} bytes, a frame at most {FRAME_BYTES_MAX}")
+        raise EncodeError(f"{type(frame).__name__} has {len(content)} bytes; the frame limit is {FRAME_BYTES_MAX}")
     return _LENGTH.pack(len(content)) + content
 
 
 class FrameReader:
-    """Bytes in, frames out. `kind` and `bytes_max` say what the next frame may be, and may be changed between two.
+    """Splits a byte stream into frames. `kind` and `bytes_max` restrict the next frame, and may change between frames.
 
-    After a DecodeError the stream is out of step and there is no way on: close it.
+    After a DecodeError, the stream must be closed.
     """
 
     def __init__(self, *, kind: Any = PeerFrame, bytes_max: int = FIRST_BYTES_MAX) -> None:
@@ -45,7 +44,7 @@ class FrameReader:
 
     @property
     def has_header(self) -> bool:
-        """Whether the length of the next frame is there."""
+        """Whether the next frame's length has arrived."""
         return len(self._buffer) - self._start >= HEADER_BYTES
 
     @property
@@ -53,19 +52,19 @@ class FrameReader:
         return len(self._buffer) - self._start
 
     def feed(self, data: bytes | bytearray) -> None:
-        """What the stream gave. Take all frames before feeding more: that bounds the buffer."""
+        """Append received bytes. To bound the buffer, take all frames before feeding more."""
         if self._start:
             del self._buffer[: self._start]
             self._start = 0
         self._buffer += data
 
     def next_frame(self) -> PeerFrame | None:
-        """The next whole frame; None: feed more. DecodeError: too long, or not of `kind`."""
+        """Return the next frame, or None if it is incomplete. Raises DecodeError."""
         if not self.has_header:
             return None
         (size,) = _LENGTH.unpack_from(self._buffer, self._start)
         if not 0 < size <= self.bytes_max:
-            raise DecodeError(f"a frame of {size} bytes, 1 to {self.bytes_max} may be")
+            raise DecodeError(f"invalid frame size {size}; expected 1 to {self.bytes_max} bytes")
         end = self._start + HEADER_BYTES + size
         if len(self._buffer) < end:
             return None

@@ -1,14 +1,14 @@
-"""Gossip's messages as bytes: compact CBOR, for datagrams and for frames alike. Pure, strict and bounded.
+"""Encode and decode gossip messages as compact CBOR, for datagrams and frames. Pure, strict and bounded.
 
-The format, which peers of different versions share:
+The format is shared between versions:
 
-- a payload is an array, always with a head of three bytes, so that its size is the sum of its messages' sizes;
-- a message is an array [kind, field, …] in the order of declaration. Trailing fields that equal their default are left
-  out; trailing items that a reader does not know, and messages of a kind that it does not know, are ignored;
-- a node id is its eight bytes, an address [packed address, port], one of several words its place in the type's list;
-  None, bool, int, text, bytes and arrays are themselves. Whole numbers are unsigned, of 64 bits at most.
+- A payload is an array with a three-byte head, so its size is that plus the sizes of its messages.
+- A message is an array [kind, field, …] in declaration order. Trailing fields that equal their default are omitted.
+  Readers ignore unknown trailing items and unknown kinds.
+- A node id is eight bytes, an address is [packed address, port], and a Literal is its index in the type. None, bool,
+  text, bytes, arrays and unsigned 64-bit integers are native CBOR.
 
-A new message gets the next number in KINDS, a new field a default and the last place, a new word the last place.
+A new message takes the next number in KINDS. A new field needs a default. New fields and Literal values go last.
 """
 
 from __future__ import annotations
@@ -67,58 +67,58 @@ KINDS: dict[int, type[Struct]] = {
     15: Newer,
 }
 HEAD_BYTES = 3
-"""What a payload takes beside its messages: encode() gives HEAD_BYTES + the size_of() of each."""
-# A whole record in one message, with room for what is around it; a frame may hold no more of gossip.
+"""The payload's overhead: its size is HEAD_BYTES plus the `size_of` each message."""
+# Fits a whole node record in one message, and the payload in one frame.
 PAYLOAD_BYTES_MAX = 1024 * 1024
 MESSAGES_MAX = 4096
-# As many members as there may be (Profile.members_max): what a sync lists at once.
+# A sync can list every member (Profile.members_max).
 ITEMS_MAX = 4096
 NUMBERS_MAX = 1024
 ADDRESSES_MAX = 4
-# Ids are written and read several times in each packet, always the same ones.
+# The same node ids are converted several times in every packet.
 NODES_KEPT = 8192
 TEXT_BYTES_MAX = 256
 
-# A rumour is measured once and told a dozen times, always as the same object, and a probe is measured before it leaves.
+# Encodings are cached, because a rumour is measured once and then sent a dozen times.
 KEPT_MAX = 4096
 KEPT_BYTES_MAX = 1200
-"""Of one message: what goes in datagrams."""
+"""Only messages that fit in a datagram are cached."""
 
-_HEAD = b"\x99"  # an array whose length follows in two bytes (RFC 8949 §3)
+_HEAD = b"\x99"  # an array with a two-byte length (RFC 8949 §3)
 _NODE_ID_BYTES = 8
 
 
 def encode(messages: Sequence[Message]) -> bytes:
-    """A payload. EncodeError: a message breaks its own type hints or a bound; our mistake."""
+    """Encode a payload. Raises EncodeError if a message violates its type hints or a limit."""
     if len(messages) > MESSAGES_MAX:
-        raise EncodeError(f"{len(messages)} messages, {MESSAGES_MAX} at most in one payload")
+        raise EncodeError(f"payload has {len(messages)} messages; the limit is {MESSAGES_MAX}")
     payload = b"".join((_HEAD, len(messages).to_bytes(2, "big"), *map(written, messages)))
     if len(payload) > PAYLOAD_BYTES_MAX:
-        raise EncodeError(f"a payload of {len(payload)} bytes, {PAYLOAD_BYTES_MAX} at most")
+        raise EncodeError(f"payload has {len(payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
     return payload
 
 
 def size_of(message: Message) -> int:
-    """Bytes that it adds to a payload, exactly."""
+    """Return the exact number of bytes that the message adds to a payload."""
     return len(written(message))
 
 
 def decode(data: bytes) -> tuple[Message, ...]:
-    """The messages of a payload that are known here; else DecodeError, and nothing of it is used."""
+    """Return the messages of known kinds. Any invalid message raises DecodeError for the whole payload."""
     return decode_and_count(data)[0]
 
 
 def decode_and_count(data: bytes) -> tuple[tuple[Message, ...], int]:
-    """decode(), and how many messages were left out because their kind is not known here."""
+    """Like `decode`, but also return the number of skipped messages of unknown kinds."""
     if len(data) > PAYLOAD_BYTES_MAX:
-        raise DecodeError(f"{len(data)} bytes, {PAYLOAD_BYTES_MAX} at most")
+        raise DecodeError(f"payload has {len(data)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
     raw = parse(data)
     if type(raw) is not list or len(raw) > MESSAGES_MAX:
-        raise DecodeError(f"expected an array of {MESSAGES_MAX} messages at most")
+        raise DecodeError(f"expected an array of at most {MESSAGES_MAX} messages")
     found: list[Message] = []
     for item in raw:
         if type(item) is not list or not item or type(item[0]) is not int:
-            raise DecodeError("a message that does not begin with its kind")
+            raise DecodeError("a message must be an array that starts with its kind")
         layout = _BY_KIND.get(item[0])
         if layout is not None:
             found.append(layout.read(item, 1))
@@ -126,21 +126,21 @@ def decode_and_count(data: bytes) -> tuple[tuple[Message, ...], int]:
 
 
 _kept: dict[int, tuple[Message, bytes]] = {}
-"""What was just written, by id(): the message is kept with it, so that no other can have its id, and never changes."""
+"""Recent encodings by id(). Each entry holds its immutable message, so the id cannot be reused."""
 
 
 def written(message: Message) -> bytes:
-    """What it adds to a payload."""
+    """Return the encoding of one message."""
     kept = _kept.get(id(message))
     if kept is not None:
         return kept[1]
     layout = _BY_CLASS.get(type(message))
     if layout is None:
-        raise EncodeError(f"{type(message).__name__} is not a message of gossip")
+        raise EncodeError(f"{type(message).__name__} is not a gossip message")
     try:
         encoded = cbor2.dumps(layout.write(message, [layout.kind]))
     except UnicodeEncodeError as exc:
-        raise EncodeError(f"{layout.name}: text that is not valid Unicode: {exc.reason}") from exc
+        raise EncodeError(f"{layout.name}: invalid Unicode: {exc.reason}") from exc
     if len(encoded) <= KEPT_BYTES_MAX:
         if len(_kept) >= KEPT_MAX:
             _kept.clear()
@@ -148,11 +148,11 @@ def written(message: Message) -> bytes:
     return encoded
 
 
-# --- per class, compiled once ----------------------------------------------------------------------------------------
+# --- classes ---
 
 
 class _Layout:
-    """How one class is written and read: its fields by place, those with a default last."""
+    """The positional encoding of one class. Fields with defaults must come last."""
 
     __slots__ = ("_build", "_defaults", "_fields", "_readers", "_required", "kind", "name")
 
@@ -168,7 +168,7 @@ class _Layout:
             if not field.required:
                 self._defaults.append(write(field.default))
             elif self._defaults:
-                raise TypeError(f"{self.name}.{field.name} has no default, but one before it has")
+                raise TypeError(f"{self.name}.{field.name} has no default, but follows a field that has one")
         self._readers = [(name, read) for name, _, read in self._fields]
         self._required = len(self._fields) - len(self._defaults)
 
@@ -192,7 +192,7 @@ class _Layout:
         if len(raw) - begin < self._required:
             raise DecodeError(f"{self.name}: {self._fields[len(raw) - begin][0]} is missing")
         arguments = {}
-        # Not strict: what follows the last field is of a later version, what is not there has its default.
+        # Extra items come from a newer version, and missing ones take their defaults.
         for (name, read), item in zip(self._readers, raw[begin:] if begin else raw, strict=False):
             try:
                 arguments[name] = read(item)
@@ -201,11 +201,11 @@ class _Layout:
         return self._build(**arguments)
 
 
-# --- per type hint ---------------------------------------------------------------------------------------------------
+# --- type hints ---
 
 
 def _coders(hint: Any, where: str) -> tuple[_Coder, _Coder]:
-    """A writer and a reader; TypeError, when this module is imported, for a hint that has no format."""
+    """Return the encoder and decoder for a type hint. Raises TypeError at import time if it is unsupported."""
     if hint in _PLAIN:
         return _PLAIN[hint]
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
@@ -213,7 +213,7 @@ def _coders(hint: Any, where: str) -> tuple[_Coder, _Coder]:
         layout = _Layout(hint)
         return lambda value: layout.write(value, []), layout.read
     if origin is Literal:
-        return _words(arguments)
+        return _literal(arguments)
     if origin is tuple and arguments[1:] == (Ellipsis,):
         most = ADDRESSES_MAX if arguments[0] is Address else NUMBERS_MAX if arguments[0] is int else ITEMS_MAX
         return _many(*_coders(arguments[0], where), most)
@@ -221,18 +221,18 @@ def _coders(hint: Any, where: str) -> tuple[_Coder, _Coder]:
         return _fixed([_coders(argument, where) for argument in arguments])
     if origin in (typing.Union, types.UnionType) and len(arguments) == 2 and arguments[1] is type(None):
         return _optional(*_coders(arguments[0], where))
-    raise TypeError(f"{where}: {hint} has no format")
+    raise TypeError(f"{where}: unsupported type {hint}")
 
 
 def _write_int(value: Any) -> int:
     if type(value) is not int or not 0 <= value <= INT_MAX:
-        raise EncodeError(f"expected an unsigned number of 64 bits, found {value!r:.80}")
+        raise EncodeError(f"expected an unsigned 64-bit integer, found {value!r:.80}")
     return value
 
 
 def _read_int(raw: Any) -> int:
     if type(raw) is not int or not 0 <= raw <= INT_MAX:
-        raise DecodeError(f"expected an unsigned number of 64 bits, found {type(raw).__name__}")
+        raise DecodeError(f"expected an unsigned 64-bit integer, found {type(raw).__name__}")
     return raw
 
 
@@ -249,34 +249,34 @@ def _read_bool(raw: Any) -> bool:
 
 
 def _write_text(value: Any) -> str:
-    # Not encoded for the length where that cannot matter: a character takes four bytes at most.
+    # A character takes at most four bytes, so short strings need no encoding to check their length.
     if type(value) is not str or (
         len(value) * 4 > TEXT_BYTES_MAX and len(value.encode("utf-8", "replace")) > TEXT_BYTES_MAX
     ):
-        raise EncodeError(f"expected text of {TEXT_BYTES_MAX} bytes at most, found {value!r:.80}")
+        raise EncodeError(f"expected text of at most {TEXT_BYTES_MAX} bytes, found {value!r:.80}")
     return value
 
 
 def _read_text(raw: Any) -> str:
     if type(raw) is not str or (len(raw) * 4 > TEXT_BYTES_MAX and len(raw.encode()) > TEXT_BYTES_MAX):
-        raise DecodeError(f"expected text of {TEXT_BYTES_MAX} bytes at most, found {type(raw).__name__}")
+        raise DecodeError(f"expected text of at most {TEXT_BYTES_MAX} bytes, found {type(raw).__name__}")
     return raw
 
 
 def _write_bytes(value: Any) -> bytes:
     if type(value) is not bytes or len(value) > RECORD_BYTES_MAX:
-        raise EncodeError(f"expected {RECORD_BYTES_MAX} bytes at most, found {type(value).__name__}")
+        raise EncodeError(f"expected at most {RECORD_BYTES_MAX} bytes, found {type(value).__name__}")
     return value
 
 
 def _read_bytes(raw: Any) -> bytes:
     if type(raw) is not bytes or len(raw) > RECORD_BYTES_MAX:
-        raise DecodeError(f"expected {RECORD_BYTES_MAX} bytes at most, found {type(raw).__name__}")
+        raise DecodeError(f"expected at most {RECORD_BYTES_MAX} bytes, found {type(raw).__name__}")
     return raw
 
 
 def pack_node_id(node: Any) -> bytes:
-    """`n-` and 16 lower-case hex digits -> eight bytes; EncodeError for any other."""
+    """Pack `n-` and 16 lower-case hex digits into eight bytes. Raises EncodeError for anything else."""
     if type(node) is not str:
         raise EncodeError(f"expected a node id, found {node!r:.80}")
     return _packed_node_id(node)
@@ -340,11 +340,11 @@ def _unpacked(packed: bytes) -> str:
     if len(packed) == 4:
         return str(IPv4Address(packed))
     address = IPv6Address(packed)
-    # The same host, and what Pythons make of it as text differs.
+    # Python versions format IPv4-mapped addresses differently, so use the IPv4 form.
     return str(address.ipv4_mapped or address)
 
 
-def _words(allowed: tuple[str, ...]) -> tuple[_Coder, _Coder]:
+def _literal(allowed: tuple[str, ...]) -> tuple[_Coder, _Coder]:
     places = {word: place for place, word in enumerate(allowed)}
     what = "one of " + ", ".join(allowed)
 
@@ -355,7 +355,7 @@ def _words(allowed: tuple[str, ...]) -> tuple[_Coder, _Coder]:
 
     def read(raw: Any) -> str:
         if type(raw) is not int or not 0 <= raw < len(allowed):
-            raise DecodeError(f"expected the number of {what}")
+            raise DecodeError(f"expected the index of {what}")
         return allowed[raw]
 
     return write, read
@@ -364,12 +364,12 @@ def _words(allowed: tuple[str, ...]) -> tuple[_Coder, _Coder]:
 def _many(write_item: _Coder, read_item: _Coder, most: int) -> tuple[_Coder, _Coder]:
     def write(value: Any) -> list[Any]:
         if type(value) is not tuple or len(value) > most:
-            raise EncodeError(f"expected a tuple of {most} at most, found {type(value).__name__}")
+            raise EncodeError(f"expected a tuple of at most {most} items, found {type(value).__name__}")
         return [write_item(item) for item in value]
 
     def read(raw: Any) -> tuple[Any, ...]:
         if type(raw) is not list or len(raw) > most:
-            raise DecodeError(f"expected an array of {most} at most, found {type(raw).__name__}")
+            raise DecodeError(f"expected an array of at most {most} items, found {type(raw).__name__}")
         return tuple([read_item(item) for item in raw])
 
     return write, read

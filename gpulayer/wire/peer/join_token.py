@@ -1,7 +1,7 @@
-"""The text of a join token, `gpj_<secret>.<pin>`: what lets a host in, and how it knows whom it gives that to.
+"""Format and parse join tokens, `gpj_<secret>.<pin>`.
 
-The pin is the sha256 of the cluster CA's certificate: a host that joins shows its secret to nobody else. The log has
-the digest of the secret only.
+The secret admits a node; the Raft log stores only its digest. The pin is the SHA-256 of the cluster's CA certificate,
+which the joining node verifies before it sends the secret.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.redaction import WithSecrets
 
 SECRET_BYTES = 32
-# 32 bytes are 43 letters of base64url; the last of them carries four bits.
+# 32 bytes are 43 base64url characters, the last of which carries four bits.
 _TOKEN = re.compile(r"gpj_([A-Za-z0-9_-]{43})\.([A-Za-z0-9_-]{43})", re.ASCII)
 _PIN = re.compile(r"sha256:([0-9a-f]{64})", re.ASCII)
 
@@ -24,36 +24,34 @@ class JoinTokenText(WithSecrets, frozen=True, kw_only=True):
     secrets: ClassVar = ("secret",)
 
     secret: bytes
-    """32 bytes of chance."""
+    """32 random bytes."""
     pin: str
-    """`sha256:` and the digest of the CA's certificate (DER), in hex."""
+    """`sha256:` and the hex digest of the CA's DER certificate."""
 
     def __post_init__(self) -> None:
         assert len(self.secret) == SECRET_BYTES, f"a secret of {len(self.secret)} bytes"
-        assert _PIN.fullmatch(self.pin), f"{self.pin!r} is no pin"
+        assert _PIN.fullmatch(self.pin), f"invalid pin {self.pin!r}"
 
     @property
     def text(self) -> str:
-        """What is given to people. Keep it from logs."""
+        """The token as given to users. Never log it."""
         return f"gpj_{_letters(self.secret)}.{_letters(bytes.fromhex(self.pin.removeprefix('sha256:')))}"
 
     @property
     def digest(self) -> str:
-        """What the log keeps: sha256 of the secret, in hex."""
+        """The hex SHA-256 of the secret, as stored in the Raft log."""
         return sha256(self.secret).hexdigest()
 
 
 def parse_join_token(text: str) -> JoinTokenText:
-    """The parts of a token. InvalidRequest, which does not repeat it, for any other text."""
+    """Parse a token. Raises InvalidRequest, without quoting the text."""
     match = _TOKEN.fullmatch(text)
     if match is not None:
         secret, pin = (urlsafe_b64decode(part + "=") for part in match.groups())
         token = JoinTokenText(secret=secret, pin=f"sha256:{pin.hex()}")
-        if token.text == text:  # each token has one spelling
+        if token.text == text:  # accept only the canonical encoding
             return token
-    raise InvalidRequest(
-        "this is not a join token", hint="it is one word, gpj_….…, that gpulayer token create --join prints"
-    )
+    raise InvalidRequest("invalid join token", hint="use the gpj_….… token that gpulayer token create --join prints")
 
 
 def _letters(data: bytes) -> str:

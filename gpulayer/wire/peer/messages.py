@@ -1,4 +1,4 @@
-"""What two daemons say over a peer link, beside gossip: one union, so that a frame is decoded by what it says it is."""
+"""Define the frames that daemons exchange over peer links. `PeerFrame` is their tagged union."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.trust import KeyRing
 
 PROTOCOL = (1, 1)
-"""(lowest, highest) version of everything between peers that this gpulayer speaks."""
+"""The lowest and highest peer protocol version that this release supports."""
 
 Use: TypeAlias = Literal["peer", "raft", "bulk", "join"]
 
 
-# --- first frames -----------------------------------------------------------------------------------------------
+# --- handshake ---
 
 
 class Hello(Struct, frozen=True, kw_only=True):
-    """The first frame in both directions of every link. Its run is believed if the certificate is of that node."""
+    """The first frame in each direction. `run` is trusted if the certificate names the same node."""
 
     use: Use
     protocol: tuple[int, int]
@@ -35,7 +35,7 @@ class Hello(Struct, frozen=True, kw_only=True):
     run: Run
     addresses: tuple[Address, ...]
     datagrams_sent: int = 0
-    """Sealed datagrams of this run so far: an older one that arrives after this is a replay."""
+    """The number of datagrams that this run has sealed; lower counters that arrive later are replays."""
     key_ring_version: int = 0
     gpulayer_version: str = ""
     supported_level: int = 0
@@ -44,14 +44,14 @@ class Hello(Struct, frozen=True, kw_only=True):
 
 
 class Goodbye(Struct, frozen=True, kw_only=True):
-    """The last frame, and why: an end without it is a daemon that was killed."""
+    """The last frame, with the reason for closing. A link that ends without one suggests a killed daemon."""
 
     code: str = "idle"
     message: str = ""
     hint: str = ""
 
 
-# --- joining (use "join": the one link without a client certificate) -----------------------------------------------
+# --- joining (use "join", the only link without a client certificate) ---
 
 
 class JoinRequest(WithSecrets, frozen=True, kw_only=True):
@@ -64,7 +64,7 @@ class JoinRequest(WithSecrets, frozen=True, kw_only=True):
     name_is_derived: bool
     advertise: str
     peer_address: Address
-    """Where it will be reached by peers; tried from the other side before it is let in."""
+    """The node's peer address, which the cluster probes before admitting it."""
     api_names: tuple[str, ...]
     """IP addresses and names for its certificate."""
     capabilities: Capabilities
@@ -97,8 +97,7 @@ class JoinRejected(Struct, frozen=True, kw_only=True):
 
 
 class JoinForwarded(Struct, frozen=True, kw_only=True):
-    """A node that is not the voter passes a JoinRequest on; it is answered by a JoinAccepted or JoinRejected in a
-    JoinForwardAnswered. `observed`: the address that the joining host came from."""
+    """A join request forwarded to the leader. `observed` is the joining node's source address."""
 
     serial: int
     observed: Address
@@ -110,11 +109,11 @@ class JoinForwardAnswered(Struct, frozen=True, kw_only=True):
     answer: JoinAccepted | JoinRejected
 
 
-# --- keys and certificates -----------------------------------------------------------------------------------------
+# --- keys and certificates ---
 
 
 class KeyRingWanted(Struct, frozen=True, kw_only=True):
-    """Yours is newer than mine: send it."""
+    """Requests the peer's key ring, which is newer than version `have`."""
 
     have: int
 
@@ -124,7 +123,7 @@ class KeyRingGiven(Struct, frozen=True, kw_only=True):
 
 
 class CertificateWanted(Struct, frozen=True, kw_only=True):
-    """A new certificate for the sender, whose old one runs out or does not name its address. To the voter."""
+    """Asks the leader for a new certificate, because the sender's is expiring or lacks its address."""
 
     public_key_pem: str
     names: tuple[str, ...]
@@ -134,40 +133,40 @@ class CertificateGiven(Struct, frozen=True, kw_only=True):
     certificate_pem: str
 
 
-# --- gossip ---------------------------------------------------------------------------------------------------------
+# --- gossip ---
 
 
 class GossipFrame(Struct, frozen=True, kw_only=True):
-    """Gossip's messages, as gossip.py packs them."""
+    """A gossip payload, encoded by gossip.py."""
 
     payload: bytes
 
 
-# --- events ---------------------------------------------------------------------------------------------------------
+# --- events ---
 
 
 class EventsOffered(Struct, frozen=True, kw_only=True):
-    """Up to which of my events do you have them?"""
+    """Asks how many of the sender's events the receiver has stored."""
 
 
 class EventsTold(Struct, frozen=True, kw_only=True):
-    """The next of the sender's own events, in order; answered by EventsKept."""
+    """The sender's next events, in order. Acknowledged by EventsKept."""
 
     events: tuple[Event, ...]
 
 
 class EventsKept(Struct, frozen=True, kw_only=True):
-    """All of yours up to this one."""
+    """Acknowledges all events up to (epoch, seq)."""
 
     epoch: int
     seq: int
 
 
-# --- whether a host is up ---------------------------------------------------------------------------------------------
+# --- indirect host probes ---
 
 
 class HostTryWanted(Struct, frozen=True, kw_only=True):
-    """The leader doubts that node: does anything on its host answer you?"""
+    """The leader's request to probe the host of a suspect node."""
 
     node: NodeId
 
@@ -177,14 +176,15 @@ class HostTryAnswered(Struct, frozen=True, kw_only=True):
     has_answered: bool
 
 
-# --- requests that are passed on (use "bulk": one at a time on a link) ----------------------------------------------
+# --- forwarded API requests (use "bulk", one at a time per stream) ---
 
 
 class RequestHead(Struct, frozen=True, kw_only=True):
-    """An API request that another node answers.
+    """An API request forwarded to another node.
 
-    `role`: `admin` came in at a unix socket, `node` is a question of the node's own, `token` is judged where it
-    arrives, by the digest of its secret; the secret itself is shown to no node but the first."""
+    `role` is `admin` for a request from the unix socket, `node` for the node's own request, and `token` for one that
+    the receiver authorizes by `token_digest`. The token itself is never forwarded.
+    """
 
     method: str
     path: str
@@ -192,7 +192,7 @@ class RequestHead(Struct, frozen=True, kw_only=True):
     headers: tuple[tuple[str, str], ...]
     role: str
     token_digest: str = ""
-    """sha256 of the token's secret, hex."""
+    """The hex SHA-256 of the token's secret."""
     body: bytes = b""
 
 
@@ -206,30 +206,30 @@ class ResponsePart(Struct, frozen=True, kw_only=True):
     is_last: bool = False
 
 
-# --- consensus (use "raft": each end opens a link for what it has to say) --------------------------------------------
+# --- Raft (use "raft", one link per direction) ---
 
 
 class LogGreeting(Struct, frozen=True, kw_only=True):
-    """The first frame in both directions: what the sender's disk held of the log when its run began."""
+    """The first frame in each direction: the log position on the sender's disk when its daemon started."""
 
     disk: DiskHeld
     objection: str = ""
-    """Of the answer: why nothing that the opener says is heard; empty: it is."""
+    """In the reply: why the dialer's messages are rejected, or ""."""
 
 
 class Said(Struct, frozen=True, kw_only=True):
-    """Some messages of consensus, in their order."""
+    """A batch of Raft messages, in order."""
 
     messages: tuple[Message, ...]
 
 
 class SnapshotTold(Struct, frozen=True, kw_only=True):
-    """A whole state follows, in SnapshotParts, on a link of its own. `term`, `session`: of the leader that sends it."""
+    """Announces a snapshot, which follows in SnapshotParts. `term` and `session` are the sending leader's."""
 
     term: int
     session: int
     size: int
-    """Bytes."""
+    """In bytes."""
 
 
 class SnapshotPart(Struct, frozen=True, kw_only=True):
@@ -237,7 +237,7 @@ class SnapshotPart(Struct, frozen=True, kw_only=True):
 
 
 class SnapshotTaken(Struct, frozen=True, kw_only=True):
-    """All of it is here, and can be read."""
+    """Acknowledges a complete, readable snapshot."""
 
 
 PeerFrame: TypeAlias = (

@@ -1,11 +1,8 @@
-"""Which datagrams are let in: sealed by a run of this cluster, each once, and none that is only a recording. Pure.
+"""Authenticate gossip datagrams and reject replays. Pure, with bounded state.
 
-A sliding window per run refuses what came before. It cannot know that of a run that was never heard, so a packet of
-such a run is kept, unread, while the run is asked to send back a token; only who can seal as that run now can do that.
-A recording thus neither raises the dead nor speaks for those who restarted, and no clocks are compared. A run that has
-shown its certificate on a link needs no asking.
-
-The gate tells what to send and what came in; it never waits, and all that it holds is bounded.
+A sliding window per daemon run rejects duplicates. An unknown run has no window yet, so its packets are held while it
+is challenged to echo a token, which only the live run can do. A replayed packet therefore cannot revive a dead node or
+impersonate a restarted one, and no clocks are compared. A run that has authenticated on a TLS link needs no challenge.
 """
 
 from __future__ import annotations
@@ -39,16 +36,16 @@ from gpulayer.wire.peer.datagram import (
 from gpulayer.wire.peer.gossip import decode_and_count, encode
 from gpulayer.wire.peer.replay import ReplayWindow
 
-# As many nodes as a cluster may have (Profile.members_max); above it, who was silent for longest is asked again.
+# The cluster size limit (Profile.members_max). Beyond it, the longest-silent run is evicted.
 KNOWN_MAX = 4096
 UNKNOWN_MAX = 256
 KEPT_PACKETS_MAX = 4
 KEPT_SECONDS = 2.0
 CHALLENGE_SECONDS = 0.1
-# So late may come what a run has sent before the answer by which it is known. After that it is a recording, perhaps of
-# what it had sent to the run before us, which we never saw.
+# How long packets that a challenge response overtook are still accepted. Later ones may be replays of packets sent to
+# this node's previous run.
 OVERTAKEN_SECONDS = 0.25
-# A token is good for this long and as long again: more than any round trip, and nothing to collect.
+# A token is valid for one to two such periods: longer than any round trip, but too short to stockpile.
 TOKEN_SECONDS = 2.0
 UNKNOWN_KEY_SECONDS = 1.0
 _MARK_SECONDS = 0.25
@@ -57,53 +54,52 @@ _ANSWER = struct.Struct(f">{_TOKEN_BYTES}sQ")
 
 
 class Opened(Struct, frozen=True, kw_only=True):
-    """What came of one datagram; all empty where it is not to be heeded."""
+    """The result of one datagram; empty if it was dropped."""
 
     received: tuple[Received, ...] = ()
-    """In the order in which they arrived."""
+    """In order of arrival."""
     replies: tuple[bytes, ...] = ()
-    """Datagrams for the address that it came from."""
+    """Datagrams to send back to the source address."""
     unknown_key: int | None = None
-    """It says that it was sealed with this gossip key, which is not on the ring: is there a newer ring? Said once a
-    second at most, and not proved."""
+    """The id of a key that is not in the ring, which may be outdated. Unauthenticated; at most once per second."""
     duplicate: Run | None = None
-    """This run lives, although another run has its node and epoch; or it has our own node. Proved by its answer."""
+    """A run, proven live, that has this node's id or the same node and epoch as another run."""
 
 
 _NOTHING = Opened()
 
 
 @dataclass(slots=True)
-class _Known:
+class _KnownRun:
     run: Run
     window: ReplayWindow
     since: float
-    heard_at: float
+    last_seen_at: float
     ciphers: dict[int, RunCipher] = field(default_factory=dict)
-    """By key id; only of keys under which a packet of it was opened."""
+    """By key id; only for keys that have opened one of its packets."""
     answer: int = 0
-    """The counter of the answer by which it became known, until what was sent before that is refused."""
+    """The counter of its challenge response, until the window is closed below it."""
 
 
 @dataclass(slots=True)
-class _Kept:
+class _HeldPacket:
     counter: int
     body: bytes
     at: Address
 
 
 @dataclass(slots=True)
-class _Unknown:
+class _UnknownRun:
     since: float
-    kept: list[_Kept] = field(default_factory=list)
+    kept: list[_HeldPacket] = field(default_factory=list)
     challenged_at: float = float("-inf")
     answered_at: float = float("-inf")
     answered: list[int] = field(default_factory=list)
-    """Counters of its challenges that were answered: they count as seen once it is known."""
+    """The counters of its challenges that were answered, which count as seen once it is known."""
 
 
 class PacketGate:
-    """One per daemon. Who may be heard at all is `allow`'s to say, before anything is opened."""
+    """Seals and opens a daemon's datagrams. `allow` filters senders before any decryption."""
 
     def __init__(
         self,
@@ -115,8 +111,8 @@ class PacketGate:
         allow: Callable[[NodeId], bool] | None = None,
         packet_bytes_max: int = DATAGRAM_BYTES_MAX,
     ) -> None:
-        """`challenge_secret`: 32 bytes of chance, of this process alone."""
-        assert len(challenge_secret) >= 32, "a short secret can be guessed"
+        """`challenge_secret` is 32 random bytes, private to this process."""
+        assert len(challenge_secret) >= 32, "the challenge secret is too short"
         self._own = own
         self._own_packed = packed_run(own)
         self._cluster_id = cluster_id
@@ -124,31 +120,33 @@ class PacketGate:
         self._allow = allow
         self.packet_bytes_max = packet_bytes_max
         self._sent = 0
-        self._known: dict[NodeId, _Known] = {}
-        self._unknown: dict[Run, _Unknown] = {}
+        self._known: dict[NodeId, _KnownRun] = {}
+        self._unknown: dict[Run, _UnknownRun] = {}
         self._marks: deque[tuple[float, int]] = deque()
         self._opened_at = 0.0
-        self._key_told_at = float("-inf")
+        self._key_reported_at = float("-inf")
         self._counters: dict[str, int] = {}
         self.set_ring(ring)
 
-    # --- what it is told ------------------------------------------------------------------------------------------
+    # --- updates ---
 
     def set_ring(self, ring: KeyRing) -> None:
-        """From now on the first key seals, all of them open. While a key is being installed it is the last one."""
-        assert ring.keys, "a ring without a key seals nothing"
+        """Seal with the ring's first key, and open with any. A key that is being installed comes last."""
+        assert ring.keys, "the key ring is empty"
         self._keys = {key.id: RunKeys(key, self._cluster_id) for key in ring.keys}
         self._sealing = self._keys[ring.keys[0].id].cipher(self._own)
         for known in self._known.values():
             known.ciphers.clear()
 
     def set_allowed(self, allow: Callable[[NodeId], bool] | None) -> None:
-        """Who may be heard; None: whoever holds a key."""
+        """Set the sender filter. None accepts any holder of a key."""
         self._allow = allow
 
     def link_verified(self, run: Run, datagrams_sent: int) -> bool:
-        """A link has shown by certificate that this run lives, and has sent so many datagrams, which from now on count
-        as seen. False, and nothing changes: a newer run of that node is known, or another one with the same epoch."""
+        """Accept a run that authenticated on a TLS link; its first `datagrams_sent` datagrams count as seen.
+
+        Return False, changing nothing, if another run of that node with the same or a later epoch is known.
+        """
         known = self._known.get(run.node)
         if known is not None and known.run == run:
             return True
@@ -158,16 +156,16 @@ class PacketGate:
         return True
 
     def forget(self, node: NodeId) -> None:
-        """It left, or is no longer in the registry: it would have to answer again."""
+        """Forget a node that has left or was removed, so that it would be challenged again."""
         self._known.pop(node, None)
         for run in [run for run in self._unknown if run.node == node]:
             del self._unknown[run]
 
-    # --- what it tells --------------------------------------------------------------------------------------------
+    # --- queries ---
 
     @property
     def datagrams_sent(self) -> int:
-        """Of this run, so far: what a Hello says."""
+        """The number of datagrams that this run has sealed, for its Hello."""
         return self._sent
 
     def is_known(self, run: Run) -> bool:
@@ -175,12 +173,11 @@ class PacketGate:
         return known is not None and known.run == run
 
     def counters(self) -> dict[str, int]:
-        """How many datagrams were sealed, opened, and passed over, by reason."""
+        """Return the numbers of datagrams sealed, opened and dropped, by reason."""
         return {"sealed": self._sent, **self._counters}
 
     def is_own(self, packet: bytes) -> bool:
-        """Whether these bytes begin as one of our datagrams does: of what the network sends back with an error. The
-        64 random bits of our run are in it, so who has not seen a datagram of ours cannot make one up."""
+        """Return whether a packet quoted in an ICMP error is ours. Its random 64-bit run id prevents blind forgery."""
         header = read_header(packet)
         return isinstance(header, Header) and header.run == self._own and 0 < header.counter <= self._sent
 
@@ -193,16 +190,15 @@ class PacketGate:
         assert not any(self.is_known(run) for run in self._unknown)
         assert all(len(unknown.answered) <= KEPT_SECONDS / CHALLENGE_SECONDS + 1 for unknown in self._unknown.values())
 
-    # --- out ------------------------------------------------------------------------------------------------------
+    # --- sending ---
 
     def seal(self, messages: Sequence[Message], to: NodeId) -> bytes:
-        """A datagram with these, which nobody but `to` can open. EncodeError: they do not fit into one, or break their
-        types; our mistake."""
+        """Return a datagram that only `to` can open. Raises EncodeError if the messages are invalid or too large."""
         body = encode(messages)
         if OVERHEAD + len(body) > self.packet_bytes_max:
             raise EncodeError(
-                f"{len(messages)} messages make a datagram of {OVERHEAD + len(body)} bytes, {self.packet_bytes_max} "
-                "at most"
+                f"{len(messages)} messages make a datagram of {OVERHEAD + len(body)} bytes; the limit is "
+                f"{self.packet_bytes_max}"
             )
         return self._sealed(MESSAGES, body, to)
 
@@ -210,37 +206,36 @@ class PacketGate:
         self._sent += 1
         return self._sealing.seal(kind, self._sent, body, to)
 
-    # --- in -------------------------------------------------------------------------------------------------------
+    # --- receiving ---
 
     def open(self, data: bytes, at: Address, now: float) -> Opened:
-        """What to make of a datagram that came from `at`. Never raises, whatever the bytes. `now`: seconds of a clock
-        that goes on while the host sleeps, or what was sent before that would not be old after it."""
+        """Process a datagram from `at`. Never raises. The clock of `now` must count time spent suspended."""
         if len(data) > self.packet_bytes_max:
-            return self._passed_over("oversize")
+            return self._drop("oversize")
         header = read_header(data)
         if not isinstance(header, Header):
-            return self._passed_over(header)
+            return self._drop(header)
         run = header.run
         if run == self._own:
-            return self._passed_over("own")
+            return self._drop("own")
         if self._allow is not None and not self._allow(run.node):
-            return self._passed_over("not_allowed")
+            return self._drop("not_allowed")
         newest = self._known.get(run.node)
         if newest is not None and run.epoch < newest.run.epoch:
-            return self._passed_over("old_epoch")
+            return self._drop("old_epoch")
         known = newest if newest is not None and newest.run == run else None
         if known is not None and known.answer and now >= known.since + OVERTAKEN_SECONDS:
             known.window.close(known.answer)
             known.answer = 0
         if known is not None and not known.window.is_fresh(header.counter):
-            return self._passed_over("replayed")
+            return self._drop("replayed")
         keys = self._keys.get(header.key_id)
         if keys is None:
             return self._with_unknown_key(data, header, now)
         cipher = (known.ciphers.get(header.key_id) if known is not None else None) or keys.cipher(run)
         body = cipher.open(data, header.counter, self._own.node)
         if body is None:
-            return self._passed_over("forged")
+            return self._drop("forged")
         self._count("opened")
         self._opened_at = now
         self._mark(now)
@@ -248,16 +243,16 @@ class PacketGate:
             return self._from_unknown(header, body, at, now)
         known.ciphers[header.key_id] = cipher
         known.window.accept(header.counter)
-        known.heard_at = now
+        known.last_seen_at = now
         return self._from_known(header, body, at, now)
 
     def _with_unknown_key(self, data: bytes, header: Header, now: float) -> Opened:
-        # In vain, so that the time it takes does not tell which keys are on the ring.
+        # A dummy decryption, so that timing does not reveal which keys are in the ring.
         self._sealing.open(data, header.counter, self._own.node)
         self._count("unknown_key")
-        if now < self._key_told_at + UNKNOWN_KEY_SECONDS:
+        if now < self._key_reported_at + UNKNOWN_KEY_SECONDS:
             return _NOTHING
-        self._key_told_at = now
+        self._key_reported_at = now
         return Opened(unknown_key=header.key_id)
 
     def _from_known(self, header: Header, body: bytes, at: Address, now: float) -> Opened:
@@ -268,7 +263,7 @@ class PacketGate:
             return Opened(received=(_sign_of_life(header.run, at),), replies=self._answer(header.run, body, now))
         if header.kind == ANSWER:
             return Opened(received=(_sign_of_life(header.run, at),))
-        return self._passed_over("unknown_kind")
+        return self._drop("unknown_kind")
 
     def _from_unknown(self, header: Header, body: bytes, at: Address, now: float) -> Opened:
         if header.kind == ANSWER:
@@ -276,14 +271,14 @@ class PacketGate:
         unknown = self._unknown_run(header.run, now)
         if header.kind == CHALLENGE:
             if now < unknown.answered_at + CHALLENGE_SECONDS:
-                return self._passed_over("challenged_again")
+                return self._drop("challenged_again")
             unknown.answered_at = now
             unknown.answered.append(header.counter)
             return Opened(replies=self._answer(header.run, body, now))
         if header.kind != MESSAGES:
-            return self._passed_over("unknown_kind")
+            return self._drop("unknown_kind")
         if len(unknown.kept) < KEPT_PACKETS_MAX:
-            unknown.kept.append(_Kept(header.counter, body, at))
+            unknown.kept.append(_HeldPacket(header.counter, body, at))
             self._count("kept")
         else:
             self._count("kept_too_many")
@@ -294,7 +289,7 @@ class PacketGate:
         return Opened(replies=(self._sealed(CHALLENGE, self._token(header.run, at, now), header.run.node),))
 
     def _answer(self, to: Run, body: bytes, now: float) -> tuple[bytes, ...]:
-        """Not longer than the challenge was, so that it multiplies nothing that is sent under a false address."""
+        """Build a challenge response. It is no longer than the challenge, which prevents amplification."""
         if len(body) < _ANSWER.size:
             self._count("undecodable")
             return ()
@@ -303,17 +298,17 @@ class PacketGate:
     def _answered(self, header: Header, body: bytes, at: Address, now: float) -> Opened:
         run = header.run
         if len(body) < _ANSWER.size:
-            return self._passed_over("undecodable")
+            return self._drop("undecodable")
         token, recent_from = _ANSWER.unpack_from(body)
         if not self._is_token(token, run, at, now) or header.counter <= recent_from:
-            return self._passed_over("wrong_token")
+            return self._drop("wrong_token")
         self._expire(now)
         other = self._known.get(run.node)
         if run.node == self._own.node or (other is not None and other.run.epoch == run.epoch):
             self._unknown.pop(run, None)
             self._count("duplicate")
             return Opened(duplicate=run)
-        unknown = self._unknown.pop(run, None) or _Unknown(now)
+        unknown = self._unknown.pop(run, None) or _UnknownRun(now)
         window = ReplayWindow(above=recent_from)
         for counter in (header.counter, *unknown.answered):
             window.accept(counter)
@@ -321,7 +316,7 @@ class PacketGate:
         received = [
             self._read(run, each.body, each.at)
             for each in unknown.kept
-            # From elsewhere it may have been sent on by somebody else, and is not worth a reply to that address.
+            # A packet from another address may have been relayed by an attacker, and must not trigger a reply.
             if each.at == at and window.accept(each.counter)
         ]
         return Opened(received=tuple(each for each in received if each is not None) or (_sign_of_life(run, at),))
@@ -336,20 +331,20 @@ class PacketGate:
             self._count("unknown_messages", ignored)
         return Received(source=run, messages=messages, at=at)
 
-    # --- who is known ---------------------------------------------------------------------------------------------
+    # --- known runs ---
 
     def _learn(self, run: Run, window: ReplayWindow, now: float, answer: int = 0) -> None:
         self._known.pop(run.node, None)
         if len(self._known) >= KNOWN_MAX:
-            del self._known[min(self._known.values(), key=lambda known: known.heard_at).run.node]
-        self._known[run.node] = _Known(run, window, since=now, heard_at=now, answer=answer)
+            del self._known[min(self._known.values(), key=lambda known: known.last_seen_at).run.node]
+        self._known[run.node] = _KnownRun(run, window, since=now, last_seen_at=now, answer=answer)
         self._unknown.pop(run, None)
 
-    def _unknown_run(self, run: Run, now: float) -> _Unknown:
+    def _unknown_run(self, run: Run, now: float) -> _UnknownRun:
         self._expire(now)
         if run not in self._unknown and len(self._unknown) >= UNKNOWN_MAX:
             del self._unknown[next(iter(self._unknown))]
-        return self._unknown.setdefault(run, _Unknown(now))
+        return self._unknown.setdefault(run, _UnknownRun(now))
 
     def _expire(self, now: float) -> None:
         while self._unknown:
@@ -358,22 +353,22 @@ class PacketGate:
                 return
             del self._unknown[oldest]
 
-    # --- tokens ---------------------------------------------------------------------------------------------------
+    # --- challenges ---
 
     def _token(self, run: Run, at: Address, now: float, ago: int = 0) -> bytes:
-        """Nothing is remembered of it: it can be made again from the run, its address, the time and our secret."""
+        """Return a stateless token, derived from the run, its address, the time and the secret."""
         period = int(now // TOKEN_SECONDS) - ago
         about = b"".join((packed_run(run), str(at).encode(), period.to_bytes(8, "big", signed=True)))
-        # Padded, so that a challenge is never shorter than its answer.
+        # Pad, so that a challenge is never shorter than its response.
         return hmac.digest(self._secret, about, "sha256")[:_TOKEN_BYTES] + bytes(_ANSWER.size - _TOKEN_BYTES)
 
     def _is_token(self, token: bytes, run: Run, at: Address, now: float) -> bool:
         return any(hmac.compare_digest(token, self._token(run, at, now, ago)[:_TOKEN_BYTES]) for ago in (0, 1))
 
     def _mark(self, now: float) -> None:
-        """Remember how many datagrams had been sent when, back to the last that is older than one can be kept."""
+        """Record the send counter over time, for the last KEPT_SECONDS."""
         if self._marks and now >= self._marks[-1][0] + KEPT_SECONDS:
-            # This host has slept, or heard nobody: what it had sent by then may all be older than it looks.
+            # After a suspension or silence, treat everything sent so far as old.
             self._marks = deque([(now - KEPT_SECONDS, self._sent), (now, self._sent)])
         elif not self._marks or now >= self._marks[-1][0] + _MARK_SECONDS:
             self._marks.append((now, self._sent))
@@ -381,13 +376,10 @@ class PacketGate:
                 self._marks.popleft()
 
     def _recent_from(self, now: float) -> int:
-        """A counter of ours from before anything that may still be kept elsewhere: what we sent by then is a recording
-        wherever it arrives now."""
+        """Return the counter from before any packet that a peer may still be holding. Packets up to it are replays."""
         return max((sent for marked_at, sent in self._marks if marked_at <= now - KEPT_SECONDS), default=0)
 
-    # --- counting -------------------------------------------------------------------------------------------------
-
-    def _passed_over(self, reason: str) -> Opened:
+    def _drop(self, reason: str) -> Opened:
         self._count(reason)
         return _NOTHING
 

@@ -1,7 +1,7 @@
-"""A node's record as the bytes that gossip carries, key by key, and back.
+"""Convert between a node's record and the key-value bytes that gossip replicates.
 
-The daemon gives gossip (SetOwn) what changes() finds between two of entries_of(); what gossip has of another node
-becomes a NodeRecord by read(), again after each change, at the cost of the change.
+The daemon publishes the `changes` between two results of `entries_of`. It decodes other nodes' records with `read`,
+which costs time only for the values that changed.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from gpulayer.wire.codec import DecodeError, decode, encode
 
 
 class Unreadable(Struct, frozen=True, kw_only=True):
-    """A key whose value could not be read: of a later version, or damaged. The rest of the record holds."""
+    """A key whose value is damaged or from a newer version. The rest of the record remains valid."""
 
     key: str
     why: str
 
 
 class ReadRecord(Struct, frozen=True, kw_only=True):
-    """A record, and what it was read from."""
+    """A decoded record and its source values."""
 
     record: NodeRecord = msgspec.field(default_factory=NodeRecord)
     unreadable: tuple[Unreadable, ...] = ()
-    """By key. Keys of a kind that this version does not know are passed over, and not among these."""
+    """Sorted by key. Unknown kinds of keys are skipped and not listed."""
     values: Mapping[str, bytes] = {}
 
 
@@ -39,7 +39,7 @@ def key_of(attempt: AttemptId) -> str:
 def entries_of(
     *, facts: NodeFacts | None = None, load: Load | None = None, replicas: Iterable[ReplicaRecord] = ()
 ) -> dict[str, bytes]:
-    """The record of these parts, or the part of a record that they are."""
+    """Encode the given parts of a record."""
     entries: dict[str, bytes] = {}
     if facts is not None:
         entries[NODE_KEY] = encode(facts)
@@ -51,13 +51,13 @@ def entries_of(
 
 
 def changes(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> dict[str, bytes | None]:
-    """What turns one record into the other; None deletes."""
+    """Return the updates that turn `before` into `after`; None deletes a key."""
     found: dict[str, bytes | None] = {key: value for key, value in after.items() if before.get(key) != value}
     return found | {key: None for key in sorted(before.keys() - after.keys())}
 
 
 def read(values: Mapping[str, bytes], before: ReadRecord | None = None) -> ReadRecord:
-    """The record of these values. With what was read `before` of the same node, only what differs is decoded."""
+    """Decode a record, reusing the unchanged parts of the same node's previous result."""
     before = before or ReadRecord()
     if values is before.values:
         return before
@@ -87,13 +87,13 @@ def read(values: Mapping[str, bytes], before: ReadRecord | None = None) -> ReadR
 
 
 def node_record(values: Mapping[str, bytes]) -> NodeRecord:
-    """read(), where nobody asks what could not be read."""
+    """Decode a record, ignoring unreadable values."""
     return read(values).record
 
 
 def _replica(key: str, value: bytes) -> ReplicaRecord:
     replica = decode(ReplicaRecord, value)
     if key != key_of(replica.status.attempt):
-        # Else one value could stand for several attempts, and hide the true one of another.
-        raise DecodeError(f"it is of attempt {str(replica.status.attempt)!r:.80}")
+        # Otherwise one key could overwrite the status of another attempt.
+        raise DecodeError(f"the value belongs to attempt {str(replica.status.attempt)!r:.80}")
     return replica

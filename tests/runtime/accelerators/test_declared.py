@@ -9,6 +9,7 @@ import pytest
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
+from tests.wording import pin
 
 NODE = NodeId("n-0123456789abcdef")
 H100 = {"kind": "cuda", "model": "H100", "memory": "80GiB"}
@@ -53,15 +54,18 @@ def test_versions_are_declared_with_the_devices_and_are_the_hosts() -> None:
     devices = declared_accelerators(entries, node_id=NODE)
     assert [device.compute_capability for device in devices] == ["9.0", "", ""]
     assert declared_drivers(entries) == {"nvidia": "550.54", "cuda": "12.4", "amdgpu": "6.8", "rocm": "6.2"}
-    with pytest.raises(InvalidRequest, match=r"entry 2 says cuda 12\.6, one before it 12\.4"):
+    with pytest.raises(InvalidRequest) as caught:
         declared_drivers([entries[0], {**H100, "cuda": "12.6"}])
-    with pytest.raises(InvalidRequest, match=r"cuda 'new' is not a version"):
+    pin(caught.value)
+    with pytest.raises(InvalidRequest) as caught:
         declared_drivers([{**H100, "cuda": "new"}])
+    pin(caught.value)
 
 
 def test_a_duplicate_names_both_entries() -> None:
-    with pytest.raises(InvalidRequest, match=r"entry 2 declares 'GPU-1', and so does entry 1"):
+    with pytest.raises(InvalidRequest) as caught:
         declared_accelerators([{**H100, "uuid": "GPU-1"}, {**H100, "uuid": "GPU-1"}], node_id=NODE)
+    pin(caught.value)
     with pytest.raises(InvalidRequest, match=r"'GPU-1-0'"):
         declared_accelerators([{**H100, "uuid": "GPU-1", "count": 2}, {**H100, "uuid": "GPU-1-0"}], node_id=NODE)
 
@@ -70,16 +74,16 @@ def test_a_duplicate_names_both_entries() -> None:
     ("change", "named"),
     [
         ({"kind": "cude"}, "cude"),
-        ({"kind": None}, "kind is missing"),
+        ({"kind": None}, "kind"),
         ({"memory": "80"}, "memory"),
-        ({"memory": 80}, "memory is 80"),
+        ({"memory": 80}, "80"),
         ({"model": ""}, "model"),
         ({"count": 0}, "count 0"),
         ({"count": 5000}, "count 5000"),
         ({"count": True}, "count True"),
         ({"count": "2"}, "count '2'"),
         ({"uuid": "a,b"}, "a,b"),
-        ({"memry": "1GiB"}, "'memry' is unknown"),
+        ({"memry": "1GiB"}, "'memry'"),
     ],
 )
 def test_nonsense_is_refused_with_the_entry_and_the_key(change: dict[str, object], named: str) -> None:
@@ -88,3 +92,4 @@ def test_nonsense_is_refused_with_the_entry_and_the_key(change: dict[str, object
     assert named in refused.value.message
     assert "entry 2" in refused.value.message
     assert refused.value.hint
+    pin(refused.value)

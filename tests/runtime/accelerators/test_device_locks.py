@@ -26,6 +26,7 @@ from gpulayer.model.errors import StorageFailed
 from gpulayer.runtime.accelerators import device_locks
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Held, Hold, shared_directory, who_holds
 from tests.suite import SEED
+from tests.wording import pin
 
 GPU = "GPU-5a1f0c6e-0000-4000-8000-000000000001"
 MIG = "MIG-0b7c0c6e-0000-4000-8000-00000000000a"
@@ -261,7 +262,8 @@ def test_namespaces_of_users_and_pids_do_not_separate(locks: DeviceLocks, place:
     wait_until(lambda: locks.held_by_others(GPU, ()) == 0)
     hold = taken(locks.acquire(GPU, 1000))
     with holder(place, GPU, wrapped=(*apart, sys.executable, "-c", HOLDER)) as (_, said):
-        assert said.startswith("0 free, held by a process that is not seen from here")
+        assert said.startswith("0 free, ")
+        pin(said)
     hold.close()
 
 
@@ -614,12 +616,13 @@ def plant_socket(path: Path) -> None:
 def test_what_is_not_a_plain_file_is_refused_by_name(locks: DeviceLocks, plant: Callable[[Path], None]) -> None:
     plant(locks.path(GPU))
     for ask in (lambda: locks.acquire(GPU, 1000), lambda: locks.held_by_others(GPU, ())):
-        with pytest.raises(StorageFailed, match="not a plain file") as caught:
+        with pytest.raises(StorageFailed) as caught:
             ask()
+        pin(caught.value)
         assert str(locks.path(GPU)) in caught.value.message
-        assert "remove it" in caught.value.hint
-    with pytest.raises(StorageFailed, match="not a plain file"):
+    with pytest.raises(StorageFailed) as caught:
         locks.acquire(MIG, 1000, parent=GPU)
+    pin(caught.value)
     taken(locks.acquire(MIG, 1000)).close()
 
 
@@ -628,8 +631,9 @@ def test_a_hold_whose_file_was_replaced_by_something_else_says_so(locks: DeviceL
     os.unlink(locks.path(GPU))
     locks.path(GPU).mkdir()
     assert not hold.is_in_place()
-    with pytest.raises(StorageFailed, match="not a plain file"):
+    with pytest.raises(StorageFailed) as caught:
         hold.renew()
+    pin(caught.value)
     locks.path(GPU).rmdir()
     assert hold.renew() is None
     hold.close()
@@ -639,7 +643,8 @@ def test_a_hold_whose_file_was_replaced_by_something_else_says_so(locks: DeviceL
 def test_a_file_that_others_may_not_open_is_refused_with_its_owner(locks: DeviceLocks, place: Path) -> None:
     locks.path(GPU).touch(mode=0o600)
     with holder(place, GPU, uid=NOBODY) as (_, said):
-        assert "Permission denied: it is user root's, with mode 0600" in said
+        assert "0600" in said
+        pin(said, place)
         assert "chmod 0666" in said
     taken(locks.acquire(GPU, 1000)).close()
     assert stat.S_IMODE(locks.path(GPU).stat().st_mode) == 0o600  # not ours to open to everyone: who knows what it is
@@ -686,7 +691,7 @@ locks.held_by_others("GPU", ())
 
 @pytest.mark.parametrize(
     ("options", "code", "hint"),
-    [("ro", "storage_failed", "ReadWritePaths"), ("nr_inodes=1", "disk_full", "some files")],
+    [("ro", "storage_failed", "ReadWritePaths"), ("nr_inodes=1", "disk_full", "inodes")],
 )
 def test_a_read_only_or_full_directory_is_refused(place: Path, options: str, code: str, hint: str) -> None:
     program = (

@@ -14,6 +14,7 @@ from gpulayer.model.replica import DeviceShare
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Hold
 from gpulayer.runtime.accelerators.devices import Devices
 from tests.fakes.nvml import FakeNvml
+from tests.wording import pin
 
 
 async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
@@ -31,7 +32,8 @@ async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
     nursery.start_soon(devices.wait_clear, [DeviceShare(uuid=nvml.uuids[0], milli=1000)], told.send_nowait)
     with trio.fail_after(60):
         text = await hear.receive()
-    assert text.startswith(f"the driver does not tell who is on {nvml.uuids[0]}: ")
+    assert nvml.uuids[0] in text
+    pin(text, nvml.uuids[0])
     assert "lost" in text
     nursery.cancel_scope.cancel()
 
@@ -49,13 +51,13 @@ async def test_a_gpu_that_another_held_only_between_two_looks_is_told_to_be_free
         changed=lambda: told.append(inventory.device(gpu.uuid).foreign_milli),
     )
     await nursery.start(devices.run)
-    await devices.look_now()
+    await devices.poll_now()
     anothers = DeviceLocks(tmp_path, tmp_path).acquire(gpu.uuid, 1000, is_declared=True)
     assert isinstance(anothers, Hold)
     attempt = AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), 0), 1)
     assert await devices.take(attempt, [DeviceShare(uuid=gpu.uuid, milli=1000)]) is not None
     assert told[-1] == 1000
     anothers.close()
-    await devices.look_now()
+    await devices.poll_now()
     assert told[-1] == 0
     nursery.cancel_scope.cancel()

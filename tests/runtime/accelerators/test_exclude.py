@@ -15,6 +15,7 @@ from gpulayer.runtime.accelerators.exclude import (
     is_excluded,
     unmatched_exclusions,
 )
+from tests.wording import pin
 
 UUID = "GPU-8f2a6c1e-0b1d-4c55-9a3e-1d2f3a4b5c6d"
 READING = DeviceReading(index=0, uuid=UUID, model="NVIDIA RTX A2000", pci_bus_id="00000000:3B:00.0")
@@ -64,27 +65,30 @@ def test_entries_are_kept_once_and_in_their_order() -> None:
 
 @pytest.mark.parametrize("entry", [0, 7, "0", " 12 "])
 def test_an_index_is_refused_because_it_changes(entry: object) -> None:
-    with pytest.raises(InvalidRequest, match="after a reboot") as refused:
+    with pytest.raises(InvalidRequest) as refused:
         checked_exclusions([UUID, entry])
+    pin(refused.value)
     assert "resources detect" in refused.value.hint
 
 
 @pytest.mark.parametrize("entry", ["", "  ", "a\nb", "x" * (CHARACTERS_MAX + 1), 1.5, True, None, ["GPU-1"], {}])
 def test_what_names_no_device_is_refused_with_an_example(entry: object) -> None:
-    with pytest.raises(InvalidRequest, match=r"devices\.exclude: .* names no device") as refused:
+    with pytest.raises(InvalidRequest, match=r"devices\.exclude: .* device name") as refused:
         checked_exclusions([entry])
     assert "GPU-" in refused.value.hint
 
 
 @pytest.mark.parametrize("value", ["GPU-1", 0, None, {"uuid": "GPU-1"}])
 def test_what_is_no_list_is_refused(value: object) -> None:
-    with pytest.raises(InvalidRequest, match="is not a list"):
+    with pytest.raises(InvalidRequest) as caught:
         checked_exclusions(value)
+    pin(caught.value)
 
 
 def test_a_list_that_is_longer_than_any_host_is_refused() -> None:
-    with pytest.raises(InvalidRequest, match=f"{ENTRIES_MAX} at most"):
+    with pytest.raises(InvalidRequest) as caught:
         checked_exclusions(["x"] * (ENTRIES_MAX + 1))
+    pin(caught.value)
 
 
 def test_patterns_about_no_device_are_known() -> None:

@@ -22,6 +22,7 @@ from gpulayer.model.inventory import DeviceProcess, DeviceReading, Reading, Read
 from gpulayer.runtime.accelerators import nvml, nvml_child
 from gpulayer.runtime.accelerators.nvml import NvmlChild, PciGpu, driver_is_likely, parse_answer, pci_gpus, read_once
 from tests.fakes.nvml import FakeNvml, Link
+from tests.wording import pin
 
 WAIT_SECONDS_MAX = 60.0
 
@@ -41,7 +42,7 @@ def patience(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     if "freezer" not in request.fixturenames:
         monkeypatch.setattr(nvml, "READ_SECONDS_MAX", WAIT_SECONDS_MAX)
         monkeypatch.setattr(nvml, "KILL_SECONDS_MAX", 5.0)
-        monkeypatch.setattr(nvml, "WAITS_FOR_END", 1000)
+        monkeypatch.setattr(nvml, "EXIT_POLLS", 1000)
 
 
 @pytest.fixture
@@ -256,35 +257,37 @@ def test_what_a_driver_cannot_tell_is_left_out(
 
 def test_memory_that_is_not_told_is_a_note(fake: FakeNvml) -> None:
     fake.on("nvmlDeviceGetMemoryInfo", "error", 3, gpu=1)
-    assert once(fake).notes == ("the driver does not tell how much memory GPU 1 has",)
+    (note,) = once(fake).notes
+    pin(note)
 
 
 def test_a_gpu_that_this_container_may_not_use_is_left_out_with_a_note(fake: FakeNvml) -> None:
     fake.fell_off(0, "no_permission")
     result = once(fake)
     assert [device.uuid for device in result.devices] == [fake.uuids[1]]
-    assert result.notes == ("GPU 0 is not for this user or container: no permission to talk to it",)
+    (note,) = result.notes
+    pin(note)
 
 
 # --- devices that are not well ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("go_bad", "words"),
+    "go_bad",
     [
-        (lambda fake: fake.fault(2, "lost"), "lost"),
-        (lambda fake: fake.fault(2, "reset_required"), "has to be reset"),
-        (lambda fake: fake.fault(2, "unknown"), "Unknown Error"),
-        (lambda fake: fake.fault(2, 77), "fake error 77"),
-        (lambda fake: fake.fell_off(2), "does not give access"),
-        (lambda fake: fake.fell_off(2, "lost"), "fell off the bus"),
-        (lambda fake: fake.ecc_errors(2, 3), "3 uncorrected ECC errors"),
-        (lambda fake: fake.on("nvmlDeviceGetRemappedRows", "error", 999, gpu=2), "Unknown Error"),
+        lambda fake: fake.fault(2, "lost"),
+        lambda fake: fake.fault(2, "reset_required"),
+        lambda fake: fake.fault(2, "unknown"),
+        lambda fake: fake.fault(2, 77),
+        lambda fake: fake.fell_off(2),
+        lambda fake: fake.fell_off(2, "lost"),
+        lambda fake: fake.ecc_errors(2, 3),
+        lambda fake: fake.on("nvmlDeviceGetRemappedRows", "error", 999, gpu=2),
     ],
     ids=["lost", "reset required", "unknown", "unheard of", "no handle", "lost handle", "ecc", "one question"],
 )
 async def test_one_bad_device_of_four_leaves_the_others_alone(
-    tmp_path: Path, go_bad: Callable[[FakeNvml], None], words: str
+    tmp_path: Path, go_bad: Callable[[FakeNvml], None]
 ) -> None:
     """Also a GPU that cannot say who it is any more is told by its UUID, so that it is known which one is bad."""
     fake = FakeNvml(tmp_path, gpus=4)
@@ -295,7 +298,7 @@ async def test_one_bad_device_of_four_leaves_the_others_alone(
         bad = await reading(child)
         assert [device.uuid for device in bad.devices] == fake.uuids
         assert healthy(bad.devices) == [0, 1, 3]
-        assert words in "; ".join(bad.devices[2].problems)
+        pin(bad.devices[2].problems[0])
         assert len(bad.devices[2].problems) == 1
         assert bad.devices[2].model == before.devices[2].model
         fake.relent()
@@ -305,18 +308,13 @@ async def test_one_bad_device_of_four_leaves_the_others_alone(
         await child.aclose()
 
 
-@pytest.mark.parametrize(
-    ("remapped", "words"),
-    [((1, 1, True, False), "are to be remapped"), ((1, 1, False, True), "could not be remapped")],
-)
-def test_rows_that_wait_for_a_remapping_are_a_problem(
-    fake: FakeNvml, remapped: tuple[int, int, bool, bool], words: str
-) -> None:
+@pytest.mark.parametrize("remapped", [(1, 1, True, False), (1, 1, False, True)], ids=["pending", "failed"])
+def test_rows_that_wait_for_a_remapping_are_a_problem(fake: FakeNvml, remapped: tuple[int, int, bool, bool]) -> None:
     fake.gpus[0].remapped = remapped
     fake.gpus[1].remapped = (5, 2, False, False)  # done, and of no consequence
     fake.write()
     devices = once(fake).devices
-    assert words in devices[0].problems[0]
+    pin(devices[0].problems[0])
     assert not devices[1].problems
 
 
@@ -324,33 +322,31 @@ def test_pages_that_wait_to_be_retired_are_a_problem(fake: FakeNvml) -> None:
     fake.gpus[0].retired_pending, fake.gpus[1].retired_pending = True, False
     fake.write()
     devices = once(fake).devices
-    assert "to be retired" in devices[0].problems[0]
+    pin(devices[0].problems[0])
     assert not devices[1].problems
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    "change",
     [
-        ({"memory_bytes": 0}, "0 bytes of memory"),
-        ({"memory_bytes": 2**44 + 1}, f"{2**44 + 1} bytes"),
-        ({"model": "\\xff\\xfe"}, "name is not text"),
-        ({"model": "H100\\x07"}, "name 'H100?' is none"),
-        ({"model": ""}, "name '' is none"),
-        ({"uuid": "GPU,1"}, "UUID 'GPU,1' is none"),
-        ({"uuid": ""}, "UUID '' is none"),
-        ({"uuid": "\\xff"}, "UUID is not text"),
-        ({"uuid": "G" * 90 + "\\x01"}, "is none"),
+        {"memory_bytes": 0},
+        {"memory_bytes": 2**44 + 1},
+        {"model": "\\xff\\xfe"},
+        {"model": "H100\\x07"},
+        {"model": ""},
+        {"uuid": "GPU,1"},
+        {"uuid": ""},
+        {"uuid": "\\xff"},
+        {"uuid": "G" * 90 + "\\x01"},
     ],
 )
-def test_an_answer_that_cannot_be_true_is_a_problem_of_that_device(
-    fake: FakeNvml, change: dict[str, Any], words: str
-) -> None:
+def test_an_answer_that_cannot_be_true_is_a_problem_of_that_device(fake: FakeNvml, change: dict[str, Any]) -> None:
     for name, value in change.items():
         setattr(fake.gpus[0], name, value)
     fake.write()
     devices = once(fake).devices
     assert healthy(devices) == [1]
-    assert words in devices[0].problems[0]
+    pin(devices[0].problems[0])
     assert "uuid" not in change or devices[0].uuid == ""
 
 
@@ -376,9 +372,10 @@ def test_two_gpus_with_one_uuid_are_both_unwell(tmp_path: Path) -> None:
     fake.gpus[2].uuid = fake.gpus[0].uuid
     fake.write()
     first, second, third = once(fake).devices
-    words = f"GPU 0 and GPU 2 both say that they are {fake.uuids[0]}"
-    assert (first.uuid, first.problems) == (fake.uuids[0], (words,))
-    assert (third.uuid, third.problems) == ("", (words,))
+    (problem,) = first.problems
+    pin(problem, fake.uuids[0])
+    assert first.uuid == fake.uuids[0]
+    assert (third.uuid, third.problems) == ("", (problem,))
     assert not second.problems
 
 
@@ -411,9 +408,8 @@ def test_more_devices_than_any_host_has_are_cut_with_a_note(tmp_path: Path) -> N
     fake = FakeNvml(tmp_path, gpus=nvml_child.DEVICES_MAX + 100)
     result = once(fake)
     assert len(result.devices) == nvml_child.DEVICES_MAX
-    assert result.notes == (
-        f"the driver claims {nvml_child.DEVICES_MAX + 100} GPUs; only the first 1024 are looked at",
-    )
+    (note,) = result.notes
+    pin(note)
 
 
 def test_more_instances_than_a_gpu_can_have_are_not_followed(fake: FakeNvml) -> None:
@@ -482,7 +478,7 @@ def test_a_library_that_cannot_be_loaded_is_not_a_missing_one(tmp_path: Path) ->
     fake.library.write_bytes(b"\x7fELF, or so it says")
     failed = failed_once(fake)
     assert failed.code == "failed"
-    assert "cannot be loaded" in failed.text
+    assert "cannot load" in failed.text
 
 
 @pytest.mark.parametrize(
@@ -501,6 +497,7 @@ def test_a_driver_that_fails_is_told_with_what_to_do(fake: FakeNvml, error: str 
     assert failed.code == "failed"
     assert text in failed.text
     assert hint in failed.hint
+    pin(f"{failed.text} ({failed.hint})")
 
 
 @pytest.mark.parametrize("function", ["nvmlDeviceGetCount_v2", "nvmlSystemGetDriverVersion"])
@@ -628,7 +625,7 @@ def test_the_last_words_of_a_child_are_told(fake: FakeNvml, tmp_path: Path) -> N
     failed = read_once(WAIT_SECONDS_MAX, environment={**environment(fake), "PYTHONPATH": path})
     assert isinstance(failed, ReadingFailed)
     assert failed.code == "crashed"
-    assert failed.text.endswith("ended with status 1: ImportError: it is?damaged")
+    assert failed.text.endswith("status 1: ImportError: it is?damaged")
 
 
 async def test_a_crash_loop_costs_no_process_while_it_waits(fake: FakeNvml, child: NvmlChild) -> None:

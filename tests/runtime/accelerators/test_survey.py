@@ -14,6 +14,7 @@ import pytest
 
 from gpulayer.runtime.accelerators.survey import DriverAsked, Survey, survey
 from tests.fakes.nvml import FakeNvml
+from tests.wording import pin
 
 
 @pytest.fixture
@@ -65,7 +66,7 @@ def test_a_card_that_the_driver_does_not_list_is_told(fake: FakeNvml) -> None:
     assert found.gpu_detect == "ok"
     assert [each.device.pci_bus_id for each in found.devices] == ["0000:01:00.0"]
     (why,) = [why for why in found.undetected if "0000:02:00.0" in why]
-    assert "does not list it" in why
+    pin(why)
     assert "dmesg" in why
 
 
@@ -105,7 +106,8 @@ def test_a_declared_device_that_the_driver_reports_is_listed_once(fake: FakeNvml
 def test_a_gpu_in_mig_mode_without_instances_says_so(fake: FakeNvml) -> None:
     fake.split(0, 0)
     (only,) = surveyed(fake).devices
-    assert (only.state, only.usable_milli, only.why_not) == ("split", 0, "it has no instances")
+    assert (only.state, only.usable_milli) == ("split", 0)
+    pin(only.why_not)
 
 
 def test_a_gpu_that_is_excluded_takes_its_instances_along(fake: FakeNvml) -> None:

@@ -18,6 +18,7 @@ from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.runtime.checks import listening_port
 from gpulayer.runtime.checks.listening_port import ListenerChecks, ListeningSocket, accepting
 from gpulayer.runtime.watch import Watch
+from tests.wording import pin
 
 ATTEMPT = AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), 0), 1)
 HERE = "127.0.0.1"
@@ -189,12 +190,13 @@ async def test_listening_on_another_port_or_address_is_said(
     event = (await checks.wait_for(1)).event
     assert isinstance(event, ListenerMissing)
     assert event.reason.code == "listens_elsewhere"
-    assert event.reason.text == f"listens on {HERE}:{other_port} instead of $PORT {port}"
+    pin(event.reason.text, port, other_port)
     elsewhere = spawn("127.0.0.2", port)
     checks.watch(port, elsewhere.pid, run=2)
     event = (await checks.wait_for(2)).event
     assert isinstance(event, ListenerMissing)
-    assert event.reason.text == f"listens on 127.0.0.2 only, and not on {HERE}:{port}"
+    assert event.reason.code == "listens_elsewhere"
+    pin(event.reason.text, port)
     # It stays so: said once, and not "nothing listens" a second later.
     await trio.sleep(1.2)
     assert len(checks.events.value) == 2
@@ -209,7 +211,8 @@ async def test_who_listens_where_its_node_was_reached_before_is_to_be_restarted(
     checks.watch(port, spawn("127.0.0.2", port).pid)
     event = (await checks.wait_for(1)).event
     assert isinstance(event, ListenerMissing)
-    assert "where this node was reached when it was started" in event.reason.text
+    assert event.reason.code == "listens_elsewhere"
+    pin(event.reason.text, port)
     assert "gpulayer job restart JOB" in event.reason.hint
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from gpulayer.model.node import NumaNode
 from gpulayer.runtime.host.detect import READ_BYTES_MAX, Host, detect_host
+from tests.wording import pin
 
 KIB_OF_GIB = 2**20
 
@@ -114,7 +115,7 @@ def test_a_file_that_is_missing_or_empty_is_named(kernel: Kernel, name: str) -> 
     assert any(f"{name} is empty" in note for note in kernel.detect().undetected)
     kernel.remove(name)
     host = kernel.detect()
-    assert any(f"no {kernel.root}/{name}" in note for note in host.undetected)
+    assert any(f"{kernel.root}/{name} does not exist" in note for note in host.undetected)
     assert host.memory_mib > 0
     assert host.cpus_milli > 0
 
@@ -123,9 +124,8 @@ def test_a_kernel_without_numa_is_told_and_no_failure(kernel: Kernel) -> None:
     (kernel.root / "sys").rename(kernel.root / "gone")
     host = kernel.detect()
     assert host.numa == ()
-    assert host.undetected == (
-        f"NUMA nodes: no {kernel.root}/sys/devices/system/node; this kernel was built without them",
-    )
+    (note,) = host.undetected
+    pin(note, kernel.root)
 
 
 def test_a_directory_that_may_not_be_read_is_told(kernel: Kernel) -> None:
@@ -134,7 +134,7 @@ def test_a_directory_that_may_not_be_read_is_told(kernel: Kernel) -> None:
     node.rename(kernel.root / "gone")
     node.write_text("")
     (note,) = kernel.detect().undetected
-    assert note == f"NUMA nodes: cannot read {node} (Not a directory)"
+    pin(note, kernel.root)
 
 
 def test_the_memory_of_a_gpu_may_be_a_node_without_cpus(kernel: Kernel) -> None:
@@ -181,4 +181,4 @@ def test_garbage_is_a_reason_and_never_a_crash(kernel: Kernel, name: str, conten
 def test_a_file_without_end_is_read_up_to_a_bound(kernel: Kernel) -> None:
     kernel.write("proc/self/mountinfo", b"x" * (READ_BYTES_MAX + 10))
     (note,) = kernel.detect().undetected
-    assert "only the first 4 MiB" in note
+    pin(note, kernel.root)

@@ -35,6 +35,7 @@ from gpulayer.runtime.net import gossip_socket
 from gpulayer.runtime.net.gossip_socket import GossipSocket, bind_datagrams
 from gpulayer.wire.peer.packet_filter import PacketGate
 from tests.own_ports import free_port
+from tests.wording import pin
 
 RING = KeyRing(version=1, keys=(GossipKey(id=7, secret=bytes(range(32))),))
 N1, N2, N3 = (node_id(bytes([number]) * 8) for number in (1, 2, 3))
@@ -278,8 +279,9 @@ def test_an_address_of_another_host_is_refused_with_what_to_do() -> None:
 
 
 def test_two_addresses_of_one_family_are_one_too_many() -> None:
-    with pytest.raises(InvalidRequest, match="one family"), bind_datagrams([V4, "127.0.0.2"], 0):
+    with pytest.raises(InvalidRequest) as caught, bind_datagrams([V4, "127.0.0.2"], 0):
         pass
+    pin(caught.value)
 
 
 @pytest.mark.skipif(not has_ipv6, reason="no IPv6 here")

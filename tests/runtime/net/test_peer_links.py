@@ -44,6 +44,7 @@ from gpulayer.wire.peer.messages import (
     Use,
 )
 from tests.own_ports import free_port
+from tests.wording import pin
 
 CLUSTER = "c-1"
 AUTHORITY = x509.new_authority(CLUSTER)
@@ -580,13 +581,13 @@ async def test_who_sends_slowly_does_not_keep_others_out(tmp_path: Path) -> None
         loris = [await connected(n1.address, "127.0.0.2") for _ in range(12)]
         for stream in loris:
             await stream.send_all(b"\x16\x03")
-        await wait_for(lambda: n1.links._reception.arrivals == 12)
+        await wait_for(lambda: n1.links._acceptor.arrivals == 12)
         n3.say(n1)
         await wait_for(n1.heard)
-        assert n1.links._reception.arrivals == 12
+        assert n1.links._acceptor.arrivals == 12
         for stream in loris:
             await stream.aclose()
-        await wait_for(lambda: n1.links._reception._sources == {})
+        await wait_for(lambda: n1.links._acceptor._sources == {})
 
 
 async def test_a_hello_must_come_in_time(tmp_path: Path) -> None:
@@ -595,9 +596,9 @@ async def test_a_hello_must_come_in_time(tmp_path: Path) -> None:
         plain = await connected(n1.address)  # not even TLS
         silent = await raw_link(n1.address, contexts.client)  # after the handshake: no header
         assert await rest_of(silent) == b""
-        assert n1.links._reception.arrivals == 1
+        assert n1.links._acceptor.arrivals == 1
         assert await rest_of(plain) == b""
-        await wait_for(lambda: n1.links._reception._sources == {})
+        await wait_for(lambda: n1.links._acceptor._sources == {})
 
 
 async def test_no_source_fills_the_queue_of_those_that_wait(tmp_path: Path) -> None:
@@ -605,7 +606,7 @@ async def test_no_source_fills_the_queue_of_those_that_wait(tmp_path: Path) -> N
         many = [await connected(n1.address, "127.0.0.2") for _ in range(12)]
         for stream in many[4:]:
             assert await rest_of(stream) == b""
-        assert n1.links._reception.arrivals == 4
+        assert n1.links._acceptor.arrivals == 4
         n3.say(n1)
         await wait_for(n1.heard)
 
@@ -694,11 +695,12 @@ async def test_streams_of_a_peer_are_bounded(tmp_path: Path) -> None:
         first = await n1.links.open_stream(n2.node, (n2.address,))
         second = await n1.links.open_stream(n2.node, (n2.address,))
         third = await n1.links.open_stream(n2.node, (n2.address,))
-        with pytest.raises(LinkEnded, match="streams are open") as caught:
+        with pytest.raises(LinkEnded) as caught:
             await third.receive_frame()
+        pin(caught.value)
         assert caught.value.code == "busy"
         await first.aclose()
-        await wait_for(lambda: n2.links._guests.streams == {"n1": 1})
+        await wait_for(lambda: n2.links._inbound.streams == {"n1": 1})
         await second.aclose()
 
 
@@ -724,7 +726,7 @@ async def test_streams_of_a_node_that_was_removed_are_cut(tmp_path: Path) -> Non
     ):
         stream = await n1.links.open_stream(n2.node, (n2.address,))
         other = await n3.links.open_stream(n2.node, (n2.address,))
-        await wait_for(lambda: n2.links._guests.streams == {"n1": 1, "n3": 1})
+        await wait_for(lambda: n2.links._inbound.streams == {"n1": 1, "n3": 1})
         removed.add(n1.node)
         n2.links.expel(n1.node)
         with trio.fail_after(WAIT_SECONDS), pytest.raises(LinkEnded):
@@ -793,7 +795,7 @@ async def test_a_server_that_shows_the_pinned_authority_without_its_certificate_
     other = x509.new_authority(CLUSTER)
     contexts = contexts_of(tmp_path / "n1", "n1", authority=other)
     chain = tmp_path / "n1" / "trust" / "node.pem"
-    chain.write_text(x509.first_of(chain.read_text()) + AUTHORITY.certificate_pem)
+    chain.write_text(x509.first_certificate(chain.read_text()) + AUTHORITY.certificate_pem)
     contexts.server.load_cert_chain(chain, tmp_path / "n1" / "trust" / "node.key")
     async with end(tmp_path, "n1", contexts=contexts) as n1:
         with pytest.raises(PermissionDenied) as caught:

@@ -28,7 +28,7 @@ def test_a_large_frame_makes_room_for_itself_by_bytes() -> None:
 
 def test_what_is_kept_is_refused_when_there_is_no_room_and_never_dropped() -> None:
     box = outbox()
-    assert [box.put_kept(b"%d" % number) for number in range(4)] == [True, True, True, False]
+    assert [box.put_reliable(b"%d" % number) for number in range(4)] == [True, True, True, False]
     for _ in range(9):
         box.put_gossip(b"g")
     assert box.take_all() == b"012ggg"
@@ -36,7 +36,7 @@ def test_what_is_kept_is_refused_when_there_is_no_room_and_never_dropped() -> No
 
 def test_a_single_frame_above_the_bound_is_still_sent() -> None:
     box = outbox(kept_bytes=1, bytes_max=1)
-    assert box.put_kept(b"long")
+    assert box.put_reliable(b"long")
     box.put_gossip(b"gossip")
     assert box.take_all() == b"longgossip"
 
@@ -44,7 +44,7 @@ def test_a_single_frame_above_the_bound_is_still_sent() -> None:
 async def test_urgent_frames_go_first_and_then_what_is_kept() -> None:
     box = outbox()
     box.put_gossip(b"1")
-    box.put_kept(b"2")
+    box.put_reliable(b"2")
     box.put_gossip(b"3", urgent=True)
     assert await box.take(lambda: False) == b"321"
     assert len(box) == 0

@@ -22,6 +22,7 @@ from gpulayer.model.trust import Authority, GossipKey, KeyRing
 from gpulayer.runtime.pki import x509 as trust
 from gpulayer.runtime.pki.keystore import Trust, TrustFiles
 from gpulayer.runtime.pki.x509 import Identity, KeyPair
+from tests.wording import pin
 
 CLUSTER = "c-0011223344556677"
 NODE = NodeId("n-0123456789abcdef")
@@ -98,7 +99,7 @@ def test_too_many_names_are_not_certified() -> None:
 
 @pytest.mark.parametrize("node", ["", "n/x", "n x", "n\nx", "n" * 65])
 def test_an_id_that_would_read_differently_in_a_certificate_is_refused(node: str) -> None:
-    with pytest.raises(InvalidRequest, match="is not an identity"):
+    with pytest.raises(InvalidRequest, match="identity"):
         certificate(trust.new_key_pair(), node=NodeId(node))
 
 
@@ -106,10 +107,12 @@ def test_only_keys_of_the_one_kind_are_certified() -> None:
     others = (ec.generate_private_key(ec.SECP384R1()), rsa.generate_private_key(65537, 2048))
     for key in others:
         pem = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
-        with pytest.raises(InvalidRequest, match="not ECDSA on P-256"):
+        with pytest.raises(InvalidRequest) as caught:
             trust.issue(AUTHORITY, NODE, CLUSTER, pem, ())
-    with pytest.raises(InvalidRequest, match="not a public key"):
+        pin(caught.value)
+    with pytest.raises(InvalidRequest) as caught:
         trust.issue(AUTHORITY, NODE, CLUSTER, "garbage", ())
+    pin(caught.value)
 
 
 def test_a_certificate_of_nobody_in_particular_has_no_identity() -> None:
@@ -198,42 +201,42 @@ def _other_authority(files: TrustFiles) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "words"),
+    "spoil",
     [
-        (_other_key, "the key does not belong to the certificate"),
-        (_other_authority, "not issued by this cluster's authority"),
-        (lambda files: files.key_path.unlink(), "node.key is missing"),
-        (lambda files: files.key_ring_path.unlink(), "keyring.cbor is missing"),
-        (lambda files: files.ca_path.write_text("x"), "not a certificate"),
-        (lambda files: files.certificate_path.write_bytes(b"\xff"), "node.pem is no PEM text"),
-        (lambda files: files.key_path.write_text("x"), "not a private key"),
-        (lambda files: files.key_ring_path.write_bytes(b"\xff"), "keyring.cbor: "),
+        _other_key,
+        _other_authority,
+        lambda files: files.key_path.unlink(),
+        lambda files: files.key_ring_path.unlink(),
+        lambda files: files.ca_path.write_text("x"),
+        lambda files: files.certificate_path.write_bytes(b"\xff"),
+        lambda files: files.key_path.write_text("x"),
+        lambda files: files.key_ring_path.write_bytes(b"\xff"),
     ],
     ids=["other key", "other authority", "no key", "no ring", "no CA", "binary", "no PEM key", "broken ring"],
 )
-def test_files_that_do_not_fit_are_told_with_a_remedy(
-    tmp_path: Path, spoil: Callable[[TrustFiles], None], words: str
-) -> None:
+def test_files_that_do_not_fit_are_told_with_a_remedy(tmp_path: Path, spoil: Callable[[TrustFiles], None]) -> None:
     files = written(tmp_path)
     spoil(files)
     with pytest.raises(StorageFailed) as caught:
         files.read(NODE)
-    assert words in caught.value.message
+    pin(": ".join(caught.value.message.split(": ")[:2]))  # the rest comes from a library
     assert caught.value.code == "trust_damaged"
     assert "gpulayer token create --join --node" in caught.value.hint
 
 
 def test_the_certificate_of_another_node_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(Refused, match=f"that of node {NODE}, this is node n-9") as caught:
+    with pytest.raises(Refused) as caught:
         written(tmp_path).read(NodeId("n-9"))
+    pin(caught.value)
     assert caught.value.code == "foreign_certificate"
 
 
 def test_an_expired_certificate_is_refused_but_to_who_can_renew_it(tmp_path: Path) -> None:
     files = written(tmp_path)
     late = datetime.now(UTC) + timedelta(days=trust.CERTIFICATE_DAYS + 10)
-    with pytest.raises(Refused, match="expired 10 days ago") as caught:
+    with pytest.raises(Refused) as caught:
         files.read(NODE, at=late)
+    pin(caught.value)
     assert caught.value.code == "certificate_expired"
     assert files.read(NODE, at=late, may_be_expired=True).identity.node == NODE
 
@@ -342,11 +345,9 @@ def test_who_presents_no_pinned_authority_is_told_apart_from_who_is_not_there() 
         port = silent.getsockname()[1]
     with pytest.raises(Unreachable, match="cannot reach"):
         trust.fetch_authority("127.0.0.1", port, None, seconds=1)
-    with (
-        socket.create_server(("127.0.0.1", 0)) as silent,
-        pytest.raises(Unreachable, match=r"what listens at 127.0.0.1:[0-9]+ has said nothing for 0.2 s"),
-    ):
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(Unreachable) as caught:
         trust.fetch_authority("127.0.0.1", silent.getsockname()[1], None, seconds=0.2)
+    pin(caught.value, numbers=False)
 
 
 def test_what_is_no_certificate_is_no_ca_either() -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from gpulayer.runtime.process import cgroups
 from gpulayer.shim import tree
+from tests.wording import pin
 
 SYSTEMD = """
 22 1 0:21 / /sys rw,nosuid shared:2 - sysfs sysfs rw
@@ -55,19 +56,20 @@ def test_the_base_lies_below_our_own_cgroup(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("mountinfo", "own", "why"),
+    ("mountinfo", "own"),
     [
-        ("", "0::/", "no cgroup v2"),
-        (SYSTEMD, "3:cpu:/x", "in no cgroup"),
-        (SYSTEMD, "0::/../elsewhere", "outside of this cgroup namespace"),
-        ("30 22 0:26 /docker/abc /sys/fs/cgroup rw - cgroup2 cgroup2 rw", "0::/other", "not below"),
-        ("30 22 0:26 / /nonexistent rw - cgroup2 cgroup2 rw", "0::/unit", "cannot make"),
+        ("", "0::/"),
+        (SYSTEMD, "3:cpu:/x"),
+        (SYSTEMD, "0::/../elsewhere"),
+        ("30 22 0:26 /docker/abc /sys/fs/cgroup rw - cgroup2 cgroup2 rw", "0::/other"),
+        ("30 22 0:26 / /nonexistent rw - cgroup2 cgroup2 rw", "0::/unit"),
     ],
+    ids=["not mounted", "v1 only", "other namespace", "other subtree", "unwritable"],
 )
-def test_where_there_can_be_none_the_reason_is_said(mountinfo: str, own: str, why: str) -> None:
+def test_where_there_can_be_none_the_reason_is_said(mountinfo: str, own: str) -> None:
     prepared = cgroups.prepare("gpulayer-n-1", mountinfo=mountinfo, own=own)
     assert isinstance(prepared, cgroups.Unavailable)
-    assert why in prepared.reason
+    pin(prepared.reason)
 
 
 def test_off_is_off() -> None:

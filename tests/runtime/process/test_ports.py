@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from random import Random
 
@@ -9,6 +10,7 @@ import pytest
 
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.runtime.process.ports import NoPort, Ports, can_bind
+from tests.wording import pin
 
 ONE = AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), 0), 1)
 TWO = AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), 1), 1)
@@ -44,7 +46,7 @@ def test_a_port_that_is_held_is_given_to_nobody_else() -> None:
     with pytest.raises(NoPort) as none_left:
         ports.take(TWO, in_use=())
     assert none_left.value.reason.code == "port_taken"
-    assert "3 are held by replicas" in none_left.value.reason.text
+    pin(re.sub(r"\d+-\d+", "<range>", none_left.value.reason.text))
     ports.release(ONE, min(held))
     assert ports.take(TWO, in_use=()) == min(held)
 

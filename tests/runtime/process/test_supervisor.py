@@ -53,6 +53,7 @@ from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.watch import Watch
 from gpulayer.shim import notes, tree
 from tests.integration.daemon import standing_still
+from tests.wording import pin
 
 NODE = NodeId("n-0123456789abcdef")
 BOOT = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -424,7 +425,7 @@ async def test_a_stop_that_is_lost_with_the_link_to_a_living_shim_is_sent_again(
     daemon.start_run(order)
     await daemon.event(order, RunStarted)
     with standing_still({shim_pid(daemon, order)}):
-        daemon.supervisor._attempts[order.assignment.id]._link._stream.socket.shutdown(socket.SHUT_WR)
+        daemon.supervisor._attempts[order.assignment.id]._connection.link._stream.socket.shutdown(socket.SHUT_WR)
         daemon.stop_run(order)
         await trio.testing.wait_all_tasks_blocked()
     assert (await daemon.event(order, RunExited)).exit.signal == signal.SIGTERM
@@ -697,7 +698,8 @@ async def test_an_order_that_is_refused_at_once_is_no_trouble_with_a_log(nursery
         daemon.do(order, Note(text="it waits to be placed again"))
         daemon.do(order, Discard())
         await until(lambda: order.assignment.id not in daemon.supervisor._attempts)
-    assert "GPU-3 is not a device of this node" in refused.reason.text
+    assert "GPU-3" in refused.reason.text
+    pin(refused.reason.text)
     assert [each["event"] for each in logged if each["log_level"] == "warning"] == ["run.refused"]
     assert not daemon.supervisor.sandbox_path(order.assignment.id).exists()
     daemon.end()

@@ -6,6 +6,7 @@ import errno
 import fcntl
 import json
 import os
+import re
 import shutil
 import signal
 import stat
@@ -31,6 +32,7 @@ from gpulayer.runtime.storage.data_dir import (
     open_data_dir,
     this_machine,
 )
+from tests.wording import pin
 
 HOLDER = """
 import sys
@@ -226,25 +228,19 @@ def test_a_directory_of_another_user_is_refused(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "words"),
-    [
-        ("node.json", None, "lost its node.json"),
-        ("node.json", b"", "node.json is damaged"),
-        ("node.json", b"[]", "node.json is damaged"),
-        ("node.json", b"[" * 60_000, "node.json is damaged"),
-        ("node.json", b'{"format": 1}', "no usable node_id"),
-        ("node.json", b'{"format": 99}', r"newer gpulayer \(format 99, this one reads \d+\)"),
-    ],
+    "content",
+    [None, b"", b"[]", b"[" * 60_000, b'{"format": 1}', b'{"format": 99}'],
+    ids=["missing", "empty", "array", "nested", "incomplete", "newer"],
 )
-def test_what_is_damaged_or_newer_is_refused_by_name(path: Path, name: str, content: bytes | None, words: str) -> None:
+def test_what_is_damaged_or_newer_is_refused_by_name(path: Path, content: bytes | None) -> None:
     opened(path)
     (path / "log.db").touch()
     if content is None:
-        (path / name).unlink()
+        (path / "node.json").unlink()
     else:
-        (path / name).write_bytes(content)
-    with pytest.raises(StorageFailed, match=words):
-        raise refusal(path)
+        (path / "node.json").write_bytes(content)
+    # The JSON parser's own messages differ between Python versions.
+    pin(re.sub("(Expecting|maximum recursion).*", "<parser error>", refusal(path).message), numbers=False)
     assert opened(path, abandon_state=True).is_new
 
 
@@ -267,7 +263,7 @@ def test_what_is_not_a_usable_directory_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "code", "hint"), [("ro", "storage_failed", "read-only"), ("size=4k", "disk_full", "free some space")]
+    ("options", "code", "hint"), [("ro", "storage_failed", "remount"), ("size=4k", "disk_full", "disk space")]
 )
 def test_a_read_only_or_full_disk_is_refused(path: Path, options: str, code: str, hint: str) -> None:
     program = (
@@ -351,8 +347,9 @@ def test_a_lost_log_is_missed_only_where_one_has_to_be(path: Path) -> None:
     check_cluster(data, "")
     note_membership(data, Membership(cluster_id="c-1"))
     check_cluster(data, "c-1")
-    with pytest.raises(StorageFailed, match="lost its log"):
+    with pytest.raises(StorageFailed) as caught:
         check_cluster(data, "")
+    pin(caught.value)
 
 
 @pytest.mark.parametrize("trace", ["log.db", "cluster.json", "trust"])

@@ -33,6 +33,7 @@ from gpulayer.runtime.storage.order_store import (
     Recovered,
     open_order_store,
 )
+from tests.wording import pin
 
 N1 = NodeId("n-1")
 
@@ -147,7 +148,7 @@ def test_a_record_that_was_not_finished_does_not_count_and_is_written_over(tmp_p
     spoil(path, end, b"\x00\x00\x01\x00 half of it")
     found = recovered(tmp_path)
     assert found.heard == heard(7, order("a"))
-    assert "was not finished" in found.warnings[0]
+    pin(found.warnings[0], numbers=False)
     written(tmp_path, heard(8, order("a"), order("b")))
     assert recovered(tmp_path) == Recovered(heard=heard(8, order("a"), order("b")))
 
@@ -162,7 +163,7 @@ def test_a_damaged_record_costs_orders_and_not_the_term(tmp_path: Path) -> None:
     assert found.heard is not None
     assert (found.heard.stamp, found.heard.is_whole) == (OrderStamp(1, 5, 0), False)
     assert found.heard.orders == (order("a"),), "enough to look after what runs"
-    assert any("no orders of term 5" in text for text in found.warnings)
+    pin("\n".join(found.warnings), numbers=False)
     written(tmp_path, heard(10, order("b"), term=5))
     assert recovered(tmp_path) == Recovered(heard=heard(10, order("b"), term=5))
 
@@ -244,7 +245,7 @@ def test_what_was_refused_by_the_disk_is_not_known_and_the_next_write_makes_it_g
             broken.setattr(failpoints, "_armed", failpoints.parse("orders.before_sync=error"))
             with pytest.raises(StorageFailed) as caught:
                 store.persist(heard(8, order("b")))
-        assert "nothing new is begun or stopped here" in caught.value.hint
+        pin(caught.value)
         store.persist(heard(9, order("c")))
     assert recovered(tmp_path) == Recovered(heard=heard(9, order("c")))
 

@@ -21,9 +21,10 @@ from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime import failpoints
 from gpulayer.runtime.storage import raft_db, raft_store
-from gpulayer.runtime.storage.ack_watermark import Promise
+from gpulayer.runtime.storage.ack_watermark import Watermark
 from gpulayer.runtime.storage.raft_db import filesystem_of
 from gpulayer.runtime.storage.raft_store import Entry, HardState, LogStore, Recovered, open_store
+from tests.wording import pin
 
 ME = NodeId("n-1")
 
@@ -398,7 +399,7 @@ async def test_what_was_acknowledged_and_has_rotted_since_is_missed(path: Path, 
     for place in (-100, -5_000, len(left["log.db-wal"]) // 2):
         found = await after_rot_at(place)
         assert len(found.entries) < 8
-        assert found.promised == Promise(term=8, index=8)
+        assert found.promised == Watermark(term=8, index=8)
 
 
 # Broken
@@ -548,28 +549,28 @@ async def written(path: Path) -> sqlite3.Connection:
 
 
 @pytest.mark.parametrize(
-    ("damage", "words"),
+    "damage",
     [
-        ("UPDATE log SET payload = x'00' WHERE \"index\" = 3", "checksum of entry 3"),
-        ('UPDATE log SET term = 2 WHERE "index" = 3', "checksum of entry 3"),
-        ('DELETE FROM log WHERE "index" = 6', "entry 6 is missing"),
-        ('DELETE FROM log WHERE "index" > 3', "do not join the snapshot"),
-        ("UPDATE hard_state SET term = 9", "hard state"),
-        ("UPDATE snapshot_blob SET blob = x'00'", "snapshot at index 4"),
-        ("DELETE FROM snapshot_blob", "snapshot at index 4"),
-        ("PRAGMA user_version=2", r"newer gpulayer \(format 2, this one reads 1\)"),
-        ("PRAGMA application_id=77", "not a gpulayer log"),
-        ("DROP TABLE log", "no such table"),
+        "UPDATE log SET payload = x'00' WHERE \"index\" = 3",
+        'UPDATE log SET term = 2 WHERE "index" = 3',
+        'DELETE FROM log WHERE "index" = 6',
+        'DELETE FROM log WHERE "index" > 3',
+        "UPDATE hard_state SET term = 9",
+        "UPDATE snapshot_blob SET blob = x'00'",
+        "DELETE FROM snapshot_blob",
+        "PRAGMA user_version=2",
+        "PRAGMA application_id=77",
+        "DROP TABLE log",
     ],
+    ids=["payload", "term", "gap", "tail", "hard state", "blob", "no blob", "newer", "foreign", "no table"],
 )
-async def test_a_damaged_or_foreign_log_is_refused_with_its_name(path: Path, damage: str, words: str) -> None:
+async def test_a_damaged_or_foreign_log_is_refused_with_its_name(path: Path, damage: str) -> None:
     db = await written(path)
     db.execute(damage)
     db.close()
     error = await refusal(path)
     assert error.message.startswith((str(path), f"cannot open {path}"))
-    with pytest.raises(StorageFailed, match=words):
-        raise error
+    pin(error.message)
 
 
 async def test_an_incomplete_snapshot_is_not_used(path: Path) -> None:
@@ -597,7 +598,7 @@ async def test_a_flipped_bit_is_found_or_harmless(path: Path, tmp_path: Path) ->
 
 async def test_a_log_of_another_node_is_refused(path: Path) -> None:
     (await written(path)).close()
-    assert "belongs to node n-1" in (await refusal(path, NodeId("n-2"))).message
+    pin(await refusal(path, NodeId("n-2")))
 
 
 async def test_something_else_is_refused(path: Path) -> None:
@@ -607,7 +608,7 @@ async def test_something_else_is_refused(path: Path) -> None:
 
 async def test_a_log_in_use_is_refused(path: Path) -> None:
     store = await opened(path)
-    assert "in use by another process" in (await refusal(path)).message
+    pin(await refusal(path))
     await store.close()
 
 
@@ -616,7 +617,7 @@ async def test_a_path_that_cannot_be_is_refused(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "elsewhere")
     assert "directory" in (await refusal(tmp_path / "directory")).message
     assert "No such file" in (await refusal(tmp_path / "missing" / "log.db")).message
-    assert "symbolic link" in (await refusal(tmp_path / "link")).hint
+    pin(await refusal(tmp_path / "link"))
 
 
 def test_the_file_system_of_a_path_is_that_of_the_innermost_mount() -> None:
@@ -643,5 +644,5 @@ def test_the_file_system_of_a_path_is_that_of_the_innermost_mount() -> None:
 async def test_a_network_file_system_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     here = filesystem_of(path.parent.resolve(), Path("/proc/self/mountinfo").read_text())
     monkeypatch.setattr(raft_db, "NETWORK_FILESYSTEMS", (here,))
-    assert "network file system" in (await refusal(path)).message
+    pin(await refusal(path))
     assert not path.exists()

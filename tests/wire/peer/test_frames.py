@@ -11,6 +11,7 @@ from gpulayer.model.member import Run
 from gpulayer.wire.codec import DecodeError, EncodeError
 from gpulayer.wire.peer.frames import FIRST_BYTES_MAX, FRAME_BYTES_MAX, HEADER_BYTES, FrameReader, encode_frame
 from gpulayer.wire.peer.messages import Goodbye, GossipFrame, Hello, PeerFrame
+from tests.wording import pin
 
 HELLO = Hello(use="peer", protocol=(1, 1), cluster_id="c-1", run=Run(NodeId("n-1"), 1, 2**64 - 1), addresses=())
 
@@ -48,7 +49,7 @@ def test_any_bytes_are_frames_or_a_decode_error(data: bytes) -> None:
 def test_a_length_out_of_bounds_is_refused_by_its_header(size: int) -> None:
     reader = FrameReader()
     reader.feed(size.to_bytes(HEADER_BYTES, "big"))
-    with pytest.raises(DecodeError, match=f"a frame of {size} bytes"):
+    with pytest.raises(DecodeError, match=f"size {size}"):
         reader.next_frame()
 
 
@@ -64,8 +65,9 @@ def test_the_bound_may_be_raised_between_two_frames() -> None:
 def test_a_stage_takes_only_its_own_kind() -> None:
     reader = FrameReader(kind=Hello)
     reader.feed(encode_frame(Goodbye()))
-    with pytest.raises(DecodeError, match="expected Hello, found text 'Goodbye'"):
+    with pytest.raises(DecodeError) as caught:
         reader.next_frame()
+    pin(caught.value)
 
 
 def test_a_frame_that_no_reader_would_take_is_not_made() -> None:

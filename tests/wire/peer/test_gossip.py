@@ -40,6 +40,7 @@ from gpulayer.model.record import RECORD_BYTES_MAX
 from gpulayer.wire.codec import INT_MAX, DecodeError, EncodeError
 from gpulayer.wire.peer import gossip
 from gpulayer.wire.peer.gossip import KINDS, decode, decode_and_count, encode, size_of
+from tests.wording import pin
 
 NODE = NodeId("n-00112233445566ff")
 OTHER = NodeId("n-ffeeddccbbaa9988")
@@ -214,8 +215,9 @@ def test_no_bytes_raise_anything_else(data: bytes) -> None:
 
 
 def test_more_than_a_payload_may_hold_is_refused_before_it_is_read() -> None:
-    with pytest.raises(DecodeError, match="at most"):
+    with pytest.raises(DecodeError) as caught:
         decode(bytes(gossip.PAYLOAD_BYTES_MAX + 1))
+    pin(caught.value)
     with pytest.raises(DecodeError, match="messages"):
         decode(cbor2.dumps([[99]] * (gossip.MESSAGES_MAX + 1)))
 

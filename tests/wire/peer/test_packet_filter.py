@@ -29,6 +29,7 @@ from gpulayer.wire.peer.datagram import (
 from gpulayer.wire.peer.gossip import HEAD_BYTES, size_of
 from gpulayer.wire.peer.packet_filter import Opened, PacketGate
 from gpulayer.wire.peer.replay import WINDOW_PACKETS, ReplayWindow
+from tests.wording import pin
 
 N1, N2, N3 = (node_id(bytes([number]) * 8) for number in (1, 2, 3))
 A1, A2, A3 = (Address(f"10.0.0.{number}", 7451) for number in (1, 2, 3))
@@ -475,8 +476,9 @@ def test_no_packet_is_longer_than_it_may_be(here: PacketGate) -> None:
     ping = Ping(seq=2**32, target=N2, epoch=1)
     fits = next(count for count in range(200) if _length(here, (ping,) * (count + 1)) > DATAGRAM_BYTES_MAX)
     assert len(here.seal((ping,) * fits, N2)) <= DATAGRAM_BYTES_MAX
-    with pytest.raises(EncodeError, match="at most"):
+    with pytest.raises(EncodeError) as caught:
         here.seal((ping,) * (fits + 1), N2)
+    pin(caught.value)
 
 
 def _length(here: PacketGate, messages: tuple[Message, ...]) -> int:
