@@ -1,7 +1,7 @@
-/* A libnvidia-ml.so.1 without GPUs: answers what a small text file says, which a test may replace at any moment.
+/* A fake libnvidia-ml.so.1 that answers from a text file, which a test may replace at any time.
  *
- * The file (path in FAKE_NVML_STATE) is read again when it was replaced; it is written by tests/fakes/nvml.py, which also
- * says what each line means. Compiled with -DOLD it lacks what drivers of before 2020 lack. Only what gpulayer asks is here.
+ * tests/fakes/nvml.py writes the file (its path is in FAKE_NVML_STATE) and defines its format. With -DOLD, the library
+ * lacks the functions that drivers before 2020 lack. Only the functions that gpulayer calls are implemented.
  */
 
 #include <stdint.h>
@@ -37,7 +37,7 @@ enum { COMPUTE, GRAPHICS, MPS, KINDS };
 typedef struct {
     unsigned count;
     Process listed[PROCESSES_MAX];
-    unsigned flood; /* this many more, made up */
+    unsigned flood; /* the number of extra fake processes */
 } Processes;
 
 typedef struct {
@@ -45,9 +45,9 @@ typedef struct {
     char pci[32];
 } Link;
 
-/* A GPU, or a MIG instance (`parent` is its GPU's place in the list). */
+/* A GPU, or a MIG instance (`parent` is its GPU's index in the list). */
 typedef struct {
-    int parent, mig; /* mig: -1 cannot, 0 off, 1 on */
+    int parent, mig; /* mig: -1 unsupported, 0 off, 1 on */
     char uuid[TEXT_MAX], name[TEXT_MAX], pci[32];
     unsigned long long memory;
     int capability_major, capability_minor;
@@ -59,7 +59,7 @@ typedef struct {
     Processes processes[KINDS];
 } Device;
 
-/* What one function does instead, on all devices or (from 0) on one. */
+/* An override of one function, on all devices or on one (counted from 0). */
 typedef struct {
     char function[64], action[16];
     int value, gpu;
@@ -80,7 +80,7 @@ static unsigned frozen_count; /* GPUs at nvmlInit: a real library sees no others
 
 static void copy(char *to, size_t size, const char *from)
 {
-    size_t length = 0; /* \xNN is a byte: names that are no text must be possible */
+    size_t length = 0; /* \xNN is a byte: this allows names that are not valid text */
     for (; *from && length < size - 1; from++) {
         unsigned byte;
         if (from[0] == '\\' && from[1] == 'x' && sscanf(from + 2, "%2x", &byte) == 1) {
@@ -99,7 +99,7 @@ static void read_processes(Processes *processes, char *words)
         Process *process = &processes->listed[processes->count];
         if (sscanf(word, "%u:%llu", &process->pid, &process->bytes) == 2)
             processes->count++;
-        else if (sscanf(word, "%u:?", &process->pid) == 1) { /* the driver does not tell how much */
+        else if (sscanf(word, "%u:?", &process->pid) == 1) { /* memory use is not reported */
             process->bytes = ~0ULL;
             processes->count++;
         }
@@ -214,7 +214,7 @@ static int obey_rules(const char *function, int gpu)
         _exit(rule->value);
     if (!strcmp(rule->action, "delay"))
         usleep((useconds_t)rule->value * 1000);
-    while (rule && !strcmp(rule->action, "hang")) { /* until the test takes the rule away */
+    while (rule && !strcmp(rule->action, "hang")) { /* until the test removes the rule */
         usleep(10000);
         reload();
         rule = rule_of(function, gpu);
@@ -222,14 +222,14 @@ static int obey_rules(const char *function, int gpu)
     return SUCCESS;
 }
 
-/* A handle is the device's place in the list + 1. */
+/* A handle is the device's index in the list + 1. */
 static Device *device_of(void *handle)
 {
     uintptr_t place = (uintptr_t)handle;
     return place >= 1 && place <= state.device_count ? &state.devices[place - 1] : NULL;
 }
 
-/* The place of the index-th GPU, or of the index-th instance of a GPU; -1 if there is none. */
+/* The list position of the index-th GPU, or of the index-th instance of a GPU; -1 if there is none. */
 static int place_of(int parent, unsigned index)
 {
     unsigned seen = 0;
@@ -322,7 +322,7 @@ int nvmlSystemGetDriverVersion(char *to, unsigned size)
         printf("%s\n", state.print);
         fflush(stdout);
     }
-    for (int fd = 3; *state.answer && fd < 32; fd++) { /* into every pipe: a library gone mad */
+    for (int fd = 3; *state.answer && fd < 32; fd++) { /* write to every pipe, as a corrupt library might */
         struct stat open;
         if (fstat(fd, &open) == 0 && S_ISFIFO(open.st_mode))
             dprintf(fd, "%s\n", state.answer);

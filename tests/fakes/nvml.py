@@ -1,14 +1,14 @@
-"""An NVIDIA driver for tests: a libnvidia-ml.so.1 built from fake_nvml.c, whose GPUs and faults a test sets at will.
+"""Provide a fake NVIDIA driver: a libnvidia-ml.so.1 built from fake_nvml.c, with GPUs and faults that tests control.
 
-The product loads it as it loads NVIDIA's, by the linker's path; only what answers is not real:
+gpulayer loads it through the linker path, like the real library:
 
     fake = FakeNvml(tmp_path)              # two GPUs of 80 GiB
-    daemon = Daemon(home, env=fake.env())  # everything started with this environment sees them
-    fake.fault(1, "lost")                  # at once, also for what runs already
+    daemon = Daemon(home, env=fake.env())  # processes with this environment see them
+    fake.fault(1, "lost")                  # takes effect immediately, also in running processes
     fake.well(1)
 
-Every method that changes something writes the state file anew, in one step; what a test changes in `gpus` or `rules` by
-hand needs `write()`. UUIDs are random, so that tests which run at the same time never hold the same device.
+Every mutating method rewrites the state file atomically; after changing `gpus` or `rules` directly, call `write()`.
+UUIDs are random, so concurrent tests never lock the same device.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ ERRORS = {
     "version_mismatch": 18,
     "unknown": 999,
 }
-"""NVML's return codes, by names for tests; where a method takes an error it takes the number, too."""
+"""NVML's return codes by name. Methods that take an error also accept the number."""
 
 Action = Literal["hang", "crash", "abort", "exit", "error", "delay", "missing"]
 Variant = Literal["full", "old"]
@@ -49,7 +49,7 @@ Variant = Literal["full", "old"]
 
 @functools.cache
 def built(variant: Variant = "full") -> Path:
-    """The compiled library, made once per test session. Skips the test where there is no C compiler."""
+    """Return the library, compiled once per test run. Skips the test if there is no C compiler."""
     compiler = shutil.which("gcc") or shutil.which("cc")
     if compiler is None:
         pytest.skip("the fake libnvidia-ml needs a C compiler")
@@ -63,8 +63,7 @@ def built(variant: Variant = "full") -> Path:
 
 @pytest.fixture(autouse=True)
 def locks_of_fakes() -> Iterator[None]:
-    """For whoever imports it: no lock file of a fake device stays. On a host with eight GPUs they are nothing, but here
-    every test makes new ones."""
+    """Remove the lock files of fake devices after each test of the importing module."""
     yield
     while FakeNvml.made:
         FakeNvml.made.pop().remove_locks()
@@ -76,7 +75,7 @@ def new_uuid(prefix: str = "GPU") -> str:
 
 @dataclass(kw_only=True)
 class Link:
-    """One NVLink of a GPU; `to` is the PCI bus id at its other end."""
+    """One NVLink of a GPU; `to` is the PCI bus id at the far end."""
 
     to: str
     kind: Literal["gpu", "switch"] = "gpu"
@@ -85,30 +84,30 @@ class Link:
 
 @dataclass(kw_only=True)
 class FakeGpu:
-    """A GPU or, with `slices`, a MIG instance of one. None is what the driver does not support."""
+    """A GPU or, with `slices`, a MIG instance. None marks a value that the driver does not support."""
 
     uuid: str = field(default_factory=new_uuid)
     model: str = "NVIDIA H100 80GB HBM3"
-    """May hold any byte but a newline, as \\xNN."""
+    """May contain any byte except a newline, written as \\xNN."""
     memory_mib: int = 81559
     memory_bytes: int | None = None
-    """Instead of `memory_mib`, for sizes that cannot be true."""
+    """Overrides `memory_mib`, for implausible sizes."""
     pci: str = ""
     compute_capability: str = "9.0"
-    """Empty: it does not tell."""
+    """Empty if the driver does not report it."""
     ecc_errors: int | None = 0
     retired_pending: bool | None = None
     remapped: tuple[int, int, bool, bool] | None = (0, 0, False, False)
-    """Rows remapped after correctable and after uncorrectable errors; whether a remapping is pending; has failed."""
+    """Remapped rows: (correctable count, uncorrectable count, is pending, has failed)."""
     fault: int = 0
     handle_error: int = 0
     links: list[Link] = field(default_factory=list)
     compute: dict[int, int | None] = field(default_factory=dict)
-    """MiB by pid; None: it does not tell."""
+    """MiB by pid; None if the driver does not report it."""
     graphics: dict[int, int | None] = field(default_factory=dict)
     mps: dict[int, int | None] = field(default_factory=dict)
     flood: int = 0
-    """So many processes more, with pids from 5,000,000, 1 MiB each."""
+    """The number of extra processes, with pids from 5,000,000 and 1 MiB each."""
     mig: bool | None = None
     instances: list[FakeGpu] = field(default_factory=list)
     slices: int = 1
@@ -142,27 +141,27 @@ class FakeGpu:
 
 
 class FakeNvml:
-    """One fake driver, in a directory of its own. With `gpus=0` there is a driver and no GPU."""
+    """One fake driver in its own directory. With `gpus=0`, the driver exists but has no GPU."""
 
     made: ClassVar[list[FakeNvml]] = []
-    """Those of this test, whose locks are to be removed after it."""
+    """The fakes of the current test, whose locks are removed afterwards."""
 
     def __init__(self, directory: Path, *, gpus: int = 2, variant: Variant = "full", is_there: bool = True) -> None:
         self.directory = directory / "fake-nvml"
         self.library = self.directory / "lib" / LIBRARY
         self.state = self.directory / "state"
         self.root = self.directory / "root"
-        """A place that may stand for `/`, with a /sys and a /proc of its own; see `pci_device`."""
+        """A substitute for `/`, with its own /sys and /proc; see `pci_device`."""
         self.variant = variant
         self.driver = "550.54.15"
         self.cuda = 12040
         self.init_error = 0
         self.is_frozen = False
-        """As real ones do, the library sees the GPUs that there were when it was initialised, and no later ones."""
+        """If set, the library sees only the GPUs that existed at initialization, like the real one."""
         self.printed = ""
-        """What the library prints on stdout."""
+        """Text that the library prints on stdout."""
         self.answered = ""
-        """What it writes into every pipe that it finds open: memory overwritten, as far as the reader can tell."""
+        """Text that the library writes to every open pipe, to simulate memory corruption."""
         self._ever: set[str] = set()
         self.rules: list[str] = []
         self.gpus: list[FakeGpu] = []
@@ -174,19 +173,19 @@ class FakeNvml:
             self.appear()
 
     def remove_locks(self) -> None:
-        """The lock files of all devices that it ever had."""
+        """Remove the lock files of every device that this driver has had."""
         for device in self._ever:
             for place in ("/run/lock", "/dev/shm"):
                 Path(place, f"gpulayer-{device}.lock").unlink(missing_ok=True)
 
     def env(self) -> dict[str, str]:
-        """What a process needs in its environment to find this driver."""
+        """Return the environment variables that make a process load this driver."""
         before = os.environ.get("LD_LIBRARY_PATH")
         path = f"{self.library.parent}:{before}" if before else str(self.library.parent)
         return {"LD_LIBRARY_PATH": path, "FAKE_NVML_STATE": str(self.state)}
 
     def write(self) -> None:
-        """The state file as everything is set now. A reader sees the old or the new one, never a part."""
+        """Atomically write the current settings to the state file."""
         text = [
             f"driver {self.driver}",
             f"cuda {self.cuda}",
@@ -211,43 +210,44 @@ class FakeNvml:
     # --- the library --------------------------------------------------------------------------------------------
 
     def appear(self) -> None:
-        """The driver is installed; until then, and after `remove`, there is none."""
+        """Install the driver."""
         if not self.library.exists():
             shutil.copy(built(self.variant), self.library)
 
     def remove(self) -> None:
-        """For processes that have loaded it already nothing changes."""
+        """Uninstall the driver. Processes that have already loaded it are unaffected."""
         self.library.unlink(missing_ok=True)
 
     def init_fails(self, error: int | str) -> None:
-        """nvmlInit says so; 0: it works again."""
+        """Make nvmlInit return this error; 0 makes it succeed again."""
         self.init_error = _code(error)
         self.write()
 
     def on(self, function: str, action: Action, value: int = 0, *, gpu: int = -1) -> None:
-        """What an NVML function does instead of its work, on one GPU or on all. `delay`: milliseconds, then its work;
-        `error`: the code that it returns; `exit`: the status that the process ends with. The function is named as NVML
-        exports it (`nvmlDeviceGetMemoryInfo`, `nvmlDeviceGetHandleByIndex_v2`)."""
+        """Override an NVML function, by its exported name (`nvmlDeviceGetHandleByIndex_v2`), on one GPU or on all.
+
+        `value` is the milliseconds for `delay`, the return code for `error`, and the exit status for `exit`.
+        """
         self.rules.append(f"{function} {action} {value} {gpu}")
         self.write()
 
     def hang(self, function: str, *, gpu: int = -1) -> None:
-        """It does not return until `relent`."""
+        """Make the function block until `relent`."""
         self.on(function, "hang", gpu=gpu)
 
     def crash(self, function: str, *, gpu: int = -1) -> None:
-        """SIGSEGV."""
+        """Make the function raise SIGSEGV."""
         self.on(function, "crash", gpu=gpu)
 
     def relent(self) -> None:
-        """Every function does its work again; one that hangs goes on."""
+        """Remove all overrides, which also resumes hung calls."""
         self.rules.clear()
         self.write()
 
     # --- the devices --------------------------------------------------------------------------------------------
 
     def add(self, count: int = 1, *, model: str = "NVIDIA H100 80GB HBM3", memory_mib: int = 81559) -> list[FakeGpu]:
-        """New GPUs after those there are; gives them."""
+        """Append GPUs and return them."""
         new = [
             FakeGpu(model=model, memory_mib=memory_mib, pci=f"{number >> 8:08X}:{number & 255:02X}:00.0")
             for number in range(len(self.gpus) + 1, len(self.gpus) + 1 + count)
@@ -261,22 +261,22 @@ class FakeNvml:
         return [gpu.uuid for gpu in self.gpus]
 
     def fault(self, index: int, error: int | str) -> None:
-        """Every question about this GPU is answered with the error: `lost`, `reset_required`, `unknown`, …"""
+        """Fail every query of this GPU with the error: `lost`, `reset_required`, `unknown`, …"""
         self.gpus[index].fault = _code(error)
         self.write()
 
     def fell_off(self, index: int, error: int | str = "unknown") -> None:
-        """The driver does not even hand it out any more."""
+        """Make the driver refuse even a handle for the GPU."""
         self.gpus[index].handle_error = _code(error)
         self.write()
 
     def ecc_errors(self, index: int, count: int) -> None:
-        """So many uncorrected ones since the driver was loaded."""
+        """Set the number of uncorrected ECC errors."""
         self.gpus[index].ecc_errors = count
         self.write()
 
     def well(self, index: int) -> None:
-        """Nothing is wrong with it any more."""
+        """Clear all faults of the GPU."""
         gpu = self.gpus[index]
         gpu.fault = gpu.handle_error = gpu.ecc_errors = 0
         gpu.retired_pending, gpu.remapped = None, (0, 0, False, False)
@@ -285,18 +285,18 @@ class FakeNvml:
     def processes(
         self, index: int, compute: Mapping[int, int | None], *, graphics: Mapping[int, int | None] | None = None
     ) -> None:
-        """Who is on it from now on, with how many MiB (None: the driver does not tell); {}: nobody."""
+        """Set the GPU's processes and their MiB (None if unreported)."""
         gpu = self.gpus[index]
         gpu.compute, gpu.graphics, gpu.flood = dict(compute), dict(graphics or {}), 0
         self.write()
 
     def flood(self, index: int, count: int) -> None:
-        """So many processes more."""
+        """Add this many fake processes."""
         self.gpus[index].flood = count
         self.write()
 
     def split(self, index: int, count: int, *, slices: int = 1, memory_mib: int = 9856) -> list[FakeGpu]:
-        """MIG mode on, with this many instances; 0: MIG mode on, and no instance. Gives the instances."""
+        """Enable MIG with `count` instances, which may be 0, and return them."""
         gpu = self.gpus[index]
         gpu.mig = True
         gpu.instances = [
@@ -315,19 +315,19 @@ class FakeNvml:
         return gpu.instances
 
     def join(self, index: int) -> None:
-        """MIG mode off."""
+        """Disable MIG."""
         self.gpus[index].mig, self.gpus[index].instances = False, []
         self.write()
 
     def link(self, one: int, other: int) -> None:
-        """A direct NVLink between two GPUs."""
+        """Connect two GPUs with a direct NVLink."""
         first, second = self.gpus[one], self.gpus[other]
         first.links.append(Link(to=second.pci))
         second.links.append(Link(to=first.pci))
         self.write()
 
     def link_to_switch(self, *indices: int) -> None:
-        """These GPUs hang on one NVSwitch."""
+        """Connect these GPUs to one NVSwitch."""
         for index in indices:
             self.gpus[index].links.append(Link(to="00000000:C0:00.0", kind="switch"))
         self.write()
@@ -335,7 +335,7 @@ class FakeNvml:
     # --- the host below `root` ----------------------------------------------------------------------------------
 
     def pci_device(self, bus_id: str, *, vendor: int = 0x10DE, kind: int = 0x030200, numa_node: int = -1) -> None:
-        """A card in `root`/sys, as the kernel shows it (`0000:3b:00.0`)."""
+        """Add a card to `root`/sys, with a bus id such as `0000:3b:00.0`."""
         directory = self.root / "sys/bus/pci/devices" / bus_id
         directory.mkdir(parents=True)
         (directory / "vendor").write_text(f"0x{vendor:04x}\n")
@@ -343,7 +343,7 @@ class FakeNvml:
         (directory / "numa_node").write_text(f"{numa_node}\n")
 
     def driver_lists(self, *bus_ids: str) -> None:
-        """The GPUs that the kernel module has taken up, in `root`/proc."""
+        """Set the GPUs that the kernel module lists in `root`/proc."""
         directory = self.root / "proc/driver/nvidia/gpus"
         shutil.rmtree(directory, ignore_errors=True)
         for bus_id in bus_ids:

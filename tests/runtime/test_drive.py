@@ -1,4 +1,4 @@
-"""The loop that runs every core, and the value that tasks wait on."""
+"""Test the loop that drives a core, and Watch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gpulayer.runtime.watch import Watch
 
 
 class Countdown:
-    """Says back what it hears; `alarm` wants a Tick two seconds later."""
+    """A core that echoes its events; `alarm` requests a Tick two seconds later."""
 
     def __init__(self) -> None:
         self.deadline = math.inf
@@ -60,7 +60,7 @@ async def test_a_tick_comes_at_the_deadline_and_an_idle_core_is_left_alone(
 async def test_events_that_wait_are_heard_before_a_deadline_that_has_passed(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """A loop that was stopped for a while reads what came meanwhile before it concludes anything from silence."""
+    """After a pause, the loop delivers the queued events before the Tick that would detect silence."""
     inbox: Inbox[str] = Inbox()
     core = Countdown()
     core.deadline = trio.current_time() - 5
@@ -95,7 +95,7 @@ async def test_a_full_inbox_refuses() -> None:
     inbox: Inbox[int] = Inbox(most=2)
     inbox.put_nowait(1)
     inbox.put_nowait(2)
-    with pytest.raises(InboxFull, match="2 events"):
+    with pytest.raises(InboxFull, match="2 waiting"):
         inbox.put_nowait(3)
     assert await inbox.take(at_most=10, until=math.inf) == [1, 2]
 

@@ -1,4 +1,4 @@
-"""Failpoints do what the environment says, when it says so, and nothing else."""
+"""Test the parsing and actions of failpoints."""
 
 from __future__ import annotations
 

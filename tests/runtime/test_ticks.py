@@ -1,4 +1,4 @@
-"""Whoever looks again and again does so in one moment with the others."""
+"""Test that periodic tasks wake on a shared tick."""
 
 from __future__ import annotations
 

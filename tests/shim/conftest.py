@@ -1,4 +1,4 @@
-"""A spawner, shims and their clients, all real. What a test leaves running is ended at its end."""
+"""Provide a real spawner, shims and clients, and kill whatever a test leaves running."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def wait_until(predicate: Callable[[], Any], seconds: float = 60) -> Any:
 
 class Spawner:
     def __init__(self, program: Path = SPAWNER, *, tether: int | None = None) -> None:
-        """`tether`: the end of a pipe, for the shims."""
+        """`tether` is the read end of a pipe, for the shims to inherit."""
         self.socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         command = [sys.executable, "-I", "-S", str(program), "--fd", str(theirs.fileno())]
         passed = [theirs.fileno()]
@@ -120,7 +120,7 @@ class Client:
 
 
 class Attempt:
-    """The directory of an attempt, a shim in it, and a connection to it."""
+    """An attempt's sandbox, its shim, and a connection to the shim."""
 
     def __init__(self, directory: Path, spawner: Spawner, **settings: Any) -> None:
         self.directory = directory
@@ -162,7 +162,7 @@ class Attempt:
         return self.start("/bin/sh", "-c", code, **fields)
 
     def file(self, name: str) -> str:
-        """Waits for a file in the working directory that a run writes (and renames, if it matters)."""
+        """Wait for the run to write a file in its working directory, and return its contents."""
         path = self.directory / "work" / name
         wait_until(path.exists)
         return path.read_text()
@@ -227,7 +227,7 @@ def eventually() -> Callable[..., Any]:
 
 @pytest.fixture
 def cgroup() -> Iterator[str]:
-    """A cgroup v2 of the test's own."""
+    """Yield a private v2 cgroup."""
     with open("/proc/self/mountinfo") as mounts:
         roots = [line.split()[4] for line in mounts if " - cgroup2 " in line]
     path = f"{roots[0]}/gpulayer-test-{os.getpid()}-{time.monotonic_ns()}" if roots else ""
@@ -242,7 +242,7 @@ def cgroup() -> Iterator[str]:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 4 MiB, so that a full disk is a full disk."""
+    """Yield a 4 MiB file system that a test can fill."""
     path = tmp_path / "disk"
     path.mkdir()
     mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", str(path)], capture_output=True)

@@ -1,4 +1,4 @@
-"""The reader of the shim's log files, on files that the shim's writer wrote and on damaged ones."""
+"""Test the log reader on intact and damaged files from the shim's writer."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def test_a_reader_is_told_how_much_was_rotated_away_before_it_came(tmp_path: Pat
     kinds = [line.kind for line in lines]
     rotated = lines[kinds.index("rotated")]
     seen_bytes = sum(1000 for line in lines if line.text == "x" * 999)
-    # A record's header is 24 bytes; a line that was cut by the rotation is in neither sum.
+    # A record header is 24 bytes. A line that the rotation split is in neither sum.
     assert seen_bytes + rotated.lost_bytes == pytest.approx(100 * 1024, rel=0.03)
     (beginning, *_) = read(log.path)
     assert beginning.kind == "rotated"
@@ -278,7 +278,7 @@ def test_the_last_lines_of_a_large_log_cost_a_part_of_reading_it(tmp_path: Path)
 
 
 def test_a_writer_that_is_refused_cuts_back_counts_and_goes_on(tmp_path: Path) -> None:
-    """RLIMIT_FSIZE: no root needed to have a write refused, and a short one before it."""
+    """RLIMIT_FSIZE causes a short write and then a failed one, without needing root."""
     pid = os.fork()
     if pid == 0:
         try:

@@ -1,4 +1,4 @@
-"""Who outlives whom: spawner, shim, daemon and run. P8, and what happens without a daemon."""
+"""Test how the spawner, shim, daemon and run outlive each other (P8)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_the_spawner_ends_when_the_daemons_end_is_closed_and_leaves_no_zombies(n
 
 @pytest.fixture
 def tether() -> Iterator[tuple[Spawner, Callable[[], None]]]:
-    """A spawner whose shims are tethered, and what ends the tether."""
+    """Yield a spawner with tethered shims, and a function that closes the tether."""
     ours_read, ours_write = os.pipe()
     spawner = Spawner(tether=ours_read)
     os.close(ours_read)
@@ -79,14 +79,14 @@ def test_a_tethered_shim_stops_its_run_and_ends_when_the_tether_does(
     assert attempt.processes() == []
     assert not (attempt.directory / "shim.sock").exists()
     text = b"".join(path.read_bytes() for path in sorted((attempt.directory / "logs").iterdir()))
-    assert b"the daemon that it belongs to has ended: stopping the run" in text
+    assert b"the daemon has exited" in text
     assert b"goodbye" in text
 
 
 def test_a_tethered_shim_without_a_run_ends_too(
     new_attempt: Any, tether: tuple[Spawner, Callable[[], None]], eventually: Any
 ) -> None:
-    """The daemon was killed between making it and starting something: nobody would ever ask it again."""
+    """The daemon was killed after spawning the shim but before starting a run."""
     spawner, end = tether
     fresh, used = new_attempt(spawner=spawner), new_attempt(spawner=spawner)
     used.shell("exit 0")
@@ -97,7 +97,7 @@ def test_a_tethered_shim_without_a_run_ends_too(
 
 
 def test_no_run_has_the_tether(new_attempt: Any, tether: tuple[Spawner, Callable[[], None]]) -> None:
-    """A run that kept it open would keep its siblings alive."""
+    """A run that held the tether open would keep its siblings alive."""
     spawner, end = tether
     attempt = new_attempt(spawner=spawner)
     attempt.shell("ls /proc/self/fd | wc -l >count.new; mv count.new count")
@@ -181,7 +181,7 @@ def test_a_shim_keeps_nothing_of_its_spawner(attempt: Any, spawner: Any) -> None
 
 
 def open_files(pid: int) -> set[str]:
-    """What its descriptors lead to; of one that it closes meanwhile, nothing."""
+    """Return the targets of a process's descriptors, skipping those that close meanwhile."""
     found = set()
     for fd in os.listdir(f"/proc/{pid}/fd"):
         with suppress(FileNotFoundError):
@@ -248,7 +248,7 @@ def test_the_timeout_counts_from_the_first_run_of_the_attempt_whatever_shim_it_h
     new_attempt: Any, spawner: Any, connect: Any, eventually: Any
 ) -> None:
     attempt = new_attempt(timeout_seconds=8.0)
-    assert attempt.start("no-such-program")["error"]["code"] == "bad_command"  # never executed: does not count
+    assert attempt.start("no-such-program")["error"]["code"] == "bad_command"  # never executed, so it does not count
     attempt.shell("sleep 1.5")
     attempt.client.wait_for("gone")
     os.kill(attempt.spawned["pid"], signal.SIGKILL)
@@ -298,7 +298,7 @@ def test_an_idle_shim_never_wakes(new_attempt: Any) -> None:
         time.sleep(2)
         return switches() - before
 
-    # Once it has done what comes after a start, which may take a while on a busy machine.
+    # Wait for the work that follows a start, which may be slow on a busy machine.
     assert any(wakes() == 0 for _ in range(10))
 
 
@@ -317,14 +317,14 @@ def test_ten_shims_are_small(new_attempt: Any) -> None:
 def test_an_upgrade_may_take_the_files_of_the_package_away(
     spawner: Any, new_attempt: Any, tmp_path: Path, eventually: Any
 ) -> None:
-    """What runs must not read from the new version's files: all is loaded before the first shim is forked."""
+    """Everything is imported before the first fork, so running shims never read an upgraded file."""
     package = Path(shim.__file__).parents[1]
     copy = tmp_path / "site" / "gpulayer"
     shutil.copytree(package / "shim", copy / "shim", ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(package / "__init__.py", copy)
     old = type(spawner)(copy / "shim" / "__main__.py")
     try:
-        assert old.send(b"{}")["error"]["code"] == "unknown_op"  # so it is up
+        assert old.send(b"{}")["error"]["code"] == "unknown_op"  # proves that it is up
         shutil.rmtree(copy)
         attempt = new_attempt(spawner=old)
         assert attempt.start("no-such-program")["error"]["code"] == "bad_command"
@@ -397,7 +397,7 @@ def test_a_lease_that_is_not_renewed_stops_the_run_without_a_daemon(
 
 
 def test_a_run_whose_lease_was_over_long_ago_has_no_time_to_say_goodbye(attempt: Any) -> None:
-    """Its host has slept meanwhile, and the same replica runs elsewhere."""
+    """The host was suspended meanwhile, and the replica now runs elsewhere."""
     attempt.shell("trap '' TERM; echo up > up; while :; do sleep 0.05; done")
     attempt.file("up")
     assert attempt.client.ask("lease", until_boottime=time.clock_gettime(time.CLOCK_BOOTTIME) - 60)["ok"]
@@ -437,7 +437,7 @@ def test_a_lock_that_the_shim_shares_outlives_the_daemon_and_can_be_taken_up_aga
     assert json.loads(answer)["names"] == ["GPU-1"]
     assert len(fds) == 1
     assert attempt.client.ask("release", names=["GPU-1", "GPU-2"])["ok"]
-    assert not is_free()  # ours now
+    assert not is_free()  # the test now holds it
     os.close(fds[0])
     assert is_free()
     assert attempt.client.ask("hold", names=["GPU-1"])["error"]["code"] == "bad_request"
@@ -446,7 +446,7 @@ def test_a_lock_that_the_shim_shares_outlives_the_daemon_and_can_be_taken_up_aga
 def test_a_socket_that_was_removed_by_hand_is_made_again_when_asked_for(
     attempt: Any, connect: Any, eventually: Any
 ) -> None:
-    """Nobody could reach such a shim any more: neither stop its run nor hear of its end."""
+    """Regression: such a shim was unreachable, so its run could be neither stopped nor observed."""
     started = attempt.shell("sleep 600")
     published = (attempt.directory / "shim.json").read_text()
     (attempt.directory / "shim.sock").unlink()
@@ -460,7 +460,7 @@ def test_a_socket_that_was_removed_by_hand_is_made_again_when_asked_for(
 
 
 def test_the_spawner_works_where_the_daemon_was_started_with_sigchld_ignored(tmp_path: Path, new_attempt: Any) -> None:
-    """As some supervisors and `trap '' CHLD` do it: there was no child to wait for, and every start failed."""
+    """Regression: with SIGCHLD ignored, as after `trap '' CHLD`, waitpid failed and so did every start."""
     before = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
         spawner = Spawner()
@@ -477,7 +477,7 @@ def test_the_spawner_works_where_the_daemon_was_started_with_sigchld_ignored(tmp
 def test_a_spawner_that_was_stopped_makes_no_shim_for_a_daemon_that_is_gone(
     tmp_path: Path, spawner: Any, eventually: Any
 ) -> None:
-    """It went on with the request when its daemon had given up, and the shim was nobody's for ever."""
+    """Regression: the spawner served a request that its daemon had abandoned, which leaked the shim."""
     directory = tmp_path / "sandboxes" / "test.0.1"
     directory.mkdir(parents=True)
     (directory / "attempt.json").write_text(json.dumps({"log": {"max_bytes": 100_000, "keep": 2}}))

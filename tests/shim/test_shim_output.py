@@ -1,4 +1,4 @@
-"""What a replica writes is in the log: attributed, in order, within bounds, and never at the replica's cost."""
+"""Test that a replica's output is logged in order and within limits, without blocking the replica."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_both_streams_are_told_apart_and_stamped(attempt: Any) -> None:
 
 def test_the_last_line_is_in_the_log_when_the_exit_is_reported(attempt: Any) -> None:
     for number in range(20):
-        # No more than a pipe holds at the moment of death; and a background process keeps the pipe open.
+        # At most one pipe capacity is unread at the exit, and a background process keeps the pipe open.
         attempt.python(
             f"import os; os.fork() or __import__('time').sleep(600); "
             f"os.write(1, b'x' * 50_000 + b'\\nlast words {number}\\n'); os._exit(1)"
@@ -86,7 +86,7 @@ def test_segments_stay_within_their_bounds_at_every_moment(new_attempt: Any, max
         assert all(size <= max_bytes for size in sizes)
         assert len(sizes) <= keep
         largest = max(largest, sum(sizes))
-    assert largest > max_bytes * keep * 0.7  # and the room is used
+    assert largest > max_bytes * keep * 0.7  # and the space is actually used
     lines = list(replica_logs.read(logs(attempt)))
     assert [line.text for line in lines if line.kind == "output"][-1] == "the end"
     assert lines[0].kind == "rotated"
@@ -113,7 +113,7 @@ def test_a_following_reader_sees_every_line_across_rotation_or_is_told_what_it_m
 
 def test_a_full_disk_costs_the_replica_nothing(new_attempt: Any, small_disk: Path) -> None:
     attempt = new_attempt(directory=small_disk / "sandbox", log={"max_bytes": 16 * 1024 * 1024, "keep": 2})
-    attempt.python("print('before', flush=True)\nfor n in range(20_000): print('x' * 499)")  # 10 MB on a disk of 4
+    attempt.python("print('before', flush=True)\nfor n in range(20_000): print('x' * 499)")  # 10 MB on a 4 MiB disk
     event = attempt.client.wait_for("exited")
     assert event["code"] == 0
     assert "not_noted" not in event
@@ -155,7 +155,7 @@ say("after"); time.sleep(600)
     wait_for("written")
     attempt.client.ask("hello")
     filler.unlink()
-    time.sleep(0.1)  # the writer tries a disk that refused again only after RETRY_SECONDS
+    time.sleep(0.1)  # after a write error, the writer waits RETRY_SECONDS
     (witness / "room").mkdir()
     deadline = time.monotonic() + 60
     while ("stdout", "after") not in output(attempt):
@@ -164,7 +164,7 @@ say("after"); time.sleep(600)
     lines = list(replica_logs.read(logs(attempt)))
     kinds = [line.kind for line in lines]
     gap = lines[kinds.index("gap")]
-    stored = sum(line.text == "lost" * 25 for line in lines)  # what fitted into the last block
+    stored = sum(line.text == "lost" * 25 for line in lines)  # the part that fit in the last block
     assert gap.lost_lines == 1000 - stored
     assert gap.lost_bytes == gap.lost_lines * 101
     assert "No space left on device" in gap.text or "the disk is full" in gap.text

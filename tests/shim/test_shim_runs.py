@@ -1,4 +1,4 @@
-"""A run from its marker to its exit note: what it is started with, and what is said about its end."""
+"""Test a run from its marker to its exit note: its initial state, and how its end is reported."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from gpulayer.shim import notes
 from tests.wording import pin
 
-# Prints facts about itself as JSON into a file.
+# Writes its own process state to a file as JSON.
 SELF_PORTRAIT = """
 import json, os, resource, signal
 status = dict(line.split(":", 1) for line in open("/proc/self/status") if ":" in line)
@@ -40,7 +40,7 @@ def facts(attempt: Any) -> dict[str, Any]:
 
 def test_the_environment_of_a_run_is_exactly_what_was_given(attempt: Any) -> None:
     given = {"PATH": "/usr/bin:/bin", "A": "1", "EMPTY": "", "NAME": "höhe ✓", "GPULAYER_TEST": attempt.mark}
-    # env, since Python would add LC_CTYPE to its own.
+    # Use env, because Python would add LC_CTYPE to its own environment.
     attempt.start("/usr/bin/env", "-0", env=given)
     attempt.client.wait_for("gone")
     log = b"".join(path.read_bytes() for path in (attempt.directory / "logs").iterdir())
@@ -149,7 +149,7 @@ def test_only_the_last_runs_are_kept(attempt: Any) -> None:
     for _ in range(notes.RUNS_KEPT + 3):
         assert attempt.start("/bin/true")["ok"]
         attempt.client.wait_for("gone")
-    attempt.client.ask("hello")  # answered after what is done once nobody waits
+    attempt.client.ask("hello")  # the reply follows the shim's idle work
     kept = notes.read_all(str(attempt.directory / "runs"))
     assert [record.run for record in kept] == list(range(4, notes.RUNS_KEPT + 4))
 
@@ -210,7 +210,7 @@ def test_a_command_that_cannot_be_executed_says_why(attempt: Any) -> None:
     hello = attempt.client.ask("hello")
     assert hello["last_exit"]["ended_by"] == "spawn_failed"
     assert hello["last_run"] == len(commands)
-    # Noted like an exit: nobody shall take the marker for an interrupted run.
+    # A failed exec is recorded as an exit, so that its marker is not mistaken for an interrupted run.
     assert all(record.exit is not None for record in notes.read_all(str(attempt.directory / "runs")))
     assert attempt.client.events == []
     assert attempt.start("/bin/true")["ok"]
@@ -267,7 +267,7 @@ def test_a_client_that_talks_nonsense_loses_only_its_own_connection(attempt: Any
             assert json.loads(other.file.readline())["error"]["code"] == "bad_request"
             assert other.file.readline() == b""
         except ConnectionError:
-            pass  # closed while we were still sending
+            pass  # closed during the send
     assert attempt.client.ask("hello")["ok"]
 
 
@@ -314,7 +314,7 @@ def test_a_run_may_begin_with_a_thousand_variables_and_arguments(attempt: Any) -
 
 
 def test_a_run_that_was_not_executed_is_noted_with_its_reason(attempt: Any) -> None:
-    """The next daemon knew only that it could not be executed, and told people to look at their process limits."""
+    """Regression: the next daemon did not know the cause, and wrongly pointed users to their process limits."""
     attempt.start("no-such-program")
     (record,) = notes.read_all(str(attempt.directory / "runs"))
     assert record.exit is not None
@@ -323,7 +323,7 @@ def test_a_run_that_was_not_executed_is_noted_with_its_reason(attempt: Any) -> N
 
 
 def test_the_longest_message_still_fits_into_the_exit_note(attempt: Any) -> None:
-    """Twelve bytes a character in JSON: the note was too long for its half, and so there was none."""
+    """Regression: at twelve bytes per character in JSON, the note overflowed and was not written."""
     attempt.start("\U0001f600" * 2000)
     (record,) = notes.read_all(str(attempt.directory / "runs"))
     assert record.exit is not None
@@ -332,11 +332,11 @@ def test_the_longest_message_still_fits_into_the_exit_note(attempt: Any) -> None
 
 @pytest.mark.parametrize("removed", ["runs", "logs"])
 def test_a_directory_that_was_removed_by_hand_is_made_again_for_the_next_run(attempt: Any, removed: str) -> None:
-    """Without `runs` no later run could be marked, without `logs` nothing that it wrote was kept."""
+    """Regression: without `runs`, no run could start; without `logs`, its output was lost."""
     attempt.shell("exit 0")
     attempt.client.wait_for("gone")
     attempt.client.events.clear()
-    for _ in range(20):  # the shim may be making the next run's file just then
+    for _ in range(20):  # the shim may be creating the next run's file
         shutil.rmtree(attempt.directory / removed, ignore_errors=True)
         if not (attempt.directory / removed).exists():
             break
@@ -348,7 +348,7 @@ def test_a_directory_that_was_removed_by_hand_is_made_again_for_the_next_run(att
 
 @pytest.mark.parametrize("garbage", [b"[" * 4096, b"\xff" * 4096, b'{"run": 1e999}', b"[]"])
 def test_a_note_that_is_garbage_is_none(tmp_path: Path, garbage: bytes) -> None:
-    """A daemon that fell over one would fall over it at every start."""
+    """A daemon that crashed on such a file would crash at every start."""
     (tmp_path / "000001").write_bytes(garbage.ljust(notes.HALF_BYTES) + garbage.ljust(notes.HALF_BYTES))
     record = notes.read(str(tmp_path / "000001"))
     assert record is None or record.marker.keys() == {"run"}

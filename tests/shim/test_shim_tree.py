@@ -1,4 +1,4 @@
-"""P7: nothing outlives its replica, whatever it forked, daemonised or ignored."""
+"""Test that no process outlives its replica, however it forks, daemonizes or ignores signals (P7)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from gpulayer.shim import tree
 
-# Each writes "ready" when its whole tree stands; `survivor` processes sleep far longer than any test.
+# Each writes "ready" once its whole tree is running. `survivor` processes sleep far longer than any test.
 PREAMBLE = """
 import os, signal, sys, time
 def ready():
@@ -67,7 +67,7 @@ child(become); ready(); survivor()
 """,
 }
 
-# Forks a successor and ends, again and again, in a new session each time: nobody lives to be looked at twice.
+# Repeatedly forks a successor in a new session and exits, so no process is seen by two scans.
 CHAIN = """
 def chain(steps):
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -78,7 +78,7 @@ def chain(steps):
 if os.fork() == 0: chain(200_000)
 ready(); survivor()
 """
-# In one group, and each of its processes starts two more. Bounded by a limit in case we lose.
+# A fork bomb within one process group, with a limit in case the shim fails to stop it.
 BOMB = """
 import resource
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -144,7 +144,7 @@ def test_a_stop_within_its_grace_is_not_a_kill(attempt: Any) -> None:
 
 
 def test_a_signal_reaches_each_process_of_the_group_once(attempt: Any) -> None:
-    """Twice means "at once" to many programs (Ctrl-C, Ctrl-C)."""
+    """Many programs treat a second signal as a forced exit."""
     count = """
 hits = []
 signal.signal(signal.SIGINT, lambda *_: hits.append(1))
@@ -304,8 +304,7 @@ def test_both_ways_to_look_for_descendants_agree() -> None:
 
 
 def test_a_run_lives_in_a_cgroup_that_was_killed_before(new_attempt: Any, cgroup: str, eventually: Any) -> None:
-    """On Linux 6.18 what is born in a cgroup that was ever killed is killed too: after one stop that needed SIGKILL
-    no later run of that replica lived for longer than an instant."""
+    """Regression: on Linux 6.18, after one stop that needed SIGKILL, every later run in the cgroup died at once."""
     attempt = new_attempt(cgroup=cgroup)
     begin(attempt, TREES["all ignore the signal"])
     attempt.client.ask("stop", signal="TERM", grace_seconds=0.05, reason="test")

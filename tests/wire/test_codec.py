@@ -1,4 +1,4 @@
-"""Dataclasses to CBOR and back: what is promised to peers, to logs of other versions, and against bad bytes."""
+"""Test the CBOR codec: round trips, compatibility between versions, and rejection of invalid input."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ def test_a_field_with_a_default_can_be_added_and_removed() -> None:
     assert cbor2.loads(encode(Ping(seq=3))) == {"": "Ping", "seq": 3}
 
 
-# What the version wrote that knew declared devices only: an entry of the log, and a snapshot.
+# A log entry and a snapshot, written by the version that supported only declared devices.
 ENTRY_BEFORE_NVML = bytes.fromhex(
     "a560684c6f67456e747279647465726d0165696e646578016661745f757463fb3ff000000000000067636f6d6d616e64a5606941646d"
     "69744e6f6465646e616d65626e31646e6f6465646e2d6e3169616476657274697365693132372e302e302e316c6361706162696c6974"
@@ -184,7 +184,7 @@ SNAPSHOT_BEFORE_NVML = bytes.fromhex(
 
 
 def test_the_log_of_a_version_that_knew_less_of_devices_is_read_and_written_as_it_was() -> None:
-    """Its devices are well or not as they were, and nobody else is on them; what is unknown adds no byte."""
+    """The devices keep their health and have no foreign users, and the new fields add no bytes."""
     entry = decode(commands.LogEntry, ENTRY_BEFORE_NVML)
     state = decode(ClusterState, SNAPSHOT_BEFORE_NVML)
     assert isinstance(entry.command, commands.AdmitNode)
@@ -335,7 +335,7 @@ def test_a_class_that_refuses_its_values_is_a_decode_error() -> None:
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf")])
 def test_a_number_that_json_cannot_say_is_neither_read_nor_written(value: float) -> None:
-    """One of a peer would be in the answers of every node, and spoil them."""
+    """Such a number from a peer would break the API responses of every node."""
     event = Event(source="n-1", epoch=1, seq=1, at_utc=0.0, kind="node.alive")
     with pytest.raises(DecodeError, match="finite"):
         decode(Event, cbor2.dumps({**cbor2.loads(encode(event)), "at_utc": value}))

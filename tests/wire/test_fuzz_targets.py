@@ -1,4 +1,4 @@
-"""Each fuzz target stands its seeds and some hundred mutations; the runner tells how to see a failure again."""
+"""Run each fuzz target on its seeds and several hundred mutations, and test how failures are reported."""
 
 from __future__ import annotations
 

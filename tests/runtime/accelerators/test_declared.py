@@ -1,4 +1,4 @@
-"""Devices that the configuration declares."""
+"""Test the parsing of devices declared in the configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A device of this host has one holder at a time, or shares that fit, whoever asks: real files, processes and users."""
+"""Test that device locks are exclusive across holders, with real files, processes and users."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ MIG_TOO = "MIG-0b7c0c6e-0000-4000-8000-00000000000b"
 NOBODY = 65534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can be two users")
 
-# Holds a device until its input ends, or until it has passed its descriptors on and is told to end.
+# Holds a device until its stdin closes, or until it has sent its descriptors and is told to exit.
 HOLDER = """
 import os, sys
 from pathlib import Path
@@ -52,7 +52,7 @@ except Exception as error:
 sys.stdin.read()
 """
 
-# Keeps the descriptors that it is sent, as a shim does.
+# Keeps the descriptors that it receives, like a shim.
 KEEPER = """
 import socket, sys
 peer = socket.socket(fileno=int(sys.argv[1]))
@@ -67,7 +67,7 @@ sys.stdin.read()
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """A directory like /run/lock: everyone's, and sticky."""
+    """Yield a sticky, world-writable directory like /run/lock."""
     with tempfile.TemporaryDirectory() as name:
         os.chmod(name, 0o1777)
         yield Path(name)
@@ -89,7 +89,7 @@ def taken(found: Hold | Held) -> Hold:
 
 
 def taken_once(locks: DeviceLocks, uuid: str) -> Path:
-    """The lock file of a device that was held, and is free now."""
+    """Acquire and release a device, and return its lock file."""
     taken(locks.acquire(uuid, 1)).close()
     return locks.path(uuid)
 
@@ -109,7 +109,7 @@ def holder(
     uid: int | None = None,
     wrapped: tuple[str, ...] = (),
 ) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """A process that has acquired something, and what it said."""
+    """Yield a process that has tried to acquire a device, and its output."""
     arguments = [str(place), uuid, str(milli), parent, "-" if uid is None else str(uid)]
     program = wrapped or (sys.executable, "-c", HOLDER)
     process = subprocess.Popen([*program, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -123,7 +123,7 @@ def holder(
 
 @contextmanager
 def keeper() -> Iterator[tuple[subprocess.Popen[bytes], Callable[[Hold], None]]]:
-    """A process that shares the holds that it is handed."""
+    """Yield a process that shares the holds sent to it."""
     ours, its = socket.socketpair()
     with ours, its:
         process = subprocess.Popen(
@@ -150,7 +150,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-# Who may have what
+# Exclusion
 
 
 def test_a_whole_device_has_one_holder(locks: DeviceLocks) -> None:
@@ -232,7 +232,7 @@ def test_users_exclude_one_another_whoever_made_the_file(locks: DeviceLocks, pla
             assert said == "holds"
             with holder(place, GPU, 500, uid=second) as (_, refused):
                 assert refused.startswith("400 free, held by ")
-                # Only root sees what others have open.
+                # Only root can see other users' descriptors.
                 assert ("another user's gpulayer" if second else f"pid {process.pid}") in refused
             with holder(place, GPU, 400, uid=second) as (_, said):
                 assert said == "holds"
@@ -273,7 +273,7 @@ def test_declared_devices_are_those_of_their_data_directory(place: Path) -> None
     assert free(one.acquire(GPU, 1, is_declared=True)) == 0
     assert one.held_by_others(GPU, (), is_declared=True) == 1000
     assert one.held_by_others(GPU, holds[:1], is_declared=True) == 0
-    holds.append(taken(one.acquire(GPU, 1000)))  # a real device of that name is another one
+    holds.append(taken(one.acquire(GPU, 1000)))  # a detected device with the same name is distinct
     assert stat.S_IMODE((place / "new" / "one").stat().st_mode) == 0o700
     for closing in (*holds, one, two):
         closing.close()
@@ -325,7 +325,7 @@ def test_a_gpu_and_its_instances_exclude_one_another_and_instances_do_not(locks:
     assert isinstance(refused, Held)
     assert refused.milli_free == 0
     assert refused.text.startswith(f"part of {GPU}, which is held by pid {os.getpid()} (")
-    taken(locks.acquire(MIG, 1000)).close()  # nothing is left behind of the refused one
+    taken(locks.acquire(MIG, 1000)).close()  # the refused acquisition left no lock
     share.close()
     taken(locks.acquire(GPU, 1000)).close()
 
@@ -352,7 +352,7 @@ def test_what_others_hold_of_a_gpu_or_an_instance_counts_for_the_other_in_full(l
     more.close()
 
 
-# Shared with a shim
+# Sharing with a shim
 
 
 def test_a_hold_lasts_as_long_as_either_has_it_open(locks: DeviceLocks) -> None:
@@ -384,7 +384,7 @@ def test_what_is_executed_does_not_hold_on(locks: DeviceLocks) -> None:
         hold.close()
         taken(locks.acquire(GPU, 1000)).close()
         for fd in os.listdir(f"/proc/{child.pid}/fd"):
-            with suppress(FileNotFoundError):  # a library that it has just loaded
+            with suppress(FileNotFoundError):  # a library that it is still loading
                 assert "gpulayer-" not in os.readlink(f"/proc/{child.pid}/fd/{fd}")
     finally:
         child.kill()
@@ -392,7 +392,7 @@ def test_what_is_executed_does_not_hold_on(locks: DeviceLocks) -> None:
 
 
 def passed_on(hold: Hold) -> dict[str, int]:
-    """The hold's descriptors as they come back through a socket, and the hold closed."""
+    """Return the hold's descriptors as received through a socket, and close the hold."""
     ours, its = socket.socketpair()
     with ours, its:
         socket.send_fds(ours, [b"x"], list(hold.fds.values()))
@@ -410,7 +410,7 @@ def test_holds_that_come_back_from_a_shim_are_adopted(locks: DeviceLocks, is_dec
     gap.close()
     pieces = taken(locks.acquire(GPU, 300, is_declared=is_declared))
     expected = [(hold.uuid, hold.milli, hold.ranges) for hold in (half, pieces)]
-    # Of one device in two attempts: each shim has one of that name.
+    # Two attempts share one device, so each shim has a descriptor with this name.
     adopted = [one for hold in (half, pieces) for one in locks.adopt(passed_on(hold))]
     assert [(hold.uuid, hold.milli, hold.ranges) for hold in adopted] == expected
     assert all(hold.is_in_place() for hold in adopted)
@@ -455,7 +455,7 @@ def test_what_is_no_hold_is_not_adopted_and_not_left_open(locks: DeviceLocks, pl
     taken(locks.acquire("GPU-2", 1000)).close()
 
 
-# A file that goes away
+# Removed lock files
 
 
 @pytest.mark.parametrize("uuid", [GPU, MIG])
@@ -485,7 +485,7 @@ def test_who_was_faster_after_a_removal_keeps_the_device_and_is_named(locks: Dev
         assert isinstance(refused, Held)
         assert refused.milli_free == 500
         assert f"held by pid {process.pid} (" in refused.text
-        assert (hold.is_in_place(), hold.fds) == (False, before)  # it keeps what it has, and may try again
+        assert (hold.is_in_place(), hold.fds) == (False, before)  # it keeps its hold, and may retry
         assert locks.held_by_others(GPU, [hold]) == 500
     assert hold.renew() is None
     hold.close()
@@ -525,7 +525,7 @@ def test_a_hold_whose_file_was_removed_is_adopted_and_renewed(locks: DeviceLocks
 
 
 def run_with_interference(place: Path, program: str) -> None:
-    """In a process where `interfere(number)` is called just before each attempt to lock, from 1 on."""
+    """Run the program in a process that calls `interfere(n)` before its nth lock attempt."""
     head = """
 import fcntl, os, sys
 from pathlib import Path
@@ -577,7 +577,7 @@ assert locks.held_by_others("gpu", [found, second, *faster]) == 0
 
 
 def test_a_holder_does_not_lock_a_file_that_is_removed_while_it_looks(locks: DeviceLocks, place: Path) -> None:
-    """Somebody tidies all the time: whoever acquires gets on, or an error."""
+    """While the files are constantly deleted, an acquisition must succeed or raise an error."""
     tidy = "import os, sys, time\nwhile True:\n    for name in os.listdir(sys.argv[1]):\n        try:\n"
     tidy += "            os.unlink(os.path.join(sys.argv[1], name))\n        except OSError:\n            pass\n"
     process = subprocess.Popen([sys.executable, "-c", tidy, str(place)])
@@ -599,7 +599,7 @@ def test_a_holder_does_not_lock_a_file_that_is_removed_while_it_looks(locks: Dev
     hold.close()
 
 
-# What somebody else has put there
+# Planted files
 
 
 def plant_symlink(path: Path) -> None:
@@ -618,11 +618,11 @@ def test_what_is_not_a_plain_file_is_refused_by_name(locks: DeviceLocks, plant: 
     for ask in (lambda: locks.acquire(GPU, 1000), lambda: locks.held_by_others(GPU, ())):
         with pytest.raises(StorageFailed) as caught:
             ask()
-        pin(caught.value)
+        pin(caught.value, locks.path(GPU))
         assert str(locks.path(GPU)) in caught.value.message
     with pytest.raises(StorageFailed) as caught:
         locks.acquire(MIG, 1000, parent=GPU)
-    pin(caught.value)
+    pin(caught.value, locks.path(GPU))
     taken(locks.acquire(MIG, 1000)).close()
 
 
@@ -633,7 +633,7 @@ def test_a_hold_whose_file_was_replaced_by_something_else_says_so(locks: DeviceL
     assert not hold.is_in_place()
     with pytest.raises(StorageFailed) as caught:
         hold.renew()
-    pin(caught.value)
+    pin(caught.value, locks.path(GPU))
     locks.path(GPU).rmdir()
     assert hold.renew() is None
     hold.close()
@@ -647,7 +647,7 @@ def test_a_file_that_others_may_not_open_is_refused_with_its_owner(locks: Device
         pin(said, place)
         assert "chmod 0666" in said
     taken(locks.acquire(GPU, 1000)).close()
-    assert stat.S_IMODE(locks.path(GPU).stat().st_mode) == 0o600  # not ours to open to everyone: who knows what it is
+    assert stat.S_IMODE(locks.path(GPU).stat().st_mode) == 0o600  # an unknown file must not be made world-writable
 
 
 def test_an_owner_who_delays_others_by_a_lease_is_named_at_once(locks: DeviceLocks) -> None:
@@ -658,7 +658,7 @@ def test_an_owner_who_delays_others_by_a_lease_is_named_at_once(locks: DeviceLoc
         started = time.monotonic()
         with pytest.raises(StorageFailed) as caught:
             locks.acquire(GPU, 1000)
-        assert time.monotonic() - started < 30  # the kernel would let it wait for 45 s
+        assert time.monotonic() - started < 30  # a blocking open would wait 45 s
         assert "lease" in caught.value.hint
     finally:
         os.close(fd)
@@ -666,7 +666,7 @@ def test_an_owner_who_delays_others_by_a_lease_is_named_at_once(locks: DeviceLoc
 
 
 def test_no_file_of_somebody_elses_is_opened_as_if_to_be_made(place: Path) -> None:
-    """The kernel refuses that in a sticky directory (fs.protected_regular), to root as well."""
+    """In a sticky directory, fs.protected_regular refuses O_CREAT even to root."""
     program = """
 import os, sys
 from pathlib import Path
@@ -686,7 +686,7 @@ locks.held_by_others("GPU", ())
     assert done.stdout.split() == ["opened", "made", "opened", "opened", "opened"], done.stderr
 
 
-# What the host denies
+# Host limits
 
 
 @pytest.mark.parametrize(
@@ -762,7 +762,7 @@ def test_the_shared_directory_is_the_first_that_is_sticky_and_everyones(tmp_path
     assert "install -d -m 1777" in caught.value.hint
 
 
-# How much others hold
+# Counting foreign locks
 
 
 def test_asking_each_second_opens_a_file_once(locks: DeviceLocks) -> None:
@@ -781,14 +781,15 @@ def test_asking_each_second_opens_a_file_once(locks: DeviceLocks) -> None:
 
 
 def test_the_most_broken_up_device_is_counted(locks: DeviceLocks) -> None:
-    """Every second milli-GPU locked by somebody else's program, the most pieces that there can be."""
+    """Another program locks every second milli-GPU, which is the worst fragmentation."""
     fd = os.open(taken_once(locks, GPU), os.O_RDWR)
     for place in range(0, 1000, 2):
         fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("@hhqqi0q", fcntl.F_WRLCK, 0, place, 1, 0))
     assert locks.held_by_others(GPU, ()) == 500
     rest = taken(locks.acquire(GPU, 500))
     assert locks.held_by_others(GPU, [rest]) == 500
-    fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("@hhqqi0q", fcntl.F_WRLCK, 0, 1000, 0, 0))  # beyond, to the end
+    # past the range, to the end of the file
+    fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("@hhqqi0q", fcntl.F_WRLCK, 0, 1000, 0, 0))
     assert locks.held_by_others(GPU, [rest]) == 500
     os.close(fd)
     assert locks.held_by_others(GPU, [rest]) == 0
@@ -813,7 +814,7 @@ def test_classic_locks_of_other_programs_count_too(locks: DeviceLocks, place: Pa
         process.communicate(timeout=60)
 
 
-# Who
+# Identifying holders
 
 
 def test_a_daemon_is_named_with_its_user_and_data_directory(locks: DeviceLocks, place: Path, tmp_path: Path) -> None:
@@ -878,7 +879,7 @@ def test_a_crowd_of_holders_is_cut_short(locks: DeviceLocks, place: Path) -> Non
     assert words.endswith("pid 3 (gpulayer up of user anna) and 2 more")
 
 
-# All at once
+# Concurrency
 
 RACER = """
 import sys
@@ -897,7 +898,7 @@ for line in sys.stdin:
 
 @pytest.mark.parametrize("milli", [1000, 300])
 def test_of_those_who_want_the_same_at_once_one_gets_it(locks: DeviceLocks, place: Path, milli: int) -> None:
-    """Also where it is in hundreds of pieces, of which each of them gets some first."""
+    """This holds even if the device has hundreds of fragments and each competitor gets some first."""
     fd = os.open(taken_once(locks, "gpu"), os.O_RDWR)
     if milli < 1000:
         for start in range(0, 1000, 2):
@@ -978,8 +979,7 @@ say(op="done")
 
 @pytest.mark.randomized
 def test_many_processes_never_hold_the_same_part_of_a_device_at_once(place: Path, tmp_path: Path) -> None:
-    """Each holder tries, as a stranger, to take what it has; what all wrote down is checked afterwards. Some are
-    killed with what they have."""
+    """Each holder also tries to take its own share again, and some are killed. The recorded history is checked."""
     log = tmp_path / "log"
     log.touch()
     seed, seconds = SEED, 4.0
@@ -998,7 +998,7 @@ def test_many_processes_never_hold_the_same_part_of_a_device_at_once(place: Path
             victim = processes[number % 4]
             killed_at = time.monotonic_ns()
             victim.kill()
-            if victim.wait(60) == -signal.SIGKILL:  # on a busy machine it may have come to its end
+            if victim.wait(60) == -signal.SIGKILL:  # on a busy machine, it may have finished already
                 killed[victim.pid] = killed_at
             processes.append(start(number))
         for process in processes:
@@ -1012,7 +1012,7 @@ def test_many_processes_never_hold_the_same_part_of_a_device_at_once(place: Path
     dropped = {each["hold"] for each in told if each["op"] == "drop"}
     for each in told:
         if each["op"] == "take" and each["hold"] not in dropped and each["pid"] in killed:
-            # It may have taken one more between our look at the clock and its end.
+            # It may have taken one more between the clock reading and its death.
             told = [*told, {"at": max(killed[each["pid"]], each["at"]), "op": "drop", "hold": each["hold"]}]
     check_history(sorted(told, key=lambda each: int(each["at"])), seed)
     counts = {op: sum(each["op"] == op for each in told) for op in ("take", "drop", "refused", "done")}
@@ -1022,7 +1022,7 @@ def test_many_processes_never_hold_the_same_part_of_a_device_at_once(place: Path
 
 
 def check_history(told: list[dict[str, object]], seed: int) -> None:
-    """Replays who had what: no milli-GPU of a device twice, nothing of the GPU while an instance of it is held."""
+    """Check that no milli-GPU was held twice, and no GPU was held together with one of its instances."""
     held: dict[str, tuple[str, str, set[int]]] = {}
     for each in told:
         hold = str(each.get("hold"))

@@ -1,4 +1,4 @@
-"""The devices of a node at work: a real child that asks a fake driver, real locks."""
+"""Test a node's device manager with a real NVML child, a fake driver and real locks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.wording import pin
 async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
     nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who waits for it hears what is known: that nobody can tell, and why."""
+    """The waiter is told that the driver cannot list the processes, and why."""
     nvml = FakeNvml(tmp_path, gpus=1)
     for name, value in nvml.env().items():
         monkeypatch.setenv(name, value)
@@ -41,7 +41,7 @@ async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
 async def test_a_gpu_that_another_held_only_between_two_looks_is_told_to_be_free_again(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
-    """The refusal had told of its holder, and no look saw a change: the job waited beside a free GPU."""
+    """Regression: a refusal published the holder, but no poll published its release, so the job kept waiting."""
     gpu = Accelerator(uuid="GPU-a", kind="cuda", vendor="nvidia", model="H100", memory_mib=80 * 1024)
     inventory, told = Inventory(declared=(gpu,)), []
     devices = Devices(

@@ -1,4 +1,4 @@
-"""Which devices the configuration keeps gpulayer from."""
+"""Test `[devices] exclude`."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_pattern_is_about_the_whole_name(pattern: str) -> None:
 
 
 def test_an_empty_name_is_matched_by_nothing() -> None:
-    """A declared device has no bus id, and a lost one may have nothing but its number."""
+    """A declared device has no bus id, and a lost one may have only its index."""
     assert not is_excluded(DeviceReading(index=3), ("*", ""))
 
 

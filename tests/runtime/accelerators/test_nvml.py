@@ -1,4 +1,4 @@
-"""NVIDIA's devices through the child, against a fake libnvidia-ml whose faults are switched on while it runs."""
+"""Test the NVML child against a fake libnvidia-ml whose faults are injected while it runs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def environment(fake: FakeNvml) -> dict[str, str]:
 
 @pytest.fixture(autouse=True)
 def patience(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A child that waits for the processor neither hangs nor outlives its kill. One that is frozen does."""
+    """Extend the timeouts, so that a child that is only short of CPU does not count as hung or unkillable."""
     if "freezer" not in request.fixturenames:
         monkeypatch.setattr(nvml, "READ_SECONDS_MAX", WAIT_SECONDS_MAX)
         monkeypatch.setattr(nvml, "KILL_SECONDS_MAX", 5.0)
@@ -90,7 +90,7 @@ async def reading_at_last(child: NvmlChild, wanted: Callable[[Reading], bool] = 
 
 
 def state_of(pid: int) -> str:
-    """As /proc says: R, S, D, Z, …; empty when it is gone."""
+    """Return the process state from /proc (R, S, D, Z, …), or "" if it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -117,7 +117,7 @@ def healthy(devices: tuple[DeviceReading, ...]) -> list[int]:
     return [device.index for device in devices if device.uuid and not device.problems]
 
 
-# --- what it tells ------------------------------------------------------------------------------------------------
+# --- readings ---
 
 
 def test_a_gpu_is_told_with_all_that_the_driver_knows(fake: FakeNvml) -> None:
@@ -218,7 +218,7 @@ async def test_instances_come_and_go_while_it_is_read(fake: FakeNvml, child: Nvm
 
 
 def test_an_old_driver_tells_what_it_can(tmp_path: Path) -> None:
-    """It has no MIG, no remapped rows, and fills processes in by an older layout."""
+    """An old driver has no MIG and no row remapping, and uses an older process layout."""
     fake = FakeNvml(tmp_path, variant="old")
     fake.link(0, 1)
     fake.processes(0, {4711: 1000, 4712: 2000})
@@ -269,7 +269,7 @@ def test_a_gpu_that_this_container_may_not_use_is_left_out_with_a_note(fake: Fak
     pin(note)
 
 
-# --- devices that are not well ------------------------------------------------------------------------------------
+# --- unhealthy devices ---
 
 
 @pytest.mark.parametrize(
@@ -289,7 +289,7 @@ def test_a_gpu_that_this_container_may_not_use_is_left_out_with_a_note(fake: Fak
 async def test_one_bad_device_of_four_leaves_the_others_alone(
     tmp_path: Path, go_bad: Callable[[FakeNvml], None]
 ) -> None:
-    """Also a GPU that cannot say who it is any more is told by its UUID, so that it is known which one is bad."""
+    """A GPU that can no longer report its UUID is still listed under it."""
     fake = FakeNvml(tmp_path, gpus=4)
     child = NvmlChild(environment=environment(fake))
     try:
@@ -311,7 +311,7 @@ async def test_one_bad_device_of_four_leaves_the_others_alone(
 @pytest.mark.parametrize("remapped", [(1, 1, True, False), (1, 1, False, True)], ids=["pending", "failed"])
 def test_rows_that_wait_for_a_remapping_are_a_problem(fake: FakeNvml, remapped: tuple[int, int, bool, bool]) -> None:
     fake.gpus[0].remapped = remapped
-    fake.gpus[1].remapped = (5, 2, False, False)  # done, and of no consequence
+    fake.gpus[1].remapped = (5, 2, False, False)  # completed, and harmless
     fake.write()
     devices = once(fake).devices
     pin(devices[0].problems[0])
@@ -458,13 +458,13 @@ async def test_eight_gpus_are_read_within_milliseconds_of_cpu(tmp_path: Path) ->
         before = cpu_seconds(child.pid)
         for _ in range(50):
             await reading(child)
-        # Once a second is a fiftieth of this: 5 ms are half a percent of a core.
+        # At one reading per second, 5 ms each is 0.5% of a core.
         assert cpu_seconds(child.pid) - before < 50 * 0.005
     finally:
         await child.aclose()
 
 
-# --- drivers that are not well ------------------------------------------------------------------------------------
+# --- unhealthy drivers ---
 
 
 def test_no_library_is_no_driver(tmp_path: Path) -> None:
@@ -521,7 +521,7 @@ async def test_a_driver_that_comes_up_late_is_read_by_the_same_child(fake: FakeN
 async def test_a_child_without_success_is_replaced_from_time_to_time(
     fake: FakeNvml, child: NvmlChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it has loaded it keeps: after an upgrade that would be the old library for ever."""
+    """A process never reloads the library, so it would keep the old one after a driver upgrade."""
     fake.init_fails("version_mismatch")
     await failure(child)
     pid = child.pid
@@ -542,7 +542,7 @@ async def test_a_driver_that_is_installed_late_is_found(fake: FakeNvml, child: N
 
 
 async def test_a_gpu_that_the_kernel_takes_up_later_is_found(fake: FakeNvml, child: NvmlChild) -> None:
-    """NVML lists what there was when it was initialised."""
+    """NVML lists only the GPUs that existed at initialization."""
     fake.is_frozen = True
     fake.driver_lists("0000:01:00.0", "0000:02:00.0")
     fake.write()
@@ -580,7 +580,7 @@ async def test_a_child_that_hangs_is_killed_and_another_asked(
 async def test_the_first_reading_may_take_longer(
     fake: FakeNvml, child: NvmlChild, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Eight sleeping GPUs take more than three seconds to wake; a child killed for that would never finish."""
+    """Eight idle GPUs take over three seconds to initialize, so the first reading needs a longer timeout."""
     monkeypatch.setattr(nvml, "READ_SECONDS_MAX", 0.3)
     fake.hang("nvmlInitWithFlags")
     assert (await failure(child)).code == "hangs"
@@ -620,7 +620,7 @@ async def test_a_library_that_crashes_takes_only_the_child_along(
 
 def test_the_last_words_of_a_child_are_told(fake: FakeNvml, tmp_path: Path) -> None:
     (tmp_path / "pynvml.py").write_text("raise ImportError('it is\\tdamaged')\n")
-    # A PYTHONPATH is the child's, too, where gpulayer itself is found by it.
+    # The child inherits PYTHONPATH if gpulayer itself is found through it.
     path = f"{tmp_path}{os.pathsep}{Path(gpulayer.__file__).parent.parent}"
     failed = read_once(WAIT_SECONDS_MAX, environment={**environment(fake), "PYTHONPATH": path})
     assert isinstance(failed, ReadingFailed)
@@ -671,7 +671,7 @@ async def test_a_library_that_prints_does_no_harm(fake: FakeNvml, child: NvmlChi
 async def test_a_library_that_prints_without_end_blocks_nobody(fake: FakeNvml, child: NvmlChild) -> None:
     fake.printed = "x" * 200
     fake.write()
-    for _ in range(1000):  # three times what a pipe holds
+    for _ in range(1000):  # three times a pipe's capacity
         await reading(child)
 
 
@@ -684,7 +684,7 @@ def test_a_process_that_cannot_be_started_is_a_failure_with_its_reason(
     assert "No such file" in failed.text
 
 
-# --- the child as a process ---------------------------------------------------------------------------------------
+# --- the child process ---
 
 
 async def test_a_cancelled_read_leaves_no_answer_for_the_next(fake: FakeNvml, child: NvmlChild) -> None:
@@ -704,13 +704,13 @@ async def test_a_cancelled_read_leaves_no_answer_for_the_next(fake: FakeNvml, ch
 async def test_readings_that_are_always_cancelled_pile_nothing_up(fake: FakeNvml, child: NvmlChild) -> None:
     await reading(child)
     fake.hang("nvmlDeviceGetCount_v2")
-    for _ in range(20_000):  # more than the pipe has room for
+    for _ in range(20_000):  # more than the pipe's capacity
         with trio.CancelScope() as scope:
             scope.cancel()
             await child.read()
 
     async def relent() -> None:
-        # Only when the next question has met a full pipe: it was dropped, and its answer waited for all the same.
+        # Regression: a request that met a full pipe was dropped, but its response was still awaited.
         await trio.testing.wait_all_tasks_blocked()
         fake.relent()
 
@@ -747,7 +747,7 @@ async def test_the_childs_pipes_are_inherited_by_nobody(child: NvmlChild) -> Non
 
 
 def files_of_a_careless_process() -> str:
-    """One that was started without closing what it inherits."""
+    """Return the open files of a process that was started without closing inherited descriptors."""
     words = ["ls", "-l", "/proc/self/fd"]
     return subprocess.run(words, close_fds=False, capture_output=True, text=True, check=True, timeout=60).stdout
 
@@ -758,7 +758,7 @@ def open_files() -> list[str]:
         try:
             targets.append(os.readlink(f"/proc/self/fd/{name}"))
         except OSError:
-            pass  # that of the listing itself
+            pass  # the listing's own descriptor
     return sorted(target for target in targets if target.startswith("pipe:"))
 
 
@@ -822,7 +822,7 @@ def test_a_command_that_reads_once_needs_no_event_loop(fake: FakeNvml) -> None:
 
 
 class Freezer:
-    """Makes of processes what a driver's bug makes of them: alive, whatever signal comes."""
+    """Freezes processes, so that they survive every signal as they do in a hung driver."""
 
     def __init__(self) -> None:
         self._directory = Path(f"/sys/fs/cgroup/freezer/gpulayer-test-{os.getpid()}")
@@ -882,7 +882,7 @@ async def test_children_that_cannot_be_killed_are_counted_and_no_more_than_three
         await child.aclose()
 
 
-# --- without a child ----------------------------------------------------------------------------------------------
+# --- detection without a child ---
 
 
 def test_a_driver_is_likely_where_its_library_is(tmp_path: Path) -> None:
@@ -905,8 +905,8 @@ def test_cards_on_the_bus_are_found_without_a_driver(fake: FakeNvml) -> None:
     fake.pci_device("0000:3b:00.0")
     fake.pci_device("0000:01:00.0", vendor=0x1002, kind=0x120000)
     fake.pci_device("0000:00:02.0", vendor=0x8086, kind=0x030000)
-    fake.pci_device("0000:3b:00.1", kind=0x040300)  # the sound of the first
-    fake.pci_device("0000:02:00.0", vendor=0x1A03, kind=0x030000)  # the console of a server's board
+    fake.pci_device("0000:3b:00.1", kind=0x040300)  # the first card's audio function
+    fake.pci_device("0000:02:00.0", vendor=0x1A03, kind=0x030000)  # a server's onboard console
     (fake.root / "sys/bus/pci/devices/0000:04:00.0").mkdir()
     assert pci_gpus(root=str(fake.root)) == [
         PciGpu("intel", "0000:00:02.0"),
@@ -920,7 +920,7 @@ def test_a_host_whose_bus_cannot_be_read_has_no_cards(tmp_path: Path) -> None:
     assert isinstance(pci_gpus(), list)
 
 
-# --- the answer ---------------------------------------------------------------------------------------------------
+# --- response parsing ---
 
 DEVICE = (
     '{"index":0,"uuid":"GPU-1","model":"H100","memory_mib":81559,"compute_capability":"9.0","pci_bus_id":"0000:01:00.0",'
@@ -985,13 +985,13 @@ def test_whatever_a_child_writes_is_a_reading_or_a_failure(line: bytes) -> None:
 
 
 def test_both_sides_have_the_same_bounds() -> None:
-    """The child imports nothing of gpulayer, so they stand in both files."""
+    """The child imports nothing from gpulayer, so the limits are defined in both files."""
     assert nvml.ANSWER_BYTES_MAX == nvml_child.ANSWER_BYTES_MAX
     assert nvml.UUID == nvml_child._UUID
 
 
 def test_the_modules_of_the_user_are_not_the_childs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pynvml.py in PYTHONPATH made a host with two GPUs one without."""
+    """Regression: a pynvml.py on PYTHONPATH hid the host's GPUs."""
     nvml = FakeNvml(tmp_path)
     (tmp_path / "pynvml.py").write_text("raise SystemExit(3)")
     for name, value in nvml.env().items():

@@ -1,4 +1,4 @@
-"""What `resources detect` tells of hardware that this version does not drive, or that the driver keeps silent about."""
+"""Test what `resources detect` reports for unsupported hardware and for cards that the driver omits."""
 
 from __future__ import annotations
 

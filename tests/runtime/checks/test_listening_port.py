@@ -1,4 +1,4 @@
-"""Real sockets of real processes, in the kernel's table and in what is told of them."""
+"""Test the socket table and the listener checks with real sockets and processes."""
 
 from __future__ import annotations
 
@@ -36,8 +36,7 @@ def listen(address: str, port: int = 0, *, v6only: bool = False) -> socket.socke
 
 
 def kept_free() -> Iterator[int]:
-    """A port on which nobody listens, and which no other process is given meanwhile, as it is bound. Who asks for it by
-    its number, with SO_REUSEADDR, gets it."""
+    """Yield a port that is bound but not listening, so that only an explicit bind with SO_REUSEADDR can take it."""
     with socket.socket() as bound:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         bound.bind((HERE, 0))
@@ -62,7 +61,7 @@ LISTEN = (
 
 @pytest.fixture
 def spawn() -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
-    """A process that listens somewhere, as a replica's would."""
+    """Yield a function that starts a listening process."""
     started: list[subprocess.Popen[bytes]] = []
 
     def start(address: str, port: int) -> subprocess.Popen[bytes]:
@@ -79,7 +78,7 @@ def spawn() -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
 
 
 class Checks:
-    """ListenerChecks with what they told."""
+    """Runs ListenerChecks and records its events."""
 
     def __init__(self) -> None:
         self.events: Watch[tuple[AttemptEvent, ...]] = Watch(())
@@ -197,7 +196,7 @@ async def test_listening_on_another_port_or_address_is_said(
     assert isinstance(event, ListenerMissing)
     assert event.reason.code == "listens_elsewhere"
     pin(event.reason.text, port)
-    # It stays so: said once, and not "nothing listens" a second later.
+    # The reason is reported once, and is not replaced by "nothing listens" at the next check.
     await trio.sleep(1.2)
     assert len(checks.events.value) == 2
 
@@ -205,8 +204,7 @@ async def test_listening_on_another_port_or_address_is_said(
 async def test_who_listens_where_its_node_was_reached_before_is_to_be_restarted(
     checks: Checks, spawn: Callable[..., subprocess.Popen[bytes]], port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A host that was tried alone gets --bind for others to join it: what ran on was told to listen on $HOST, which it
-    did."""
+    """The daemon was restarted with --bind, while its replica still listens on the old $HOST."""
     monkeypatch.setenv("HOST", "127.0.0.2")
     checks.watch(port, spawn("127.0.0.2", port).pid)
     event = (await checks.wait_for(1)).event
@@ -228,7 +226,7 @@ async def test_what_is_forgotten_is_not_told(checks: Checks) -> None:
 
 
 async def test_a_hundred_listeners_cost_next_to_nothing(nursery: trio.Nursery) -> None:
-    """Once found, a run costs one line in one dump a second: under 0.3 % of a core for a hundred."""
+    """A verified run costs one row in one dump per second: under 0.3% of a core for a hundred."""
     found: list[AttemptEvent] = []
     checks = ListenerChecks(advertise=HERE, emit=found.append)
     nursery.start_soon(checks.run)
@@ -244,14 +242,14 @@ async def test_a_hundred_listeners_cost_next_to_nothing(nursery: trio.Nursery) -
         await trio.sleep(3)
         share = (time.process_time() - before) / (time.monotonic() - began)
         print(f"{share:.3%} of a core for 100 listeners")
-        assert share < 0.02  # many times the promise: this host has other things to do
+        assert share < 0.02  # far above the target, because the test host is busy
     finally:
         for listener in ours:
             listener.close()
 
 
 def test_a_table_that_cannot_be_read_is_not_an_empty_one() -> None:
-    """Out of descriptors, the daemon saw no listener anywhere and withdrew every endpoint."""
+    """Regression: a daemon without free descriptors saw no listeners and withdrew every endpoint."""
     own = listen(HERE)
     code = (
         "import os,resource,sys\n"

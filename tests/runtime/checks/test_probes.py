@@ -1,4 +1,4 @@
-"""One health check against real sockets and processes that answer badly."""
+"""Test single health checks against misbehaving sockets and processes."""
 
 import itertools
 import os

@@ -1,4 +1,4 @@
-"""What the host has besides GPUs: from the kernel's own files, and from files that say what no kernel would."""
+"""Test host detection with the real kernel files and with invalid ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ KIB_OF_GIB = 2**20
 
 
 class Kernel:
-    """Files as a kernel of two NUMA nodes writes them, in a directory."""
+    """A directory with the files of a kernel that has two NUMA nodes."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -129,7 +129,7 @@ def test_a_kernel_without_numa_is_told_and_no_failure(kernel: Kernel) -> None:
 
 
 def test_a_directory_that_may_not_be_read_is_told(kernel: Kernel) -> None:
-    """Root may read everything, so here it is one that is none."""
+    """Root can read any directory, so the test puts a file in its place."""
     node = kernel.root / "sys/devices/system/node"
     node.rename(kernel.root / "gone")
     node.write_text("")

@@ -1,4 +1,4 @@
-"""How busy a host is said to be."""
+"""Test the reported host load and disk space."""
 
 from pathlib import Path
 
@@ -36,7 +36,7 @@ def test_what_replicas_write_is_not_taken_twice_from_the_disk() -> None:
 
 
 def test_a_daemon_that_finds_its_replicas_at_work_offers_no_more_than_there_is() -> None:
-    """Of 1000 MiB one holds 600, and has written 500 of them before its daemon was restarted."""
+    """A replica holds 600 of 1000 MiB, and wrote 500 of them before the daemon restarted."""
     assert DiskRoom(500).look(free_mib=500, held_mib=600) == 600
 
 

@@ -1,4 +1,4 @@
-"""Gossip's sockets, with real datagrams: what arrives, what the network says, and what cannot end the loop."""
+"""Test the gossip sockets with real datagrams and ICMP errors."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def gate_of(node: NodeId, epoch: int = 1) -> PacketGate:
 
 
 class Peer:
-    """A gate on its sockets, and what came in."""
+    """A packet filter on bound sockets, which records what it receives."""
 
     def __init__(self, sockets: GossipSocket, gate: PacketGate, host: str) -> None:
         self.sockets = sockets
@@ -91,7 +91,7 @@ families = pytest.mark.parametrize(
 )
 
 
-# --- in and out -------------------------------------------------------------------------------------------------
+# --- sending and receiving ---
 
 
 @families
@@ -115,7 +115,7 @@ async def test_both_families_have_the_same_port_and_do_not_mix() -> None:
 
 
 async def test_what_came_while_nobody_looked_is_all_there_before_a_timer_is() -> None:
-    """A process that stood still: datagrams wait, and one turn after the other takes its part of them."""
+    """Datagrams queue up while the process is paused, and each turn reads a batch of them."""
     async with peer(gate_of(N1), V4) as a, peer(gate_of(N2), V4) as b:
         a.gate.link_verified(Run(N2, 1, 1), 0)
         b.gate.link_verified(Run(N1, 1, 1), 0)
@@ -157,7 +157,7 @@ async def test_no_bytes_end_the_loop() -> None:
             a.sockets.send(N2, b.address, (Nack(seq=3),))
             await wait_for(lambda: Nack(seq=3) in b.heard())
             with pytest.raises(BlockingIOError):
-                stranger.recv(2048)  # nobody answered any of that
+                stranger.recv(2048)  # none of these got a reply
         counters = b.sockets.counters()
         assert counters["oversize"] == 1
         assert counters["truncated"] > 50
@@ -204,7 +204,7 @@ async def test_an_inbox_that_takes_nothing_any_more_ends_it_loudly() -> None:
             assert caught.group_contains(Full)
 
 
-# --- what the network says --------------------------------------------------------------------------------------
+# --- ICMP errors ---
 
 
 @families
@@ -218,7 +218,7 @@ async def test_a_port_where_nobody_listens_is_told(host: str) -> None:
 
 @families
 async def test_a_refusal_is_not_taken_for_that_of_the_next_one(host: str) -> None:
-    """The kernel tells the error of one datagram at the next call, whomever that is about, and then sends nothing."""
+    """The kernel reports a datagram's error at the next send to any address, and drops that send."""
     async with peer(gate_of(N1), host) as a, peer(gate_of(N2), host) as b:
         a.gate.link_verified(Run(N2, 1, 1), 0)
         b.gate.link_verified(Run(N1, 1, 1), 0)
@@ -232,7 +232,7 @@ async def test_a_refusal_is_not_taken_for_that_of_the_next_one(host: str) -> Non
 
 
 async def test_an_error_that_quotes_nothing_of_ours_is_believed_by_nobody() -> None:
-    """ICMP can be forged by who knows two addresses; but not our run's 64 random bits."""
+    """Forging ICMP takes only two addresses, but a valid quote needs the run's 64 random bits."""
     closed = Address(V4, free_port())
     with bind_datagrams([V4], 0) as bound:
         gate = gate_of(N1)
@@ -291,7 +291,7 @@ def test_a_free_port_is_free_in_both_families_or_another_is_taken() -> None:
         with pytest.raises(Refused), bind_datagrams([V4, V6], bound.port):
             pass
     with bind_datagrams([V4, V6], bound.port):
-        pass  # what was bound is given back, also after the refusal
+        pass  # the sockets are released, even after the refusal
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs CAP_NET_ADMIN, or a large net.core.rmem_max")
@@ -300,11 +300,11 @@ def test_the_receive_buffer_holds_what_comes_while_we_stand_still() -> None:
         assert bound.receive_buffer_bytes >= gossip_socket.RECEIVE_BUFFER_BYTES
 
 
-# --- a third party on the wire ------------------------------------------------------------------------------------
+# --- eavesdropping and replay ---
 
 
 def _payloads(capture: bytes) -> list[bytes]:
-    """The UDP payloads of a pcap file of a loopback interface (Ethernet and IPv4 headers before them)."""
+    """Return the UDP payloads in a loopback pcap file, which has Ethernet and IPv4 headers."""
     magic, *_, link = struct.unpack_from("=IHHiIII", capture)
     assert magic == 0xA1B2C3D4
     assert link == 1
@@ -319,7 +319,7 @@ def _payloads(capture: bytes) -> list[bytes]:
 
 @asynccontextmanager
 async def captured(path: Path, port: int) -> AsyncIterator[None]:
-    # Without -s its ring has room for a dozen packets, and drops the others while it waits for the processor.
+    # Without -s, the capture ring holds only a dozen packets, and drops more while it waits for the CPU.
     options = ["-i", "lo", "-s", "2048", "-U", "-Z", "root", "--immediate-mode"]
     with subprocess.Popen(  # noqa: ASYNC220
         ["tcpdump", *options, "-w", str(path), "udp", "port", str(port)],
@@ -372,13 +372,13 @@ async def test_who_captures_reads_nothing_and_changes_nothing_by_sending_it_agai
                 with pytest.raises(BlockingIOError):
                     thief.recv(2048)
             assert (len(b.events), len(a.events)) == before
-        # One that has restarted knows nobody. It asks whether the run still lives, and nobody can say so.
+        # A restarted node knows no runs. It challenges the replayed one, which cannot respond.
         async with peer(gate_of(N2, 2), V4) as again:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as thief:
                 for payload in payloads:
                     thief.sendto(payload, (V4, again.address.port))
                 await wait_for(lambda: again.gate.counters().get("challenged"))
-                for payload in payloads:  # also the answer that is among them
+                for payload in payloads:  # including the recorded challenge response
                     thief.sendto(payload, (V4, again.address.port))
                 await wait_for(lambda: again.gate.counters().get("wrong_token", 0) >= 1)
             assert again.events == []
@@ -386,7 +386,7 @@ async def test_who_captures_reads_nothing_and_changes_nothing_by_sending_it_agai
 
 @pytest.mark.parametrize("slept", [0.0, 600.0])
 async def test_what_a_host_sent_before_it_slept_is_a_recording_when_it_wakes(slept: float) -> None:
-    """Somebody in the middle keeps a packet and hands it, with the challenge and its answer, to who starts later."""
+    """An attacker holds a packet, and relays it with the challenge and response to a node that starts later."""
     ahead = 0.0
     with trio.fail_after(60), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as thief:
         thief.bind((V4, 0))
@@ -395,7 +395,7 @@ async def test_what_a_host_sent_before_it_slept_is_a_recording_when_it_wakes(sle
             peer(gate_of(N3), V4) as other,
             peer(gate_of(N2), V4) as starts_later,
         ):
-            other.sockets.send(N1, sleeper.address, (Nack(seq=1),))  # it has heard somebody before it sleeps
+            other.sockets.send(N1, sleeper.address, (Nack(seq=1),))  # it receives a packet before it is suspended
             await wait_for(lambda: sleeper.heard())
             sleeper.sockets.send(N2, Address(V4, thief.getsockname()[1]), (Nack(seq=2),))
 

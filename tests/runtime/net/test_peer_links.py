@@ -1,4 +1,4 @@
-"""Links between daemons: real sockets, real certificates, several ends in one process."""
+"""Test peer links with real sockets and certificates, with several nodes in one process."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ ABOUT_NOTHING = GossipFrame(payload=b"x")
 
 @dataclass
 class End:
-    """One daemon's links, and what it was told."""
+    """One daemon's links, and the callbacks that they made."""
 
     run: Run
     links: PeerLinks
@@ -110,7 +110,7 @@ def contexts_of(
 
 
 async def echo(run: Run, stream: FrameStream) -> None:
-    """Until the other end has gone, which ends it with LinkEnded."""
+    """Echo frames until the peer disconnects, which raises LinkEnded."""
     while True:
         frame = await stream.receive_frame()
         assert isinstance(frame, RequestHead)
@@ -162,7 +162,7 @@ async def end(
         it = End(run=run, links=links, address=address, scope=trio.CancelScope())
 
         async def serve(task_status: trio.TaskStatus[None]) -> None:
-            # Around the yield it would end whichever test cancels it, as if that had passed.
+            # Around the yield, this scope would swallow a cancellation and make the test pass.
             with it.scope:
                 await links.run(sockets.links, task_status=task_status)
             bound.close()
@@ -245,7 +245,7 @@ async def test_a_port_without_a_listener_is_told_as_refused(tmp_path: Path) -> N
 
 
 async def test_a_daemon_that_stands_still_is_told_as_timeout(tmp_path: Path) -> None:
-    """Its kernel takes the connection, and nobody says anything on it."""
+    """Its kernel accepts the connection, but the daemon never responds."""
     limits = Limits(hello_seconds=0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with end(tmp_path, "n1", limits=limits) as n1:
@@ -254,7 +254,7 @@ async def test_a_daemon_that_stands_still_is_told_as_timeout(tmp_path: Path) -> 
 
 
 async def test_a_host_that_answers_nothing_is_told_as_timeout_though_another_address_refuses(tmp_path: Path) -> None:
-    """The other address may be one that every host has, of a bridge; then it is this host that refuses."""
+    """The refusing address may exist on every host, such as a bridge's, so the refusal proves nothing."""
     full = full_listener()
     gone = Address("127.0.0.1", free_port())
     with full as silent:
@@ -265,7 +265,7 @@ async def test_a_host_that_answers_nothing_is_told_as_timeout_though_another_add
 
 @contextmanager
 def full_listener() -> Iterator[Address]:
-    """A port whose queue of connections is full, so that nothing more is answered."""
+    """Yield a port whose accept queue is full, so that connections time out."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
@@ -345,7 +345,7 @@ async def test_a_new_run_of_a_peer_replaces_the_old_link(tmp_path: Path) -> None
             assert n1.downs == [("n2", "closed")]
             assert [hello.run.epoch for hello, _ in n1.ups] == [1, 2]
             await wait_for(lambda: n2.downs)
-            # The old run, which is still there in this test, is not taken any more.
+            # The old run, which is still alive in this test, is now rejected.
             n2.say(n1, b"late")
             await wait_for(lambda: len(n2.downs) == 2)
             assert b"late" not in n1.heard()
@@ -382,7 +382,7 @@ async def test_no_more_links_are_opened_than_may_be_and_the_quietest_goes(tmp_pa
         assert n1.downs[1:] == [("n2", "failed")]
 
 
-# --- who is no peer ---------------------------------------------------------------------------------------------
+# --- rejected peers ---
 
 
 async def test_another_cluster_is_refused_by_its_certificate(tmp_path: Path) -> None:
@@ -393,12 +393,12 @@ async def test_another_cluster_is_refused_by_its_certificate(tmp_path: Path) -> 
         await wait_for(lambda: n1.downs == [(None, "failed")])
         n1.links.contact(n2.address)
         await wait_for(lambda: len(n1.downs) == 2)
-        assert [refusal.code for refusal in n1.refusals] == ["foreign_cluster"]  # said once
+        assert [refusal.code for refusal in n1.refusals] == ["foreign_cluster"]  # reported once
         assert n1.ups == n2.ups == []
 
 
 async def test_a_certificate_of_an_authority_that_is_not_ours_lets_nobody_in(tmp_path: Path) -> None:
-    """It says our cluster's id; the opener does not look at who answers."""
+    """The certificate has this cluster's id, and the dialer does not verify the server."""
     forged = contexts_of(tmp_path / "n2", "n2", authority=x509.new_authority(CLUSTER))
     blind = replace(forged, client=trusting_anybody(tmp_path / "n2"))
     async with end(tmp_path, "n1") as n1, end(tmp_path, "n2", contexts=blind) as n2:
@@ -493,7 +493,7 @@ async def test_the_second_of_two_runs_with_one_id_is_refused(tmp_path: Path) -> 
             assert n1.downs == []
 
 
-# --- what is no frame -------------------------------------------------------------------------------------------
+# --- invalid frames ---
 
 
 async def connected(address: Address, source: str | None = None) -> trio.SocketStream:
@@ -546,7 +546,7 @@ async def test_what_is_no_hello_ends_the_connection(tmp_path: Path, first: bytes
 
 
 async def test_a_hello_with_an_address_that_means_nothing_elsewhere_is_refused(tmp_path: Path) -> None:
-    """Behind the % is any text, and to connect there would raise what no link expects."""
+    """The scope after % can be any text, and dialing it would raise an unexpected exception."""
     hello = Hello(
         use="peer",
         protocol=PROTOCOL,
@@ -557,7 +557,7 @@ async def test_a_hello_with_an_address_that_means_nothing_elsewhere_is_refused(t
     async with end(tmp_path, "n2") as n2:
         stream = await raw_link(n2.address, contexts_of(tmp_path / "n1", "n1").client)
         await stream.send_all(encode_frame(hello))
-        assert b"makes no sense" in await rest_of(stream)
+        assert b"bad_frame" in await rest_of(stream)
         assert n2.ups == []
 
 
@@ -641,7 +641,7 @@ async def test_orders_are_never_dropped_a_full_outbox_ends_the_link(tmp_path: Pa
         for _ in range(11):
             n1.links.send(n2.node, (n2.address,), order)
         await wait_for(lambda: n1.downs == [("n2", "failed")])
-        await wait_for(lambda: n2.downs == [("n1", "goodbye")])  # "closed" would look like a kill
+        await wait_for(lambda: n2.downs == [("n1", "goodbye")])  # "closed" would suggest a killed daemon
 
 
 async def test_a_frame_that_is_too_long_is_not_sent_and_the_link_goes_on(tmp_path: Path) -> None:
@@ -705,7 +705,7 @@ async def test_streams_of_a_peer_are_bounded(tmp_path: Path) -> None:
 
 
 async def test_who_only_tries_whether_the_port_answers_is_not_warned_of(tmp_path: Path) -> None:
-    """The leader does so at every join. Not every Python has the same error for that end of a connection."""
+    """The leader probes the port at every join, and Python versions raise different errors for it."""
     async with end(tmp_path, "n1") as n1:
         async with await trio.open_tcp_stream(n1.address.host, n1.address.port) as stream:
             await stream.send_eof()
@@ -717,7 +717,7 @@ async def test_who_only_tries_whether_the_port_answers_is_not_warned_of(tmp_path
 
 
 async def test_streams_of_a_node_that_was_removed_are_cut(tmp_path: Path) -> None:
-    """They may be asked over whatever their node might ask before."""
+    """Open streams would otherwise keep the removed node's privileges."""
     removed = set[NodeId]()
     async with (
         end(tmp_path, "n1") as n1,

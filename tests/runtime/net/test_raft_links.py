@@ -1,4 +1,4 @@
-"""Links between those that have the log: who is heard, what arrives, and how fast a missing daemon is noticed."""
+"""Test the Raft transport: admission, delivery, and detection of a dead daemon."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ DISK = DiskHeld(epoch=1, generation=1, term=1, last_index=5)
 
 @dataclass
 class Member:
-    """What a log would see of its links."""
+    """Records the callbacks of one Raft member's links."""
 
     name: NodeId
     disk: DiskHeld = DISK
     objects: str = ""
-    """To whatever disk another one has."""
+    """Its reason for rejecting every peer's disk."""
     end: End = field(init=False)
     links: VoterLinks = field(init=False)
     others: dict[NodeId, Member] = field(default_factory=dict)

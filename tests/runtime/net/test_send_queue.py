@@ -1,4 +1,4 @@
-"""What waits for a peer: in order, in lanes, within bounds."""
+"""Test the order, lanes and limits of a peer's send queue."""
 
 from __future__ import annotations
 

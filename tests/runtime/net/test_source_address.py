@@ -1,4 +1,4 @@
-"""The address that others see is the one that the route gives, and nothing is sent to find it."""
+"""Test finding the source address from the routing table."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def test_the_way_to_loopback_is_loopback() -> None:
 
 
 def test_a_way_that_does_not_exist_has_no_address() -> None:
-    # A scope is needed for link-local addresses, so there is no route without one.
+    # A link-local address has no route without a scope.
     assert source_towards(Address("fe80::1", 7451)) is None
 
 

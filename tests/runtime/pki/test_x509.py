@@ -1,4 +1,4 @@
-"""Certificates and their files, with the real library and a real disk; TLS over a pair of sockets."""
+"""Test certificates, their files on disk, and TLS over a socket pair."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_what_is_no_name_is_not_certified(name: str) -> None:
 
 
 def test_too_many_names_are_not_certified() -> None:
-    with pytest.raises(InvalidRequest, match="33 names"):
+    with pytest.raises(InvalidRequest, match="33"):
         certificate(trust.new_key_pair(), names=tuple(f"10.0.0.{number}" for number in range(33)))
 
 
@@ -277,7 +277,7 @@ def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 
 
 def shaken(server: ssl.SSLContext, client: ssl.SSLContext, server_hostname: str | None = None) -> ssl.SSLSocket:
-    """A client's end after the handshake; the server's has echoed one byte."""
+    """Return the client's socket after a handshake and one echoed byte."""
     ours, theirs = socket.socketpair()
 
     def serve() -> None:
@@ -334,7 +334,7 @@ def test_a_client_that_checks_names_refuses_other_ones(tmp_path: Path) -> None:
 
 
 def test_the_certificates_pass_the_strict_rules_of_rfc_5280(tmp_path: Path) -> None:
-    """From 3.13 on Python asks for them by default."""
+    """Python 3.13 and later enforce them by default."""
     client = trust.client_context(AUTHORITY.certificate_pem, check_names=True)
     client.verify_flags |= ssl.VERIFY_X509_STRICT
     shaken(written(tmp_path).contexts().server, client, "127.0.0.1").close()

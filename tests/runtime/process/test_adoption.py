@@ -1,4 +1,4 @@
-"""What a starting daemon makes of files that anything may have happened to: something, and never an exception."""
+"""Test that adoption never raises, whatever a sandbox's files contain."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SPEC = JobSpec(kind="service", name="x", argv=("x",), timeout_seconds=60.0)
 ORDER = Order(
     assignment=Assignment(replica=ATTEMPT.replica, attempt=1, node=NodeId("n-1"), revision=1), spec=SPEC, job_name="x"
 )
-# As json.loads() gives them: also NaN, Infinity, and integers without end.
+# Includes NaN, Infinity and huge integers, as json.loads() does.
 anything = st.recursive(
     st.none() | st.booleans() | st.integers() | st.just(10**400) | st.floats() | st.text(max_size=5),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=5), inner, max_size=3),
@@ -51,7 +51,7 @@ def test_garbage_is_taken_up_as_something(
     content: dict[str, Any],
     alive: bool,
 ) -> None:
-    """One torn or strange file in one sandbox kept the whole daemon from starting."""
+    """Regression: one corrupt file in one sandbox kept the daemon from starting."""
     disk = on_disk([RunRecord(run=1, marker={**marker, "note": counts}, exit=note)], content)
     disk.leftovers()
     last = found_run(disk, hello) if alive else found_dead_run(disk, BOOT, gone=True)
@@ -68,7 +68,7 @@ def test_garbage_is_taken_up_as_something(
     "told", [b'{"message": "\\ud800\\ud83d\\ude00"}', b'{"message": "\xed\xa0\x80\xf0\x9f\x98\x80"}']
 )
 def test_what_a_shim_tells_is_text(told: bytes) -> None:
-    """A lone surrogate is valid JSON; the entry of the log that it came into could not be written."""
+    """Regression: a lone surrogate is valid JSON, but made a Raft entry impossible to encode."""
     parsed = parse(told)
     assert parsed is not None
     assert parsed["message"].encode().decode().endswith("\U0001f600")
@@ -76,7 +76,7 @@ def test_what_a_shim_tells_is_text(told: bytes) -> None:
 
 @pytest.mark.parametrize("cgroup", ["/sys/fs/cgroup", "/sys/fs/cgroup/j-aaaaaaaaaa.0.10", 5, None])
 def test_only_the_attempts_own_cgroup_is_believed(cgroup: object) -> None:
-    """All that is in it is ended when its shim is dead: with the host's root there, that would be everything."""
+    """A dead shim's cgroup is killed, so the host's root cgroup must never be accepted."""
     assert on_disk([RunRecord(1, {}, None)], {"cgroup": cgroup}).leftovers().cgroup is None
     own = f"/sys/fs/cgroup/gpulayer-n-1/{ATTEMPT}"
     assert on_disk([RunRecord(1, {}, None)], {"cgroup": own}).leftovers().cgroup == own

@@ -1,5 +1,4 @@
-"""Where the cgroups of replicas can be, found in the kernel's own files; made and removed for real where this host
-allows."""
+"""Test cgroup discovery from kernel files, and real cgroups where the host allows them."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ def test_the_mount_of_version_2_is_found_in_each_layout(mountinfo: str, found: t
 
 
 def test_the_base_lies_below_our_own_cgroup(tmp_path: Path) -> None:
-    """With systemd and Delegate=yes that is the unit's; the kernel's files are plain ones here."""
+    """With systemd and Delegate=yes, that is the unit's cgroup. Plain files stand in for the kernel's."""
     unit = tmp_path / "system.slice" / "gpulayer.service"
     unit.mkdir(parents=True)
     (unit / "cgroup.procs").touch()

@@ -1,4 +1,4 @@
-"""Ports against real sockets: new for each run, and nobody else's."""
+"""Test port allocation against real sockets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TWO = AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), 1), 1)
 
 
 def free_range(length: int) -> range:
-    """Ports that nobody holds now, outside of the ephemeral range."""
+    """Return a range of unused ports outside the ephemeral range."""
     for first in range(27000, 31000, length):
         if all(can_bind("127.0.0.1", port) for port in range(first, first + length)):
             return range(first, first + length)
@@ -39,7 +39,7 @@ def test_each_run_gets_another_port() -> None:
 
 
 def test_a_port_that_is_held_is_given_to_nobody_else() -> None:
-    """A new copy got the port that the old copy still held while it shut down."""
+    """Regression: a new instance got the port that the old one still held while stopping."""
     ports = make(free_range(3))
     held = {ports.take(ONE, in_use=()) for _ in range(3)}
     assert len(held) == 3
@@ -68,7 +68,7 @@ def test_only_its_holder_releases_a_port() -> None:
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0"])
 def test_a_port_that_a_stranger_holds_is_passed_over(address: str) -> None:
-    """Also one that is bound and does not listen, and so is in no table."""
+    """This includes a port that is bound but not listening, and so is missing from the socket table."""
     span = free_range(2)
     with socket.socket() as stranger:
         stranger.bind((address, span[0]))

@@ -1,4 +1,4 @@
-"""Directories on a real disk: made durable, listed, pruned, and never left."""
+"""Test creating, listing and pruning sandboxes on a real disk."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_beyond_the_bound_the_oldest_go_first(tmp_path: Path) -> None:
 
 
 def test_a_link_in_a_sandbox_is_not_followed(tmp_path: Path) -> None:
-    """What a replica leaves in its directory must not lead the daemon, which may be root, elsewhere."""
+    """A replica's symlink must not redirect the daemon, which may be root."""
     sandboxes = Sandboxes(tmp_path)
     precious = tmp_path / "precious"
     precious.mkdir()

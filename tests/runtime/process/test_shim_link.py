@@ -1,4 +1,4 @@
-"""Links to peers that are no good shims, played by a socket here; good ones are in test_supervisor.py."""
+"""Test shim links against misbehaving fake shims. test_supervisor.py uses real ones."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def ourselves() -> ShimProcess:
 
 
 async def play(nursery: trio.Nursery, directory: Path, shim: Callable[[trio.SocketStream], Awaitable[None]]) -> None:
-    """Listens in the directory as a shim would, and plays one for the first who comes."""
+    """Listen on shim.sock in the directory, and serve the first connection with `shim`."""
     listener = trio.socket.socket(trio.socket.AF_UNIX)
     here = os.getcwd()
-    os.chdir(directory)  # a socket's path has 107 bytes at most
+    os.chdir(directory)  # a socket path is limited to 107 bytes
     await listener.bind("shim.sock")
     os.chdir(here)
     listener.listen()
@@ -62,7 +62,7 @@ def line(**message: Any) -> bytes:
 
 
 async def test_replies_and_events_are_heard_in_the_order_of_sending(nursery: trio.Nursery, tmp_path: Path) -> None:
-    """All in one packet, and the exit before whoever asked for the start has run again."""
+    """The reply and the exit arrive in one packet, before the task that requested the start resumes."""
 
     async def shim(stream: trio.SocketStream) -> None:
         await stream.receive_some(4096)
@@ -80,7 +80,7 @@ async def test_replies_and_events_are_heard_in_the_order_of_sending(nursery: tri
     with trio.fail_after(60):
         while len(heard) < 3:  # noqa: ASYNC110 - a list has no event
             await trio.sleep(0.01)
-    # What came before the answer to hello is in that answer, and is not told again.
+    # Events before the hello reply are covered by it, and are not delivered.
     assert heard == [7, "exited", "gone"]
     nursery.cancel_scope.cancel()
 
@@ -152,8 +152,7 @@ async def test_who_waits_hears_that_the_shim_has_gone(nursery: trio.Nursery, tmp
 async def test_what_is_given_to_a_shim_is_what_it_was_when_that_was_asked_for(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
-    """While it waits for its turn to be sent the device may be given back, and the descriptor's number be another's:
-    the shim would keep somebody else's lock for as long as it lives."""
+    """While the request waits to be sent, the descriptor may be closed and its number reused for another lock."""
     given: list[str] = []
     may_read = trio.Event()
 

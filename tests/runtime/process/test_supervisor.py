@@ -1,4 +1,4 @@
-"""Real shims, real processes, real sockets."""
+"""Test the supervisor with real shims, processes and sockets."""
 
 from __future__ import annotations
 
@@ -60,9 +60,9 @@ BOOT = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 E = TypeVar("E")
 
 SECONDS_MAX = 60.0
-"""Of anything that is waited for, on a machine that does much else."""
+"""The timeout of every wait; generous, for a busy machine."""
 SERVE = "import os,socket,time\ns=socket.create_server((os.environ['HOST'],int(os.environ['PORT'])))\ntime.sleep(300)"
-# A child of the run that left its session, ignores TERM, and says its pid.
+# A child of the run that leaves its session, ignores SIGTERM, and reports its pid.
 STUBBORN = (
     "import os,signal,time\n"
     "if os.fork()==0:\n"
@@ -77,7 +77,7 @@ def gpu(uuid: str) -> Accelerator:
 
 
 class Daemon:
-    """A supervisor with what it told: one life of a daemon. End it, and the shims go on."""
+    """A supervisor and its events, standing for one daemon run. Its shims outlive it."""
 
     def __init__(self, data_dir: Path, **options: Any) -> None:
         self.told: Watch[tuple[AttemptEvent, ...]] = Watch(())
@@ -126,7 +126,7 @@ class Daemon:
         self.do(order, StopRun(run=run, signal="TERM", grace_seconds=grace_seconds, why="test"))
 
     async def event(self, order: Order, kind: type[E], run: int = 1) -> E:
-        """The first of this kind about this run, once there is one."""
+        """Wait for the run's first event of this kind."""
 
         def those(told: tuple[AttemptEvent, ...]) -> list[E]:
             mine = [each.event for each in told if each.attempt == order.assignment.id]
@@ -139,12 +139,12 @@ class Daemon:
             pytest.fail(f"no {kind.__name__} of run {run}; told: {self.told.value}")
 
     def reasons(self, order: Order) -> dict[str, str]:
-        """What was found instead of its listener, by code."""
+        """Return the reasons for a missing listener, by code."""
         mine = [each.event for each in self.told.value if each.attempt == order.assignment.id]
         return {each.reason.code: each.reason.text for each in mine if isinstance(each, ListenerMissing)}
 
     def answers(self, order: Order, run: int) -> list[str]:
-        """What came of a start."""
+        """Return the outcomes of a start."""
         mine = [each.event for each in self.told.value if each.attempt == order.assignment.id]
         return [
             type(each).__name__
@@ -153,7 +153,7 @@ class Daemon:
         ]
 
     def kinds(self, order: Order) -> list[str]:
-        """What was told of it, but for its port."""
+        """Return the attempt's event types, except those about its port."""
         mine = [each.event for each in self.told.value if each.attempt == order.assignment.id]
         return [type(each).__name__ for each in mine if not isinstance(each, ListenerFound | ListenerMissing)]
 
@@ -217,8 +217,7 @@ def data_dir(tmp_path: Path) -> Iterator[Path]:
 
 
 def _clean_up(data_dir: Path) -> None:
-    """Ends what a test left: its shims, named by their files and checked, and all that carries its attempts' run
-    ids."""
+    """Kill the test's leftover shims, and all processes with its attempts' run ids."""
     names, cgroups = set(), set()
     for sandbox in (data_dir / "sandboxes").glob("j-*"):
         names.add(sandbox.name)
@@ -300,7 +299,7 @@ async def test_a_child_that_listens_elsewhere_is_told_so(daemon: Daemon) -> None
 
 
 async def test_each_run_has_a_new_port_and_the_old_one_is_free(daemon: Daemon) -> None:
-    """Else a client of the old run is answered by another, and a new run fails on what the old one still has."""
+    """Otherwise the old run's clients reach another service, or the new run collides with old sockets."""
     order = a_server()
     ports = []
     for run in range(1, 5):
@@ -336,7 +335,7 @@ async def test_a_stop_right_after_a_start_is_heard(daemon: Daemon) -> None:
 
 @pytest.mark.parametrize("mode", ["auto", "off"])
 async def test_what_a_killed_shim_leaves_is_swept(data_dir: Path, nursery: trio.Nursery, mode: str) -> None:
-    """Also a process that left the session, and one that cleared its environment."""
+    """This includes a process that left the session and one that cleared its environment."""
     daemon = Daemon(data_dir, cgroups=mode)
     await daemon.start(nursery)
     order = python(STUBBORN, stop_grace_seconds=0.2)
@@ -349,7 +348,7 @@ async def test_what_a_killed_shim_leaves_is_swept(data_dir: Path, nursery: trio.
     assert not is_alive(main)
     assert not is_alive(child)
     assert daemon.kinds(order) == ["RunStarted", "ShimDied", "TreeGone"]
-    # And the next run of the same attempt gets a new shim.
+    # The attempt's next run gets a new shim.
     daemon.start_run(order, 2)
     await daemon.event(order, RunStarted, 2)
 
@@ -382,7 +381,7 @@ async def test_a_shim_that_dies_between_runs_is_replaced_unnoticed(daemon: Daemo
 
 
 async def test_a_shim_that_hangs_is_connected_to_again(data_dir: Path, nursery: trio.Nursery) -> None:
-    """SIGSTOP at the worst time: while a new daemon says hello. It is not taken for dead, and nothing is missed."""
+    """The shim is stopped during a new daemon's hello. It must not count as dead, and no event may be lost."""
     daemon = Daemon(data_dir)
     await daemon.start(nursery)
     order = an_order("sleep", "300")
@@ -420,7 +419,7 @@ async def test_a_shim_that_does_not_answer_a_stop_is_ended_with_its_tree(
 
 
 async def test_a_stop_that_is_lost_with_the_link_to_a_living_shim_is_sent_again(daemon: Daemon) -> None:
-    """The job was `stopping` for good, and ran on."""
+    """Regression: the job stayed `stopping` forever while it kept running."""
     order = an_order("sleep", "300")
     daemon.start_run(order)
     await daemon.event(order, RunStarted)
@@ -433,7 +432,7 @@ async def test_a_stop_that_is_lost_with_the_link_to_a_living_shim_is_sent_again(
 
 
 async def test_a_start_that_hangs_is_broken_off(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The shim is stopped before it can answer: neither a pid nor a failure comes, and yet the start has an end."""
+    """The shim is stopped before it can reply, and the start must still time out."""
     order = an_order("true")
     daemon.start_run(order)
     await daemon.event(order, TreeGone)
@@ -448,7 +447,7 @@ async def test_a_start_that_hangs_is_broken_off(daemon: Daemon, monkeypatch: pyt
 
 
 async def test_the_next_daemon_adopts_what_the_last_one_started(data_dir: Path, nursery: trio.Nursery) -> None:
-    """P8: same pids, same port, nothing restarted; and stop still works."""
+    """P8: the pids and port are unchanged, nothing restarts, and a stop still works."""
     first = Daemon(data_dir)
     await first.start(nursery)
     order = a_server()
@@ -485,7 +484,7 @@ async def test_the_next_daemon_adopts_what_the_last_one_started(data_dir: Path, 
 async def test_a_start_that_reaches_its_shim_after_the_daemon_has_died_is_taken_up(
     data_dir: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, is_over: bool
 ) -> None:
-    """The host was too busy for its supervisors. The next daemon wants the same run, and found none."""
+    """The shim was too slow to start the run before the next daemon looked, and that daemon wants the same run."""
     shims: list[int] = []
 
     def stop_shim(*_: object) -> None:
@@ -503,7 +502,7 @@ async def test_a_start_that_reaches_its_shim_after_the_daemon_has_died_is_taken_
         first.start_run(order)
         await until(lambda: bool(shims))
         await trio.sleep(0.2)
-        await trio.testing.wait_all_tasks_blocked()  # it is sent
+        await trio.testing.wait_all_tasks_blocked()  # the start has been sent
     first.end()
     await trio.sleep(0.1)
 
@@ -607,8 +606,7 @@ def stranger() -> Iterator[tree.ProcessStat]:
 async def test_a_pid_that_belongs_to_another_program_is_left_alone(
     data_dir: Path, nursery: trio.Nursery, stranger: tree.ProcessStat, off_by: int
 ) -> None:
-    """shim.json and the marker name a living stranger; once even with its start time, and with a socket that
-    answers."""
+    """shim.json and the marker name an unrelated live process, once with a matching start time and socket."""
     order = an_order("sleep", "300")
     path = Path(data_dir / "sandboxes" / str(order.assignment.id))
     (path / "runs").mkdir(parents=True)
@@ -688,7 +686,7 @@ async def test_the_environment_is_what_it_should_be_and_nothing_else(data_dir: P
 
 
 async def test_an_order_that_is_refused_at_once_is_no_trouble_with_a_log(nursery: trio.Nursery, data_dir: Path) -> None:
-    """It has no sandbox, and so no log; each refusal was two warnings, the second about a missing directory."""
+    """Regression: with no sandbox, each refusal logged a second warning about the missing log directory."""
     daemon = Daemon(data_dir)
     await daemon.start(nursery)
     order = an_order("true", devices=("GPU-3",))
@@ -722,7 +720,7 @@ async def test_a_start_that_cannot_be_says_why(
     assert reason.code == code
     assert reason.text
     assert reason.hint
-    # The number is used up, the attempt is not.
+    # The run number is consumed, but the attempt can continue.
     daemon.start_run(order, 2)
     await daemon.event(order, StartFailed, 2)
     daemon.do(order, Discard())
@@ -814,7 +812,7 @@ async def test_many_are_adopted_at_once(data_dir: Path, nursery: trio.Nursery) -
 
 
 async def test_what_happens_while_a_daemon_looks_around_is_not_missed(data_dir: Path, nursery: trio.Nursery) -> None:
-    """Between a shim's hello and the end of find_attempts() its run may exit, or the shim itself be killed."""
+    """The run may exit, or the shim may be killed, between its hello and the end of find_attempts()."""
     first = Daemon(data_dir)
     await first.start(nursery)
     exits, orphaned = an_order("sleep", "300"), an_order("sleep", "300")
@@ -847,7 +845,7 @@ async def test_what_happens_while_a_daemon_looks_around_is_not_missed(data_dir: 
 
 
 async def test_a_shim_that_dies_just_before_a_start_is_answered_for(daemon: Daemon) -> None:
-    """Each StartRun has exactly one answer, whenever the shim is killed."""
+    """Each StartRun has exactly one outcome, whenever the shim is killed."""
     for delay_seconds in (0.0, 0.002, 0.005, 0.01, 0.02):
         order = an_order("sleep", "300")
         daemon.start_run(order)
@@ -868,7 +866,7 @@ async def test_a_shim_that_dies_just_before_a_start_is_answered_for(daemon: Daem
 
 
 async def test_last_words_that_cannot_be_written_do_not_end_the_daemon(daemon: Daemon) -> None:
-    """A full disk had kept even the directory of its log from being made; then the job was cancelled."""
+    """A full disk prevented even the log directory from being created, and then the job was cancelled."""
     order = an_order("true")
     path = daemon.supervisor.sandbox_path(order.assignment.id)
     path.mkdir(parents=True)
@@ -883,7 +881,7 @@ async def test_last_words_that_cannot_be_written_do_not_end_the_daemon(daemon: D
 async def test_a_shim_that_was_made_and_never_connected_to_goes_with_its_attempt(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Short of descriptors a start failed after its shim was made; the job was cancelled, and the shim stayed."""
+    """Regression: a start ran out of descriptors after spawning its shim, which then outlived the job."""
     order = an_order("true")
 
     async def refuse(*_: object) -> ShimLink:
@@ -902,8 +900,7 @@ async def test_a_shim_that_was_made_and_never_connected_to_goes_with_its_attempt
 async def test_an_old_sandbox_is_discarded_without_a_walk_through_proc(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At its start a daemon discards every kept sandbox of an ended job, 10,000 of them: what shims live it has looked
-    up once for all."""
+    """At startup a daemon may discard 10,000 old sandboxes, so it must scan /proc only once."""
     order = an_order("true")
     (daemon.supervisor.sandbox_path(order.assignment.id)).mkdir(parents=True)
     (daemon.supervisor.sandbox_path(order.assignment.id) / "shim.lock").touch()
@@ -915,7 +912,7 @@ async def test_an_old_sandbox_is_discarded_without_a_walk_through_proc(
 async def test_a_shim_that_does_not_answer_goes_with_all_that_hangs_below_it(
     data_dir: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """P7: what had left its session and cleared its environment could not be found once the shim was dead."""
+    """P7: once the shim is dead, a process with a new session and a cleared environment cannot be found."""
     monkeypatch.setattr(shim_link, "REPLY_SECONDS_MAX", 0.2)
     daemon = Daemon(data_dir, cgroups="off")
     await daemon.start(nursery)

@@ -1,4 +1,4 @@
-"""A data directory has one daemon, one identity, and an epoch that only rises."""
+"""Test that a data directory has one daemon, one identity, and an epoch that only increases."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def opened(path: Path, **options: object) -> DataDir:
-    """Open and close it, as a daemon that starts and ends."""
+    """Open and close the directory, like one daemon run."""
     with open_data_dir(path, **{"machine_id": "m-1", **options}) as data:
         return data
 
@@ -98,14 +98,14 @@ def test_the_epoch_rises_at_each_start_and_is_on_the_disk_first(path: Path) -> N
 
 @pytest.mark.parametrize("found", [None, b"", b"-1", b"9" * 30, b"\xde\xad" * 512])
 def test_an_epoch_that_is_lost_goes_on_above_all_that_it_can_have_been(path: Path, found: bytes | None) -> None:
-    """The others hear nothing of a run with a lower one; to start none would leave all that runs here alone."""
+    """Peers ignore a lower epoch, and refusing to start would leave the node's replicas unsupervised."""
     node = opened(path).node_id
     for clock in ("right", "set back"):
         before = opened(path).epoch
         (path / "epoch").unlink()
         if found is not None:
             (path / "epoch").write_bytes(found)
-        if clock == "set back":  # as seen from here the files are of the day after tomorrow
+        if clock == "set back":  # the files now appear to be from two days in the future
             for name in ("epoch", "node.json"):
                 if (path / name).exists():
                     os.utime(path / name, (time.time() + 200_000, time.time() + 200_000))
@@ -127,11 +127,11 @@ def test_a_second_daemon_is_refused_and_told_by_whom(path: Path) -> None:
         assert "--data-dir" in error.hint
         assert error.code == "data_dir_in_use"
         assert (path / "epoch").read_text() == "1\n"
-    assert opened(path, machine_id=this_machine()).epoch == 2  # the lock ends with its process
+    assert opened(path, machine_id=this_machine()).epoch == 2  # the lock is released when its process exits
 
 
 def test_a_daemon_that_is_gone_is_not_taken_for_the_one_that_has_just_got_the_lock(path: Path) -> None:
-    """Two that are started at once: the first has the lock and has not written its pid yet."""
+    """Two daemons start together, and the first holds the lock but has not yet written its pid."""
     gone = subprocess.Popen(["true"])
     gone.wait(60)
     path.mkdir(mode=0o700)
@@ -165,14 +165,14 @@ def test_a_copy_is_refused_and_the_original_is_not(path: Path, tmp_path: Path) -
     assert error.code == "cloned_data_dir"
     assert "--abandon-state" in error.hint
     assert opened(path).epoch == 2
-    path.rename(tmp_path / "moved")  # the same directory under another name is no copy
+    path.rename(tmp_path / "moved")  # a renamed directory is not a copy
     assert opened(tmp_path / "moved").epoch == 3
 
 
 def test_a_directory_from_another_machine_is_refused(path: Path) -> None:
     opened(path)
     assert "another machine" in refusal(path, Refused, machine_id="m-2").message
-    assert opened(path, machine_id="").epoch == 2  # a machine without an id cannot tell
+    assert opened(path, machine_id="").epoch == 2  # without a machine id, the machine cannot be compared
 
 
 def test_abandoned_state_is_kept_aside_and_the_node_is_new(path: Path) -> None:
@@ -194,7 +194,7 @@ def test_abandoned_state_is_kept_aside_and_the_node_is_new(path: Path) -> None:
 
 
 def test_abandoned_state_leaves_local_runs_and_their_locks_where_they_are(path: Path) -> None:
-    """They are not the node's that is given up, and go on."""
+    """Local runs are not part of the abandoned node, and keep running."""
     opened(path)
     for name in ("local", "devices"):
         (path / name).mkdir()
@@ -313,7 +313,7 @@ def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(
     assert os.listdir(tmp_path) == ["file"]
 
 
-# --- whose cluster it is ----------------------------------------------------------------------------------------------
+# --- cluster membership ---
 
 
 def test_what_cluster_it_is_of_is_known_after_a_restart(path: Path) -> None:
@@ -361,7 +361,7 @@ def test_a_directory_that_has_lost_its_identity_makes_no_new_one(path: Path, tra
 
 
 def test_what_a_killed_daemon_was_writing_is_removed_and_nothing_else(path: Path) -> None:
-    """Half-written files stayed for good, keys among them."""
+    """Regression: half-written files, including keys, were never removed."""
     opened(path)
     unfinished = [path / ".cluster.json.1405-1405.tmp", path / "trust" / ".node.key.7-9.tmp"]
     others = [path / ".notes.tmp", path / "sandboxes" / ".model.7-9.tmp"]

@@ -1,4 +1,4 @@
-"""The feed: once each, in order per source, across restarts; and what is lost is said."""
+"""Test that events are stored once and in order per source, across restarts, and that losses are reported."""
 
 # The files are small: blocking the one task of a test for them is what is meant here.
 # ruff: noqa: ASYNC240
@@ -38,7 +38,7 @@ def event(seq: int, source: str = "log", epoch: int = 0, job: str = "j-1") -> Ev
 
 
 async def everything(store: EventStore, after: Offset | None = None, job: str | None = None) -> list[Event]:
-    """All that there is, read in small pages."""
+    """Return all events, read in small pages."""
     found: list[Event] = []
     while items := await store.read(after, limit=3, job=job):
         found.extend(one for _, one in items)
@@ -72,7 +72,7 @@ async def test_what_was_added_is_read_back_whole(path: Path) -> None:
 
 
 async def test_an_event_that_is_added_again_is_there_once(path: Path) -> None:
-    """The log is replayed at every start, and its events with it."""
+    """The Raft log is replayed at every start, which emits its events again."""
     for _ in range(3):
         store = await open_event_store(path)
         store.add([event(seq) for seq in range(10)])
@@ -136,12 +136,12 @@ async def test_only_the_newest_are_kept_and_a_late_reader_is_told(path: Path) ->
     assert 100 <= len(kept) <= 110
     assert dict(lost.data)["count"] == str(500 - len(kept))
     assert [one.seq for one in kept] == list(range(502 - len(kept), 502))
-    # Said once: whoever goes on from there, or comes for the first time, has missed nothing.
+    # The loss is reported once; readers that continue from there or start afresh have missed nothing.
     assert [one.kind for _, one in await store.read(items[0][0], limit=2)] == ["job.submitted"] * 2
     assert EVENTS_LOST not in [one.kind for one in await everything(store)]
     await store.close()
     store = await open_event_store(path, keep=100)
-    store.add([event(seq) for seq in range(1, 502)])  # replayed: what was pruned does not come back
+    store.add([event(seq) for seq in range(1, 502)])  # a replay does not bring pruned events back
     await store.flush()
     assert await everything(store) == kept
     await store.close()
@@ -204,7 +204,7 @@ async def test_what_was_flushed_survives_a_kill(path: Path) -> None:
     await store.close()
 
 
-# Trouble
+# Failures
 
 
 @pytest.mark.parametrize("damage", ["garbage", "foreign", "newer", "torn"])
@@ -242,7 +242,7 @@ async def test_damage_while_it_runs_is_survived(path: Path) -> None:
     store.add([event(2000)])
     await store.flush()
     assert [one.kind for one in await everything(store)] == [EVENTS_LOST, "job.submitted"]
-    # Now behind its back, as a disk would.
+    # Corrupt the file while it is open.
     with open(path, "r+b") as file:  # noqa: ASYNC230
         file.write(b"\xff" * 40_000)
     with open(f"{path}-wal", "r+b") as file:  # noqa: ASYNC230
@@ -279,7 +279,7 @@ async def test_a_disk_that_fails_for_a_while_loses_events_and_the_feed_says_how_
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 async def test_a_mistake_of_ours_lets_nobody_wait_for_ever(path: Path) -> None:
-    """Text that SQLite cannot store ended the thread, and the next snapshot of the state waited for it for good."""
+    """Regression: text that SQLite could not store killed the thread, and the next snapshot waited forever."""
     store = await open_event_store(path)
     with trio.fail_after(60):
         store.add([replace(event(1), text="\ud800")])
@@ -291,7 +291,7 @@ async def test_a_mistake_of_ours_lets_nobody_wait_for_ever(path: Path) -> None:
 
 async def test_a_file_in_use_is_an_error_and_is_left_alone(path: Path) -> None:
     store = await open_event_store(path)
-    with pytest.raises(StorageFailed, match="in use"):
+    with pytest.raises(StorageFailed, match="locked"):
         await open_event_store(path)
     store.add([event(1)])
     await store.flush()

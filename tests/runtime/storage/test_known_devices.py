@@ -1,4 +1,4 @@
-"""The devices that a node had last: what is kept of them, and what a damaged file is worth."""
+"""Test the stored list of a node's last known devices."""
 
 from __future__ import annotations
 

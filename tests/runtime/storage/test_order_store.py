@@ -1,4 +1,4 @@
-"""What a node has heard, on a real file: whatever happens to it, no older leader is believed afterwards."""
+"""Test that no damage to the assignment store lets a node accept a stale leader."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def test_random_histories_are_read_as_they_were_written(tmp_path: Path) -> None:
 
 
 def test_a_record_that_was_not_finished_does_not_count_and_is_written_over(tmp_path: Path) -> None:
-    """The power went while it was written: nobody was told that it is durable."""
+    """The power failed during the write, so the record was never acknowledged."""
     path = written(tmp_path, heard(7, order("a")))
     with opened(tmp_path) as (store, _):
         end = store._file.end if store._file is not None else 0
@@ -191,7 +191,7 @@ def test_without_any_orders_the_term_is_known_from_a_block(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 9000, b"garbage" * 3000])
 def test_what_says_nothing_certain_is_refused_with_what_to_do(tmp_path: Path, content: bytes) -> None:
-    """Taken for nothing it would let the leader of last year start a batch again."""
+    """Treating the file as empty would let a stale leader start a batch job again."""
     path = tmp_path / FILE_NAME
     path.write_bytes(content)
     with pytest.raises(StorageFailed) as caught:
@@ -251,7 +251,7 @@ def test_what_was_refused_by_the_disk_is_not_known_and_the_next_write_makes_it_g
 
 
 def test_a_full_disk_refuses_no_withdrawal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stopping what fills it is how it gets empty: room for that is kept."""
+    """Space is reserved, because stopping the job that fills the disk is how the disk is freed."""
     held = {number: order(str(number), env=(("K", "v" * 600),)) for number in range(100)}
     with opened(tmp_path) as (store, _):
         store.persist(heard(1, *held.values()))
@@ -314,13 +314,13 @@ def writer(directory: Path, armed: str = "") -> subprocess.Popen[bytes]:
 
 
 def nth(index: int) -> HeardOrders:
-    """What the writer hears. Every tenth is the first of a new term."""
+    """Return the assignments of this index. Every tenth starts a new term."""
     orders = [order(str(number), restart_serial=index) for number in range(index % 7)]
     return heard(index, *orders, term=1 + index // 10)
 
 
 def with_next_term(index: int) -> HeardOrders:
-    """The orders of `index` under the term that follows, of which none were written yet."""
+    """Return the assignments of `index` under the next term, which has no record yet."""
     return replace(nth(index), stamp=OrderStamp(1, nth(index).stamp.term + 1, 0), is_whole=False)
 
 
@@ -346,7 +346,7 @@ def test_a_kill_between_a_new_term_and_its_orders_keeps_that_term_and_the_orders
 
 
 def test_orders_that_a_killed_daemon_was_writing_are_removed_by_the_next(tmp_path: Path) -> None:
-    """They stayed for good, a quarter of a mebibyte each time, and with the environment of jobs that were long gone."""
+    """Regression: each crash left a 256 KiB temporary file that contained job environments."""
     with writer(tmp_path, "orders.before_replace=kill") as process:
         process.communicate(timeout=60)
     (left,) = tmp_path.iterdir()

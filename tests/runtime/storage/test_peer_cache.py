@@ -1,4 +1,4 @@
-"""Where others were seen is known after a restart, whatever state they were in; a damaged file is an empty one."""
+"""Test that peer addresses survive a restart, and that a damaged file counts as empty."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def test_changes_are_written_at_once_and_then_once_in_a_while(path: Path) 
 
     async def wait_for(*peers: CachedPeer) -> float:
         with trio.fail_after(60):
-            while PeerCache(path).peers != peers:  # noqa: ASYNC110 - it is the file that is looked at
+            while PeerCache(path).peers != peers:  # noqa: ASYNC110 - polls the file
                 await trio.sleep(0.01)
         return trio.current_time()
 

@@ -1,4 +1,4 @@
-"""The log store keeps what it acknowledged: through kill -9 at every step, torn files, errors and full disks."""
+"""Test that acknowledged writes survive kill -9 at every step, torn files, I/O errors and full disks."""
 
 # The files are small and the children short: blocking the one task of a test for them is what is meant here.
 # ruff: noqa: ASYNC110, ASYNC221, ASYNC240
@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import shutil
 import signal
@@ -28,8 +29,8 @@ from tests.wording import pin
 
 ME = NodeId("n-1")
 
-# Says what it tries and what was acknowledged. Every 5th append carries a term and a vote, every 7th replaces the entry
-# before, every 10th is followed by a snapshot.
+# Prints each write that it attempts and each acknowledgement. Every 5th append carries a term and vote, every 7th
+# replaces the previous entry, and every 10th is followed by a snapshot.
 CHILD = """
 import sys, trio
 from gpulayer.runtime.storage.raft_store import Entry, HardState, open_store
@@ -78,7 +79,7 @@ trio.run(main, sys.argv[1], int(sys.argv[2]))
 
 
 class Told:
-    """What a child was told is durable, and what it had asked for when it ended."""
+    """The writes that a child saw acknowledged, and those that were pending when it exited."""
 
     def __init__(self, output: str) -> None:
         self.payloads: dict[int, str] = {}
@@ -109,7 +110,7 @@ class Told:
         assert term in (self.term, self.asked_term)
         found = {entry.index: entry.payload.decode().rstrip("x") for entry in recovered.entries}
         for index, payload in self.payloads.items():
-            if index > snapshot - 4:  # else a snapshot may have dropped it
+            if index > snapshot - 4:  # otherwise a snapshot may have dropped it
                 assert found.get(index) in (payload, self.asked_payloads.get(index, payload)), f"entry {index} is lost"
 
 
@@ -149,7 +150,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "log.db"
 
 
-# What it keeps
+# Durability
 
 
 async def test_a_new_store_is_empty_and_a_closed_one_gives_back_what_was_written(path: Path) -> None:
@@ -185,7 +186,7 @@ async def test_a_snapshot_replaces_the_older_one_and_drops_old_entries(path: Pat
 
 @pytest.mark.parametrize(("index", "term"), [(30, 2), (10, 2)])
 async def test_a_snapshot_that_the_log_does_not_lead_to_replaces_the_log(path: Path, index: int, term: int) -> None:
-    """Installed from a leader: beyond our end, or where our entry is of another term."""
+    """The leader's snapshot is beyond the end of the log, or at an entry of another term."""
     store = await opened(path)
     await store.append([entry(index) for index in range(1, 21)])
     await store.save_snapshot(index, term, b"theirs")
@@ -228,7 +229,7 @@ async def test_what_would_break_the_log_is_refused_and_changes_nothing(path: Pat
     assert (await reopened(path)).hard_state == vote(4, None)
 
 
-# Together
+# Group commit
 
 
 async def test_writes_that_wait_for_one_sync_share_the_next(path: Path) -> None:
@@ -246,7 +247,7 @@ async def test_writes_that_wait_for_one_sync_share_the_next(path: Path) -> None:
     async with trio.open_nursery() as nursery:
         for _ in range(64):
             nursery.start_soon(one)
-    # Order within one answered transaction is trio's choice of task, not the store's.
+    # trio, not the store, decides the wake-up order within one transaction.
     assert sorted(acknowledged) == list(range(1, 65))
     assert store.stats().commits < 32
     await store.close()
@@ -288,7 +289,7 @@ async def test_the_write_ahead_log_is_emptied_when_idle_and_when_large(
     await store.close()
 
 
-# Killed
+# Crashes
 
 
 POINTS = [
@@ -316,7 +317,7 @@ async def test_nothing_acknowledged_is_missing_after_a_kill_at(point: str, path:
     recovered = await reopened(path)
     assert recovered.promised is None
     told.check(recovered)
-    if point == "log.after_commit":  # it was durable before anyone was told
+    if point == "log.after_commit":  # it was durable before it was acknowledged
         assert told.payloads != told.payloads | told.asked_payloads
 
 
@@ -327,8 +328,7 @@ async def test_a_store_that_was_killed_while_it_was_made_is_made_again(path: Pat
 
 
 async def test_what_a_killed_run_has_written_is_synced_before_anyone_is_told_of_it(path: Path, tmp_path: Path) -> None:
-    """It may be in the system's memory only, and a vote that is found there is a promise. Without the write-ahead log
-    there is what was synced for good."""
+    """A recovered vote may exist only in the page cache. The database without its WAL shows what was synced."""
     returncode, _ = run_child(path, "log.after_commit=kill:37")
     assert returncode == -signal.SIGKILL
     store, recovered = await open_store(path, node_id=ME, reserve_bytes=0)
@@ -340,14 +340,16 @@ async def test_what_a_killed_run_has_written_is_synced_before_anyone_is_told_of_
 
 @pytest.fixture
 def never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a pause between two writes the write-ahead log would be emptied."""
+    """Disable the idle checkpoint, which would empty the WAL between two writes."""
     monkeypatch.setattr(raft_store, "IDLE_SECONDS", 3600.0)
 
 
 @pytest.mark.usefixtures("never_idle")
 async def test_any_loss_at_the_end_of_the_write_ahead_log_leaves_whole_writes(path: Path, tmp_path: Path) -> None:
-    """As after a power cut that kept only a part of what was not synced: the file opens, and no write is half there.
-    In particular a term is never there without its vote and its entry (a double vote otherwise)."""
+    """After a simulated power failure, the file opens and every write is complete or absent.
+
+    In particular, a term never appears without its vote, which would allow a double vote.
+    """
     store = await opened(path)
     for term in range(1, 9):
         await store.append([entry(term, term=term)], hard_state=vote(term, f"n-{term}"))
@@ -372,7 +374,7 @@ async def test_any_loss_at_the_end_of_the_write_ahead_log_leaves_whole_writes(pa
 
 @pytest.mark.usefixtures("never_idle")
 async def test_what_was_acknowledged_and_has_rotted_since_is_missed(path: Path, tmp_path: Path) -> None:
-    """To SQLite it is the end of a write-ahead log that was cut short: acknowledged jobs were gone without a word."""
+    """Regression: SQLite treated the corruption as the end of the WAL, and acknowledged jobs vanished silently."""
     store = await opened(path)
     for index in range(1, 9):
         await store.append([entry(index)], hard_state=vote(index))
@@ -402,7 +404,7 @@ async def test_what_was_acknowledged_and_has_rotted_since_is_missed(path: Path, 
         assert found.promised == Watermark(term=8, index=8)
 
 
-# Broken
+# I/O errors
 
 
 async def test_a_failed_write_ends_the_store(path: Path) -> None:
@@ -483,7 +485,7 @@ async def test_room_on_the_disk_is_noticed_without_a_write(path: Path, monkeypat
 
 
 async def test_the_reserve_is_kept_for_what_ends_something(path: Path) -> None:
-    """With it gone at the first alarm, a job that filled the disk could not even be cancelled."""
+    """Regression: the reserve was released too early, so a job that filled the disk could not be cancelled."""
     await (await opened(path, reserve_bytes=100_000)).close()
     assert (path.parent / "reserve").stat().st_size == 100_000
     store = await opened(path, reserve_bytes=100_000, disk_free_min_bytes=2**62)
@@ -494,7 +496,7 @@ async def test_the_reserve_is_kept_for_what_ends_something(path: Path) -> None:
 
 
 def full_disk(path: Path, free_min: int) -> str:
-    """Run the child on a file system of 700 KiB of its own, print what it said, and check what is left there."""
+    """Run the child on its own 700 KiB file system, print its output, and check what remains."""
     probe = subprocess.run(["unshare", "-m", "true"], capture_output=True)
     if probe.returncode:
         pytest.skip("needs the right to mount (root), to have a disk that is really full")
@@ -530,7 +532,7 @@ def test_a_disk_that_is_almost_full_is_refused_in_time(path: Path) -> None:
     assert output.endswith("ok\nclosed\n")
 
 
-# Refused when it is opened
+# Errors on opening
 
 
 async def refusal(path: Path, node_id: NodeId = ME) -> StorageFailed:
@@ -644,5 +646,5 @@ def test_the_file_system_of_a_path_is_that_of_the_innermost_mount() -> None:
 async def test_a_network_file_system_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     here = filesystem_of(path.parent.resolve(), Path("/proc/self/mountinfo").read_text())
     monkeypatch.setattr(raft_db, "NETWORK_FILESYSTEMS", (here,))
-    pin(await refusal(path))
+    pin(re.sub(r"system \(\S+\)", "system (<type>)", str(await refusal(path))))
     assert not path.exists()

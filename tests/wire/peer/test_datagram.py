@@ -1,4 +1,4 @@
-"""A sealed datagram: who can open it, what is readable of it, and that every bit of it counts."""
+"""Test the confidentiality and integrity of sealed datagrams."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_the_same_body_looks_different_each_time() -> None:
 
 
 def test_it_is_what_the_documents_say() -> None:
-    """HKDF-SHA256 and ChaCha20-Poly1305 as another implementation has them."""
+    """Compare with an independent implementation of HKDF-SHA256 and ChaCha20-Poly1305."""
     packet = sealed(kind=ANSWER, counter=9)
     run = bytes.fromhex("0123456789abcdef") + (7).to_bytes(8, "big") + RUN.run_id.to_bytes(8, "big")
     key = HKDF(algorithm=SHA256(), length=32, salt=None, info=run + b"gpulayer gossip datagram 1").derive(KEY.secret)

@@ -1,4 +1,4 @@
-"""Frames on a byte stream, cut anywhere, and within bounds."""
+"""Test framing with arbitrarily split input, and its size limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gossip's messages to bytes and back: what peers of other versions may rely on, and what no peer may do to us."""
+"""Test the gossip codec: compatibility between versions, and rejection of invalid input."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ hosts = st.one_of(
 
 
 def of(hint: Any) -> st.SearchStrategy[Any]:
-    """Any value of a type that messages are made of."""
+    """Return a strategy for values of a message field's type."""
     if hint is NodeId:
         return st.binary(min_size=8, max_size=8).map(lambda raw: NodeId("n-" + raw.hex()))
     if hint is Address:
@@ -74,7 +74,7 @@ def of(hint: Any) -> st.SearchStrategy[Any]:
     if origin in (typing.Union, types.UnionType):
         return st.one_of(*[st.none() if each is type(None) else of(each) for each in arguments])
     required = {field.name: of(field.type) for field in fields(hint) if field.required}
-    # Defaults often, for they are what is left out.
+    # Generate defaults often, because the encoder omits them.
     optional = {
         field.name: st.one_of(st.just(field.default), of(field.type)) for field in fields(hint) if not field.required
     }
@@ -94,7 +94,7 @@ def test_what_was_written_is_read_the_same(sent: list[Message]) -> None:
 
 @given(st.lists(messages, max_size=40))
 def test_a_payload_is_its_head_and_what_each_message_adds(sent: list[Message]) -> None:
-    """The core fills packets by this sum; wrong by one byte, and a packet does not fit."""
+    """The core fills packets by this sum, so an error of one byte would overflow a packet."""
     assert len(encode(sent)) == gossip.HEAD_BYTES + sum(map(size_of, sent))
 
 
@@ -112,7 +112,7 @@ def test_every_message_has_one_number() -> None:
 
 
 def test_the_bytes_of_a_message_stay_what_they_are() -> None:
-    """Wire format: what daemons of this version send to those of the next."""
+    """These bytes are the wire format, which later versions must read."""
     assert encode([PING]).hex() == "9900018601074800112233445566ff03010c"
     assert encode([Ack(seq=1, node=NODE, epoch=2)]).hex() == "9900018402014800112233445566ff02"
     assert encode([ALIVE]).hex() == (
@@ -263,7 +263,7 @@ def test_a_message_of_ours_that_breaks_its_types_is_not_sent(broken: Any) -> Non
 
 
 def test_an_ipv4_address_in_ipv6_clothes_is_the_ipv4_address() -> None:
-    """Pythons write it in different ways, and it would be taken for another host."""
+    """Python versions format it differently, which would make it look like another host."""
     clothed = PingRequest(seq=1, target=NODE, epoch=1, addresses=(Address("::ffff:10.0.0.5", 7451),))
     (read,) = decode(encode([clothed]))
     assert read == PingRequest(seq=1, target=NODE, epoch=1, addresses=(Address("10.0.0.5", 7451),))
@@ -274,7 +274,7 @@ def test_an_ipv4_address_in_ipv6_clothes_is_the_ipv4_address() -> None:
 
 
 def test_a_ping_is_cheap_to_write_and_to_read() -> None:
-    """About 4 µs each on the machine that this was made on; what holds is that it is not a hundred."""
+    """Each takes about 4 µs; the limit only catches a gross slowdown."""
     payload = encode([PING])
     assert min(timeit(lambda: encode([PING]), number=1000) for _ in range(5)) < 0.1
     assert min(timeit(lambda: decode(payload), number=1000) for _ in range(5)) < 0.1

@@ -1,4 +1,4 @@
-"""A join token has one spelling, says what it pins, and is never repeated by an error."""
+"""Test that a join token has one encoding, carries its pin, and never appears in an error."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_any_text_is_a_token_or_refused(text: str) -> None:
         TOKEN.text[:-1],
         TOKEN.text.replace("gpj_", "gpl_"),
         TOKEN.text.replace(".", "="),
-        # The last letter carries four bits; another one that gives the same bytes is no second spelling.
+        # The last character carries four bits, so other characters decode to the same bytes and must be rejected.
         TOKEN.text[:-1] + chr(ord(TOKEN.text[-1]) + 1),
         TOKEN.text.replace("g", "ｇ", 1),
     ],

@@ -1,4 +1,4 @@
-"""Orders as they cross a link: the same on the other side, and never larger than a frame."""
+"""Test that assignments round-trip over a link and fit in a frame."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_the_largest_orders_there_may_be_cross_a_link_in_frames() -> None:
     parts = [answer.message for answer in answers]
     assert len(parts) > 1
     for part in parts:
-        encode_frame(part)  # EncodeError, if it were too large
+        encode_frame(part)  # raises EncodeError if it is too large
     assert sum(len(part.orders) for part in parts if isinstance(part, Orders)) == 6
 
 

@@ -1,4 +1,4 @@
-"""The gate: each datagram of a run of this cluster once, and none that is only a recording of one."""
+"""Test that the packet filter accepts each authentic datagram once, and rejects replays."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def answer(challenged: PacketGate, challenge: bytes, at: Address, now: float) ->
 
 
 def meet(here: PacketGate, there: PacketGate, at: Address = A2, now: float = 0.0, own: NodeId = N1) -> Opened:
-    """`here`, which is `own`, gets to know the run of `there`, as it happens between two that have no link."""
+    """Make `here`, the filter of node `own`, learn the run of `there` through a challenge."""
     (challenge,) = here.open(there.seal((), own), at, now).replies
     return here.open(answer(there, challenge, A1, now), at, now)
 
@@ -73,7 +73,7 @@ def here() -> Iterator[PacketGate]:
     made.check()
 
 
-# --- a run that is not known ------------------------------------------------------------------------------------
+# --- unknown runs ---
 
 
 def test_a_packet_of_an_unknown_run_counts_only_when_it_has_shown_that_it_lives(here: PacketGate) -> None:
@@ -100,12 +100,12 @@ def test_what_came_before_the_answer_is_kept_in_its_order(here: PacketGate) -> N
 def test_a_run_that_has_nothing_to_say_is_known_by_its_answer_all_the_same(here: PacketGate) -> None:
     there = gate_of(N2)
     (challenge,) = here.open(there.seal(said(1), N1), A2, 0.0).replies
-    opened = here.open(answer(there, challenge, A1, 2.5), A2, 2.5)  # what was kept was kept for too long
+    opened = here.open(answer(there, challenge, A1, 2.5), A2, 2.5)  # the held packet has expired
     assert [received.messages for received in opened.received] == [()]
 
 
 def test_a_recording_of_an_old_run_changes_nothing(here: PacketGate) -> None:
-    """The restarted observer knows nobody, and the recording is of a run that is dead: nobody answers."""
+    """A restarted node challenges the replayed run, which is dead and cannot respond."""
     dead = gate_of(N2)
     capture = [dead.seal(said(number), N1) for number in range(100)]
     for number, packet in enumerate(capture):
@@ -115,7 +115,7 @@ def test_a_recording_of_an_old_run_changes_nothing(here: PacketGate) -> None:
 
 
 def test_what_was_sent_before_a_long_silence_is_old_when_it_ends(here: PacketGate) -> None:
-    """The sender has slept, or heard nobody: when it had sent what, it does not know."""
+    """After a suspension or silence, the sender does not know when it sent each packet."""
     there = gate_of(N2)
     meet(there, gate_of(N3), A3, 0.0, own=N2)
     old = there.seal(said(1), N1)
@@ -129,7 +129,7 @@ def test_an_old_recording_of_a_living_run_is_not_let_in_with_its_answer(here: Pa
     there = gate_of(N2)
     meet(there, gate_of(N3), A3, 0.0, own=N2)
     old = there.seal(said(1), N1)
-    for tenth in range(700):  # it goes on hearing others, and so knows what it sent when
+    for tenth in range(700):  # it keeps receiving, and so keeps tracking when it sent each packet
         there.open(gate_of(N3, run_id=tenth + 2).seal((), N2), A3, 600.0 + tenth / 10)
     (challenge,) = here.open(old, A2, 0.0).replies
     fresh = there.seal(said(2), N1)
@@ -140,7 +140,7 @@ def test_an_old_recording_of_a_living_run_is_not_let_in_with_its_answer(here: Pa
 
 
 def test_what_went_to_the_run_before_is_a_recording_for_its_successor() -> None:
-    """It was sent a moment before the answer, and could come once more for as long as the window reaches back."""
+    """The packet was sent just before the challenge response, and would otherwise be accepted within the window."""
     there, restarted = gate_of(N2), gate_of(N1, epoch=2, run_id=9)
     old, late = there.seal(said(1), N1), there.seal(said(2), N1)
     (challenge,) = restarted.open(there.seal(said(3), N1), A2, 1.0).replies
@@ -176,7 +176,7 @@ def test_a_challenge_can_be_answered_by_nobody_but_whom_it_asks(here: PacketGate
 
 
 def test_a_packet_for_another_node_is_nothing_here(here: PacketGate) -> None:
-    """Else who records what a node sends to one could show it to others after that node's end, as a sign of life."""
+    """Otherwise a captured packet could be shown to other nodes as a sign of life after its sender has died."""
     there = gate_of(N2)
     meet(here, there)
     assert here.open(there.seal(said(1), N3), A2, 0.0) == NOTHING
@@ -199,7 +199,7 @@ def test_challenges_are_few(here: PacketGate) -> None:
 
 
 def test_a_challenge_of_an_unknown_run_is_answered_but_not_over_and_over(here: PacketGate) -> None:
-    """A recording of one must not make a fountain of us. Its answer is never longer than it was."""
+    """A replayed challenge must not amplify traffic, and a response is never longer than its challenge."""
     there = gate_of(N2)
     (challenge,) = there.open(here.seal((), N2), A1, 0.0).replies
     replies = [here.open(challenge, A2, number / 100).replies for number in range(20)]
@@ -208,7 +208,7 @@ def test_a_challenge_of_an_unknown_run_is_answered_but_not_over_and_over(here: P
 
 
 def test_a_challenge_that_was_answered_while_its_run_was_unknown_is_not_answered_again(here: PacketGate) -> None:
-    """It was no entry in any window yet; sent again by a thief right after, it was answered, to the thief."""
+    """Regression: the challenge was in no replay window yet, so an attacker's replay got a response."""
     there = gate_of(N2)
     (challenge,) = there.open(here.seal((), N2), A1, 0.0).replies
     assert here.open(challenge, A2, 0.0).replies
@@ -233,7 +233,7 @@ def test_unknown_runs_take_a_bounded_place(here: PacketGate) -> None:
         other = gate_of(node_id((number + 1000).to_bytes(8, "big")))
         here.open(other.seal(said(1), N1), A2, 0.0)
         here.check()
-    # The newest are those that are kept.
+    # The newest runs are kept.
     (challenge,) = here.open(other.seal(said(2), N1), A2, 0.2).replies
     assert heard(here.open(answer(other, challenge, A1, 0.2), A2, 0.2)) == [1, 2]
 
@@ -255,7 +255,7 @@ def test_known_runs_take_a_bounded_place_and_the_most_silent_one_goes(
     ]
 
 
-# --- a run that is known ----------------------------------------------------------------------------------------
+# --- known runs ---
 
 
 def test_each_packet_counts_once(here: PacketGate) -> None:
@@ -321,7 +321,7 @@ def test_the_next_run_of_a_node_takes_the_place_of_the_old_one(here: PacketGate)
     old, new = gate_of(N2), gate_of(N2, epoch=2, run_id=2)
     meet(here, old)
     assert here.open(new.seal(said(1), N1), A2, 0.0).received == ()
-    # Nobody has shown yet that it lives; the old one counts still.
+    # The new run has not proven that it is live, so the old one still counts.
     assert heard(here.open(old.seal(said(2), N1), A2, 0.0)) == [2]
     meet(here, new, now=1.0)
     assert here.open(old.seal(said(3), N1), A2, 1.0) == NOTHING
@@ -330,7 +330,7 @@ def test_the_next_run_of_a_node_takes_the_place_of_the_old_one(here: PacketGate)
 
 
 def test_two_living_runs_with_one_id_and_epoch_are_told(here: PacketGate) -> None:
-    """A data directory that was copied: the copy answers, and yet the first one is known."""
+    """A cloned data directory: the clone answers the challenge while the original is known."""
     first, copy = gate_of(N2), gate_of(N2, run_id=2)
     meet(here, first)
     opened = meet(here, copy, A3, 1.0)
@@ -354,7 +354,7 @@ def test_a_recording_of_our_own_earlier_run_is_no_duplicate() -> None:
     assert now.open(now.seal(said(1), N2), A1, 0.0) == NOTHING
 
 
-# --- who may be heard -------------------------------------------------------------------------------------------
+# --- allowed senders ---
 
 
 def test_who_is_not_in_the_registry_is_not_opened(here: PacketGate) -> None:
@@ -469,7 +469,7 @@ def test_a_removed_key_opens_nothing_any_more(here: PacketGate) -> None:
     assert here.open(there.seal(said(1), N1), A2, 0.0).received == ()
 
 
-# --- what goes out ----------------------------------------------------------------------------------------------
+# --- sending ---
 
 
 def test_no_packet_is_longer_than_it_may_be(here: PacketGate) -> None:
@@ -508,7 +508,7 @@ def test_only_what_we_have_sent_is_ours(here: PacketGate) -> None:
 
 
 def test_garbage_costs_less_than_a_packet() -> None:
-    """About 1 µs against 10 where this was made; here, that it is not the dearer one."""
+    """Garbage takes about 1 µs and a valid packet 10; the test only compares them."""
     here, there = gate_of(N1), gate_of(N2)
     meet(here, there)
     packets = iter([there.seal(said(number), N1) for number in range(3000)])

@@ -1,4 +1,4 @@
-"""A node's record as bytes, key by key: what is not understood hides nothing else."""
+"""Test encoding a node's record by key, and that an unreadable key does not affect the others."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_keys_are_those_that_peers_of_other_versions_know() -> None:
 
 
 def test_the_usual_values_are_as_small_as_is_counted_on() -> None:
-    """A changed phase rides on a probe (600 bytes); a host of eight GPUs and as many replicas fits 8 KB."""
+    """A phase change fits in a probe (600 bytes), and a host with eight GPUs and eight replicas fits in 8 KB."""
     assert len(ENTRIES[key_of(replica(0).status.attempt)]) < 500
     assert len(ENTRIES["node"]) < 6000
     assert len(ENTRIES["load"]) < 64
