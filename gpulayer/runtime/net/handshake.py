@@ -222,8 +222,8 @@ async def exchange_hello(stream: FrameStream, own: Hello) -> Hello:
         if ended.why == "goodbye" and ended.code in TEMPORARY_CODES:
             raise
         if ended.why in ("goodbye", "closed"):
-            goodbye = ended.message if ended.why == "goodbye" else "closed the connection before sending a hello"
-            raise LinkEnded("failed", f"{stream.remote}: {goodbye}", hint=ended.hint, code=ended.code) from ended
+            detail = ended.message if ended.why == "goodbye" else "closed the connection before sending a hello"
+            raise LinkEnded("failed", f"{stream.remote}: {detail}", hint=ended.hint, code=ended.code) from ended
         raise
     if not isinstance(answer, Hello):
         raise LinkEnded("failed", f"{stream.remote} sent {type(answer).__name__} instead of a hello", code="bad_frame")
