@@ -10,7 +10,7 @@ import errno
 import os
 import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, Literal, TextIO, get_args, get_origin
 
 from gpulayer.cli.argv import is_attached_batch, with_globals_last
 from gpulayer.cli.command_tree import command_meant, command_names, instead_of_command
@@ -177,6 +177,14 @@ def _as_invalid(error: CycloptsError, words: Sequence[str]) -> InvalidRequest:
             return InvalidRequest(f"{missing} needs a value", hint=hint, field=missing.lstrip("-"))
         case cyclopts.CoercionError(token=cyclopts.Token(keyword=str(option), value=value)) if error.target_type is int:
             return InvalidRequest(f"{option}: {value!r} is not a whole number", hint=see_help, field=option.lstrip("-"))
+        case cyclopts.CoercionError(token=cyclopts.Token(keyword=str(option), value=value)) if (
+            get_origin(error.target_type) is Literal
+        ):
+            choices = get_args(error.target_type)
+            hint = (
+                f"did you mean {meant}?" if (meant := _closest(value, choices)) else f"use one of {', '.join(choices)}"
+            )
+            return InvalidRequest(f"{option}: {value!r} is unknown", hint=hint, field=option.lstrip("-"))
     return InvalidRequest(" ".join(str(error).split()).rstrip("."), hint=see_help)
 
 

@@ -174,5 +174,5 @@ def _job_document(response: Any) -> Document:
 
 def _text(value: str, what: str) -> str:
     if not isinstance(value, str):
-        raise InvalidRequest(f"{what}: {value!r:.80} is not a string", hint="put it in quotes")
+        raise InvalidRequest(f"{what}: {value!r:.80} is not a string", hint="put it in quotes", field=what)
     return value

@@ -149,5 +149,5 @@ def connectable(path: str) -> Iterator[str]:
 def _checked_token(token: str) -> str:
     cleaned = token.strip() if isinstance(token, str) else ""
     if not cleaned or not cleaned.isascii() or not cleaned.isprintable() or " " in cleaned:
-        raise InvalidRequest("the token is malformed", hint="a token is one word that starts with gpl_")
+        raise InvalidRequest("token: it is malformed", hint="a token is one word that starts with gpl_", field="token")
     return cleaned

@@ -38,7 +38,7 @@ from gpulayer.model.job import (
     checked_gpu_models,
     checked_volumes,
 )
-from gpulayer.model.options import InvalidOption, Option, Surface
+from gpulayer.model.options import InvalidOption, Option, Surface, blaming
 from gpulayer.model.units import parse_cpus, parse_gpus
 from gpulayer.model.versions import parse_capability, parse_range
 from gpulayer.wire.api.job_spec import request_json, spec_to_json
@@ -213,7 +213,8 @@ def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "
     for key, value in arguments.items():
         option = _BY_ARGUMENT[key]
         if value is not None or (option.kind not in _NONE_MEANS_DEFAULT and option.default is not None):
-            values[option.attribute] = _read(option, option.spelled(surface), value)
+            with blaming(option.spelled(surface)):
+                values[option.attribute] = _read(option, option.spelled(surface), value)
     is_named = "name" in values
     try:
         spec = build_spec(kind, values if is_named else values | {"name": name_from_command(values["argv"])})

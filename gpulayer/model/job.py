@@ -382,7 +382,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             if not self.workdir.startswith("/"):
                 hint = "use an absolute path, such as /srv/app"
                 raise InvalidOption(workdir, ": {value!r:.80} is not an absolute path", hint=hint, value=self.workdir)
-            _validate_string("workdir", self.workdir)
+            _validate_string("workdir", "workdir", self.workdir)
         if self.on_worker_loss == "service" and self.replicas > TOGETHER_MAX:
             raise InvalidOption(
                 OPTIONS["replicas"],
@@ -469,20 +469,21 @@ def _validate_command(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -
         raise InvalidOption(OPTIONS["argv"], ": it names no program", hint='use a list such as ["python", "train.py"]')
     total = 0
     for word in argv:
-        _validate_string("the command", word)
+        _validate_string("command", "the command", word)
         total += len(word.encode("utf-8", "surrogateescape")) + 1
     for key, value in env:
         if not key or "=" in key or any(char.isspace() for char in key):
             example = Setting(OPTIONS["env"], {"NAME": "VALUE"})
             problem = ": {key!r} is not a valid variable name"
             raise InvalidOption(OPTIONS["env"], problem, hint="use {example}", key=key[:80], example=example)
-        _validate_string(f"env {key[:80]}", key)
-        _validate_string(f"env {key[:80]}", value)
+        _validate_string("env", f"env {key[:80]}", key)
+        _validate_string("env", f"env {key[:80]}", value)
         total += len(key.encode("utf-8", "surrogateescape")) + len(value.encode("utf-8", "surrogateescape")) + 2
     if total > COMMAND_BYTES_MAX:
         raise InvalidRequest(
             f"the command and environment have {total // 1024} KiB, and the limit is {COMMAND_BYTES_MAX // 1024} KiB",
             hint="put large values into a file and pass its path",
+            field="command",
         )
 
 
@@ -497,18 +498,19 @@ def _validate_reserved(env: tuple[tuple[str, str], ...], *, has_port: bool) -> N
                 no_port=Setting(OPTIONS["port"], False),
             )
         if key.startswith(RESERVED_PREFIX) or key in RESERVED_ALWAYS:
-            raise InvalidRequest(f"env: {key} is reserved by gpulayer", hint="use another name")
+            raise InvalidRequest(f"env: {key} is reserved by gpulayer", hint="use another name", field="env")
 
 
-def _validate_string(what: str, text: str) -> None:
+def _validate_string(field: str, what: str, text: str) -> None:
     if "\0" in text:
-        raise InvalidRequest(f"{what} contains a NUL byte", hint="remove it; programs cannot receive one")
+        raise InvalidRequest(f"{what} contains a NUL byte", hint="remove it; programs cannot receive one", field=field)
     if any(0xD800 <= ord(char) <= 0xDFFF for char in text):
-        raise InvalidRequest(f"{what} is not valid UTF-8", hint="encode it as UTF-8")
+        raise InvalidRequest(f"{what} is not valid UTF-8", hint="encode it as UTF-8", field=field)
     if len(text.encode()) > STRING_BYTES_MAX:
         raise InvalidRequest(
             f"{what} has a string of {len(text.encode()) // 1024} KiB, and the limit is 128 KiB",
             hint="put it into a file and pass its path",
+            field=field,
         )
 
 

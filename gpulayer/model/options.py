@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Literal, TypeAlias, get_args, get_origin
 
 from msgspec import UNSET, Meta, Struct
@@ -127,6 +128,16 @@ def _literals(hint: Any) -> tuple[str, ...]:
 
 
 # --- errors -----------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def blaming(field: str) -> Iterator[None]:
+    """Set the `field` of any InvalidRequest that the block raises."""
+    try:
+        yield
+    except InvalidRequest as error:
+        error.field = field
+        raise
 
 
 class Setting(Struct, frozen=True):

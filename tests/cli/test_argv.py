@@ -23,6 +23,7 @@ from gpulayer.cli.argv import (
 from gpulayer.cli.commands.node_maintenance import why_left
 from gpulayer.cli.job_options import request_from_keys
 from gpulayer.model.errors import InvalidRequest
+from tests.wording import pin
 
 DOCUMENT = Path(__file__).parents[2] / "docs" / "cli.md"
 GPULAYER = (sys.executable, "-m", "gpulayer")
@@ -95,87 +96,74 @@ def test_a_client_command_imports_neither_rich_nor_the_daemon() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "hint"),
+    ("words", "code"),
     [
-        (["sbmit"], 2, "did you mean submit?"),
-        (["job", "lst"], 2, "did you mean list?"),
-        (["submit", "--service", "--replcas", "2", "--", "ls"], 2, "did you mean --replicas?"),
-        (["submit", "--detach", "--gpu", "1", "--", "ls"], 2, "did you mean --gpus?"),
-        (["status", "--jsn"], 2, "did you mean --json?"),
-        (["up", "--data-dri", "x"], 2, "did you mean --data-dir?"),
-        (["submit", "--service", "--restart", "allways", "--", "ls"], 2, "did you mean always?"),
-        (["submit", "--service", "--gpus", "1.5", "--", "ls"], 2, "write a whole number, or a share below 1"),
-        (["submit", "--service", "--timeout", "90", "--", "ls"], 2, "write it like 90s, 15m, 24h or 1h30m"),
-        (["submit", "--detach", "--max-restarts", "1", "--", "ls"], 2, "add --service, or leave it out"),
-        (["submit", "--detach"], 2, "write it after --, as in: gpulayer submit --workdir . -- python train.py"),
-        (["submit", "--detach", "--env", "NOT_SET_HERE", "--", "ls"], 2, "write NOT_SET_HERE=VALUE"),
-        (["submit", "--detach", "--label", "zone", "--", "ls"], 2, "write it like --label zone=a"),
-        (["token", "create", "--role", "root"], 2, ""),
-        (["job", "status"], 2, "gpulayer: job status needs JOB"),
-        (["submit", "--service", "--priority", "high", "--", "ls"], 2, '--priority: "high" is not a whole number'),
-        (
-            ["frobnicate"],
-            2,
-            "commands: up, systemd, demo, status, submit, events, audit, login, logout, leave, completion, "
-            "job, node, resources, cluster, token",
-        ),
-        (
-            ["job", "frob"],
-            2,
-            "commands: list, status, logs, endpoints, events, explain, wait, restart, scale, update, rollback, "
-            "history, stop, cancel",
-        ),
-        (["logs", "web", "-f"], 2, "did you mean gpulayer job logs?"),
-        (["--url", "http://127.0.0.1:1", "cancel", "web"], 2, "did you mean gpulayer job cancel?"),
-        (["job", "scale", "web", "more"], 2, "write gpulayer job scale web 3"),
-        (["job", "stop", "web"], 2, "gpulayer job cancel web ends all of it"),
-        (["ps"], 2, "did you mean gpulayer job list?"),
-        (["nodes"], 2, "did you mean gpulayer node list?"),
-        (["run", "--", "ls"], 2, "write gpulayer submit"),
-        (["job", "exec", "web", "ls"], 2, "gpulayer job status JOB has its node and its pid"),
-        (["apply", "-f", "job.toml"], 2, "gpulayer job update JOB changes a service while it runs"),
-        (["job", "update", "web"], 2, "--renew replaces its processes all the same"),
-        (["job", "update", "web.0", "--env", "A=1"], 2, "write gpulayer job update web"),
-        (["job", "update", "web", "--gpu-model", "A100", "--unset", "gpu-model"], 2, "leave out one of them"),
-        (["submit", "--detach", "--retries", "3", "--", "ls"], 2, "a batch that fails is not begun anew"),
-        (["submit", "--detach", "--cwd", ".", "--", "ls"], 2, "did you mean --workdir?"),
-        (["submit", "--detach", "-n", "3", "--", "ls"], 2, "did you mean --replicas?"),
-        (["token", "rm", "t"], 2, "commands: create, list, revoke"),
-        (["submit", "--detach", "--gres", "gpu:1", "--", "ls"], 2, "see gpulayer submit --help"),
-        (["submit", "--detach", "--partition", "a", "--", "ls"], 2, "see gpulayer submit --help"),
-        (["submit", "--detach", "--mem", "4GiB", "--", "ls"], 2, "did you mean --memory?"),
-        (["submit", "--detach", "--workdir", "", "--", "ls"], 2, "leave it out for a sandbox"),
-        (["submit", "--detach", "--gpus", "1", "--gpu-model", "", "--", "ls"], 2, "gpu-model: an empty pattern"),
-        (["submit", "--target", "local", "--token", "T", "--service", "--", "ls"], 2, "leave out one of them"),
-        (["job", "cancel"], 2, "write gpulayer job cancel JOB"),
-        (["job", "cancel", "web", "--wait"], 2, "--wait 30s"),
-        (["job", "cancel", "web.0"], 2, "gpulayer job restart web.0"),
-        (["job", "wait", "web.0"], 2, "write gpulayer job wait web"),
-        (["job", "endpoints", "web.0"], 2, "write gpulayer job endpoints web"),
-        (["job", "events", "web.0"], 2, "write gpulayer job events web"),
-        (["job", "logs", "web", "--previous", "--run", "1"], 2, "leave out one of them"),
-        (["submit", "--service", "--timeout", "5min", "--", "ls"], 2, "units are ms, s, m, h, d"),
-        (["submit", "--service", "--memory", "5gigs", "--", "ls"], 2, "units are KiB, MiB, GiB"),
-        (["submit", "--service", "--port", "8080", "--", "ls"], 2, "gpulayer chooses the port and sets $PORT"),
-        (["submit", "--service", "--detach", "--wait", "1s", "--", "ls"], 2, "leave out one of them"),
-        (["status", "--url", "http://127.0.0.1:1"], 3, "check the port in the URL"),
-        (["job", "status", "web", "db"], 2, "gpulayer: job status does not take 'db' as well"),
-        (["job", "logs", "web.x"], 2, "write JOB.N with N from 0 on, or JOB"),
-        (["status", "--url", "http://10.1.2.3:7450"], 2, "use https://10.1.2.3:7450"),
-        (
-            ["status", "--url", "ftp://x"],
-            2,
-            "write https://HOST:7450, http://127.0.0.1:7450 or unix:///path/gpulayer.sock",
-        ),
+        (["sbmit"], 2),
+        (["job", "lst"], 2),
+        (["submit", "--service", "--replcas", "2", "--", "ls"], 2),
+        (["submit", "--detach", "--gpu", "1", "--", "ls"], 2),
+        (["status", "--jsn"], 2),
+        (["up", "--data-dri", "x"], 2),
+        (["submit", "--service", "--restart", "allways", "--", "ls"], 2),
+        (["submit", "--service", "--gpus", "1.5", "--", "ls"], 2),
+        (["submit", "--service", "--timeout", "90", "--", "ls"], 2),
+        (["submit", "--detach", "--max-restarts", "1", "--", "ls"], 2),
+        (["submit", "--detach"], 2),
+        (["submit", "--detach", "--env", "NOT_SET_HERE", "--", "ls"], 2),
+        (["submit", "--detach", "--label", "zone", "--", "ls"], 2),
+        (["token", "create", "--role", "root"], 2),
+        (["job", "status"], 2),
+        (["submit", "--service", "--priority", "high", "--", "ls"], 2),
+        (["frobnicate"], 2),
+        (["job", "frob"], 2),
+        (["logs", "web", "-f"], 2),
+        (["--url", "http://127.0.0.1:1", "cancel", "web"], 2),
+        (["job", "scale", "web", "more"], 2),
+        (["job", "stop", "web"], 2),
+        (["ps"], 2),
+        (["nodes"], 2),
+        (["run", "--", "ls"], 2),
+        (["job", "exec", "web", "ls"], 2),
+        (["apply", "-f", "job.toml"], 2),
+        (["job", "update", "web"], 2),
+        (["job", "update", "web.0", "--env", "A=1"], 2),
+        (["job", "update", "web", "--gpu-model", "A100", "--unset", "gpu-model"], 2),
+        (["submit", "--detach", "--retries", "3", "--", "ls"], 2),
+        (["submit", "--detach", "--cwd", ".", "--", "ls"], 2),
+        (["submit", "--detach", "-n", "3", "--", "ls"], 2),
+        (["token", "rm", "t"], 2),
+        (["submit", "--detach", "--gres", "gpu:1", "--", "ls"], 2),
+        (["submit", "--detach", "--partition", "a", "--", "ls"], 2),
+        (["submit", "--detach", "--mem", "4GiB", "--", "ls"], 2),
+        (["submit", "--detach", "--workdir", "", "--", "ls"], 2),
+        (["submit", "--detach", "--gpus", "1", "--gpu-model", "", "--", "ls"], 2),
+        (["submit", "--target", "local", "--token", "T", "--service", "--", "ls"], 2),
+        (["job", "cancel"], 2),
+        (["job", "cancel", "web", "--wait"], 2),
+        (["job", "cancel", "web.0"], 2),
+        (["job", "wait", "web.0"], 2),
+        (["job", "endpoints", "web.0"], 2),
+        (["job", "events", "web.0"], 2),
+        (["job", "logs", "web", "--previous", "--run", "1"], 2),
+        (["submit", "--service", "--timeout", "5min", "--", "ls"], 2),
+        (["submit", "--service", "--memory", "5gigs", "--", "ls"], 2),
+        (["submit", "--service", "--port", "8080", "--", "ls"], 2),
+        (["submit", "--service", "--detach", "--wait", "1s", "--", "ls"], 2),
+        (["status", "--url", "http://127.0.0.1:1"], 3),
+        (["job", "status", "web", "db"], 2),
+        (["job", "logs", "web.x"], 2),
+        (["status", "--url", "http://10.1.2.3:7450"], 2),
+        (["status", "--url", "ftp://x"], 2),
     ],
+    ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
-def test_wrong_words_are_refused_with_what_to_write(words: list[str], code: int, hint: str) -> None:
+def test_a_usage_error_has_a_message_and_a_hint(words: list[str], code: int) -> None:
     done = run(*words, env={"GPULAYER_DATA_DIR": "/nonexistent"})
     assert done.returncode == code, done.stderr
     assert done.stdout == ""
     assert done.stderr.startswith("gpulayer: ")
-    assert hint in done.stderr
-    assert "Traceback" not in done.stderr
+    assert "\nhint: " in done.stderr
+    pin(done.stderr)
 
 
 def test_no_daemon_is_exit_3_with_the_command_that_starts_one(tmp_path: Path) -> None:
@@ -203,7 +191,7 @@ def test_a_directory_that_was_removed_under_the_shell_is_said(tmp_path: Path) ->
     )
     done = subprocess.run(f"rmdir {gone} && exec {words}", shell=True, cwd=gone, capture_output=True, text=True)
     assert done.returncode == 125
-    assert done.stderr.startswith("gpulayer: the directory in which this was typed is gone\n")
+    pin(done.stderr)
 
 
 def test_a_workdir_that_does_not_exist_is_said_before_anything_is_sent(tmp_path: Path) -> None:
@@ -215,27 +203,27 @@ def test_a_workdir_that_does_not_exist_is_said_before_anything_is_sent(tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    "text",
     [
-        ('command = ["ls"]\nreplica = 2', "did you mean replicas?"),
-        ('command = ["ls"]\ngpu-memori = "1GiB"', "did you mean gpu-memory?"),
-        ('command = ["ls"]\ntarget = "local"', "it is for the command line: --target"),
-        ('command = ["ls"]\ndry-run = true', "it is for the command line: --dry-run"),
-        ('command = "ls"', "takes an array of words"),
-        ('command = ["ls"]\nworkdir = ""', "leave it out for a sandbox"),
-        ('command = ["ls"]\ngpus = 1\ngpu-model = ""', "gpu-model: an empty pattern"),
-        ('command = ["ls"]\nreplicas = "2"', "takes a whole number"),
-        ('command = ["ls"]\nstop-grace = "1s"\nstop_grace = "2s"', "is given twice"),
-        ('command = ["ls"]\n[env]\nA = 1', 'write it in quotes, as in "1"'),
-        ("command = [", "is not TOML"),
+        'command = ["ls"]\nreplica = 2',
+        'command = ["ls"]\ngpu-memori = "1GiB"',
+        'command = ["ls"]\ntarget = "local"',
+        'command = ["ls"]\ndry-run = true',
+        'command = "ls"',
+        'command = ["ls"]\nworkdir = ""',
+        'command = ["ls"]\ngpus = 1\ngpu-model = ""',
+        'command = ["ls"]\nreplicas = "2"',
+        'command = ["ls"]\nstop-grace = "1s"\nstop_grace = "2s"',
+        'command = ["ls"]\n[env]\nA = 1',
+        "command = [",
     ],
 )
-def test_a_job_file_is_read_strictly(tmp_path: Path, text: str, words: str) -> None:
+def test_a_job_file_is_read_strictly(tmp_path: Path, text: str) -> None:
     file = tmp_path / "job.toml"
     file.write_text(text)
     done = run("submit", "--detach", "--file", str(file), env={"GPULAYER_DATA_DIR": str(tmp_path)})
     assert done.returncode == 2
-    assert words in done.stderr
+    pin(done.stderr)
 
 
 def test_keys_become_the_request_that_they_say() -> None:
@@ -277,7 +265,7 @@ def test_an_env_file_is_read_line_by_line(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_what_is_wrong_in_an_env_file_is_said_with_its_line(tmp_path: Path) -> None:
     file = tmp_path / "job.env"
-    for text, words in (("A=1\n\nNOT_SET_HERE\n", "NOT_SET_HERE is not set here"), ("\n\nA B=1", "'A B' is not a")):
+    for text, words in (("A=1\n\nNOT_SET_HERE\n", "NOT_SET_HERE"), ("\n\nA B=1", "'A B'")):
         file.write_text(text)
         with pytest.raises(InvalidRequest, match=re.escape(f"env-file {file}, line 3: {words}")):
             request_from_keys({"command": ["ls"], "env_file": [str(file)]})
@@ -291,7 +279,7 @@ def test_help_and_version_are_understood_as_words_too() -> None:
 
 def test_help_says_what_a_value_is_and_which_is_taken_without_it() -> None:
     page = run("submit", "--help", env={"COLUMNS": "100"}).stdout
-    for words in ("--gpus N ", "--timeout DURATION ", "--memory SIZE ", "--label K=V ", "(default 10s)", "e.g. 24h"):
+    for words in ("--gpus N ", "--timeout DURATION ", "--memory SIZE ", "--label K=V ", "Default: 10s", "e.g. 24h"):
         assert words in page
     assert "STR" not in page
     assert "auto and text are for people" in " ".join(run("up", "--help").stdout.split())

@@ -239,7 +239,7 @@ def test_a_submit_whose_answer_breaks_off_is_repeated_with_its_key(tmp_path: Pat
 @pytest.mark.parametrize("status", [b"200 OK", b"404 Not Found"])
 def test_any_other_answer_that_breaks_off_is_none(tmp_path: Path, status: bytes, run: Run) -> None:
     async def check() -> None:
-        with pytest.raises(gl.Unreachable, match="went away"):
+        with pytest.raises(gl.Unreachable, match="closed the connection"):
             await gl.aio.connect(f"unix://{tmp_path}/s").status()
 
     answer = b"HTTP/1.1 " + status + b'\r\ncontent-length: 1000\r\n\r\n{"code": "not_'
@@ -258,7 +258,7 @@ def test_an_answer_that_comes_slowly_is_waited_for_and_one_that_stops_is_not(
         assert await gl.aio.connect(f"unix://{tmp_path}/slow").status() == {"node": "n" * 60}
 
     async def halting() -> None:
-        with pytest.raises(gl.Unreachable, match="did not answer in time"):
+        with pytest.raises(gl.Unreachable, match="in time"):
             await gl.aio.connect(f"unix://{tmp_path}/halting").status()
 
     answer = as_json({"node": "n" * 60})

@@ -31,7 +31,7 @@ def test_a_submit_whose_answer_breaks_off_is_repeated_with_its_key(tmp_path: Pat
 @pytest.mark.parametrize("status", [b"200 OK", b"404 Not Found"])
 def test_any_other_answer_that_breaks_off_is_none(tmp_path: Path, status: bytes) -> None:
     answer = b"HTTP/1.1 " + status + b'\r\ncontent-length: 1000\r\n\r\n{"code": "not_'
-    with answering(tmp_path / "s", [answer]), pytest.raises(gl.Unreachable, match="went away"):
+    with answering(tmp_path / "s", [answer]), pytest.raises(gl.Unreachable, match="closed the connection"):
         gl.connect(f"unix://{tmp_path}/s").status()
 
 

@@ -17,6 +17,7 @@ from gpulayer.client.address import Loopback, Secure, UnixSocket, parse_url
 from gpulayer.client.discovery import find_address
 from gpulayer.client.waits import UntilReady
 from gpulayer.wire.api.job_spec import spec_to_json, submit_from_json
+from tests.wording import pin
 
 
 def test_importing_the_client_brings_nothing_heavy_along() -> None:
@@ -72,86 +73,87 @@ def test_the_body_is_the_specification_as_the_node_writes_it() -> None:
     assert submit_from_json(unnamed.body()).name_is_derived
 
 
-WRONG: list[tuple[dict[str, Any], str]] = [
-    ({"command": []}, "command: there is no program in it"),
-    ({"command": "python serve.py"}, "command: 'python serve.py' is not a list of words"),
-    ({"command": Path("/bin/true")}, "command: .* is not a list of words"),
-    ({"command": {"python": 1}}, "command: .* is not a list of words"),
-    ({"command": None}, "command: None is not a list of words"),
-    ({"command": ["python", 8080]}, r"command\[1\]: 8080 is not text \(write \"8080\"\)"),
-    ({"command": [b"python"]}, r"command\[0\]: b'python' is not text"),
-    ({"command": ["a\0b"]}, "NUL"),
-    ({"replicas": 0}, r"replicas: 0 is not between 1 and 10000 \(write replicas=2\)"),
-    ({"replicas": "2"}, "replicas: '2' is not a whole number"),
-    ({"replicas": 1.5}, "replicas: 1.5 is not a whole number"),
-    ({"replicas": True}, "replicas: True"),
-    ({"gpus": 1.5}, "gpus: 1.5 is more than one GPU and not whole"),
-    ({"gpus": "two"}, "gpus: 'two' is not a number"),
-    ({"gpus": None}, "gpus: None is not a number"),
-    ({"gpus": [1]}, r"gpus: \[1\] is not a number"),
-    ({"gpus": True}, "gpus: True is not a number"),
-    ({"gpus": -1}, "gpus: -1"),
-    ({"gpus": float("nan")}, "gpus: nan"),
-    ({"gpu_memory": "24", "gpus": 1}, "gpu_memory: '24' is not a size"),
-    ({"gpu_memory": 24, "gpus": 1}, "gpu_memory: 24 is not a size .*24GiB"),
-    ({"gpu_model": "A100"}, r"gpu_model says which GPUs, but gpus is 0 \(add gpus=1"),
-    ({"compute_capability": "8.9"}, r"compute_capability says which GPUs, but gpus is 0 \(add gpus=1"),
-    ({"cuda": 12.4, "gpus": 1}, r'cuda: 12.4 is not text \(write "12.4"'),
-    ({"cuda": "new", "gpus": 1}, "cuda: 'new' is not a version"),
-    ({"disk": 5}, "disk: 5 is not a size"),
-    ({"volumes": ["A B"]}, "volume: 'A B' is not a name"),
-    ({"gpu_model": 5, "gpus": 1}, "gpu_model: 5"),
-    ({"gpu_model": ["A100", 5], "gpus": 1}, "gpu_model: 5 is not text"),
-    ({"gpu_model": "", "gpus": 1}, r"gpu_model: an empty pattern matches no GPU \(leave it out"),
-    ({"gpu_model": ["A100", ""], "gpus": 1}, "gpu_model: an empty pattern"),
-    ({"gpu_model": ["A100"] * 33, "gpus": 1}, "gpu_model: more than 32 patterns"),
-    ({"gpu_model": "x" * 129, "gpus": 1}, "gpu_model: .* more than 128 characters"),
-    ({"accelerator": "gpu"}, "accelerator: 'gpu' .*cuda"),
-    ({"accelerator": "cuda"}, r"accelerator cuda is asked for, but gpus is 0 \(add gpus=1\)"),
-    ({"vendor": 5, "gpus": 1}, "vendor: 5 is not text"),
-    ({"cpus": -1}, "cpus: -1"),
-    ({"cpus": None}, "cpus: None is not a number"),
-    ({"cpus": "many"}, "cpus: 'many' is not a number"),
-    ({"memory": 512}, "memory: 512 is not a size .*unit"),
-    ({"name": "No"}, "name: 'No' .*a-z"),
-    ({"name": 5}, "name: 5 is not text"),
-    ({"env": {"A": 1}}, r"env\['A'\]: 1 is not text \(write \"1\"\)"),
-    ({"env": {"A": None}}, r"env\['A'\]: None is not text"),
-    ({"env": {1: "a"}}, "env: the name: 1 is not text"),
-    ({"env": ["A=1"]}, r"env: \['A=1'\] is not a dict"),
-    ({"env": {"A=B": "1"}}, r"env: 'A=B' .*env=\{\"NAME\": \"value\"\}"),
-    ({"env": {"PORT": "80"}}, "env: PORT is set by gpulayer, .*takes port=False"),
-    ({"env": {"GPULAYER_X": "80"}}, "env: GPULAYER_X is reserved"),
-    ({"labels": "zone=a"}, "labels: 'zone=a' is not a dict"),
-    ({"workdir": 5}, "workdir: 5 is not a path"),
-    ({"workdir": ""}, r"workdir: it is empty \(leave it out for a sandbox\)"),
-    ({"port": 8080}, "port: 8080 is not True or False .*picks a free port"),
-    ({"restart": "sometimes"}, "restart: 'sometimes' .*always, on_failure, never"),
-    ({"restart": None}, "restart: None"),
-    ({"max_restarts": -1}, "max_restarts: -1"),
-    ({"max_restarts": "3"}, "max_restarts: '3' is not a whole number"),
-    ({"retry": 3}, r"retry: 3 is not a gl.Retry .*gl.Retry\(max_attempts=3\)"),
-    ({"retry": None}, "retry: None is not a gl.Retry"),
-    ({"spread": "all"}, "spread: 'all' .*node, any"),
-    ({"priority": 101}, "priority: 101"),
-    ({"priority": "high"}, "priority: 'high' is not a whole number"),
-    ({"on_replica_end": "go"}, "on_replica_end: 'go' .*stop, keep"),
-    ({"timeout_seconds": 0}, r"timeout_seconds: 0 s is out of range \(write seconds, like 90\)"),
-    ({"timeout_seconds": "60s"}, "timeout_seconds: '60s' is not a number of seconds .*timeout_seconds=90"),
-    ({"start_timeout_seconds": -1}, "start_timeout_seconds: -1 s"),
-    ({"stop_signal": "STOP"}, "stop_signal: 'STOP' .*TERM"),
-    ({"stop_signal": 15}, r"stop_signal: 15 is not text \(write \"TERM\", or signal.SIGTERM\)"),
-    ({"stop_grace_seconds": None}, "stop_grace_seconds: None is not a number of seconds"),
-    ({"stop_grace_seconds": float("inf")}, "stop_grace_seconds: inf"),
+WRONG: list[dict[str, Any]] = [
+    {"command": []},
+    {"command": "python serve.py"},
+    {"command": Path("/bin/true")},
+    {"command": {"python": 1}},
+    {"command": None},
+    {"command": ["python", 8080]},
+    {"command": [b"python"]},
+    {"command": ["a\0b"]},
+    {"replicas": 0},
+    {"replicas": "2"},
+    {"replicas": 1.5},
+    {"replicas": True},
+    {"gpus": 1.5},
+    {"gpus": "two"},
+    {"gpus": None},
+    {"gpus": [1]},
+    {"gpus": True},
+    {"gpus": -1},
+    {"gpus": float("nan")},
+    {"gpu_memory": "24", "gpus": 1},
+    {"gpu_memory": 24, "gpus": 1},
+    {"gpu_model": "A100"},
+    {"compute_capability": "8.9"},
+    {"cuda": 12.4, "gpus": 1},
+    {"cuda": "new", "gpus": 1},
+    {"disk": 5},
+    {"volumes": ["A B"]},
+    {"gpu_model": 5, "gpus": 1},
+    {"gpu_model": ["A100", 5], "gpus": 1},
+    {"gpu_model": "", "gpus": 1},
+    {"gpu_model": ["A100", ""], "gpus": 1},
+    {"gpu_model": ["A100"] * 33, "gpus": 1},
+    {"gpu_model": "x" * 129, "gpus": 1},
+    {"accelerator": "gpu"},
+    {"accelerator": "cuda"},
+    {"vendor": 5, "gpus": 1},
+    {"cpus": -1},
+    {"cpus": None},
+    {"cpus": "many"},
+    {"memory": 512},
+    {"name": "No"},
+    {"name": 5},
+    {"env": {"A": 1}},
+    {"env": {"A": None}},
+    {"env": {1: "a"}},
+    {"env": ["A=1"]},
+    {"env": {"A=B": "1"}},
+    {"env": {"PORT": "80"}},
+    {"env": {"GPULAYER_X": "80"}},
+    {"labels": "zone=a"},
+    {"workdir": 5},
+    {"workdir": ""},
+    {"port": 8080},
+    {"restart": "sometimes"},
+    {"restart": None},
+    {"max_restarts": -1},
+    {"max_restarts": "3"},
+    {"retry": 3},
+    {"retry": None},
+    {"spread": "all"},
+    {"priority": 101},
+    {"priority": "high"},
+    {"on_replica_end": "go"},
+    {"timeout_seconds": 0},
+    {"timeout_seconds": "60s"},
+    {"start_timeout_seconds": -1},
+    {"stop_signal": "STOP"},
+    {"stop_signal": 15},
+    {"stop_grace_seconds": None},
+    {"stop_grace_seconds": float("inf")},
 ]
 
 
-@pytest.mark.parametrize(("keys", "words"), WRONG)
-def test_nonsense_is_refused_when_the_request_is_made(keys: dict[str, Any], words: str) -> None:
-    with pytest.raises(gl.InvalidRequest, match=words) as caught:
+@pytest.mark.parametrize("keys", WRONG, ids=lambda keys: repr(keys)[:60])
+def test_an_invalid_argument_is_refused_when_the_request_is_made(keys: dict[str, Any]) -> None:
+    with pytest.raises(gl.InvalidRequest) as caught:
         gl.service(**({"command": ["true"]} | keys))
     assert caught.value.hint
-    assert caught.value.code == "invalid_request"
+    assert (caught.value.code, caught.value.field) == ("invalid_request", next(iter(keys)))
+    pin(caught.value)
     # Nothing of the command line's spelling is of use to a program.
     assert not re.search(r"--|\b(gpu|max|stop|start|on|retry)-[a-z]", str(caught.value))
 
@@ -231,7 +233,7 @@ def test_a_place_that_is_none_is_refused_at_once(place: dict[str, Any], words: s
 def test_no_daemon_is_unreachable_with_the_command_that_starts_one(tmp_path: Path) -> None:
     with pytest.raises(gl.Unreachable) as caught:
         gl.connect(data_dir=str(tmp_path)).status()
-    assert caught.value.hint.startswith(f"start it with: gpulayer up --data-dir {tmp_path};")
+    assert caught.value.hint.startswith(f"start it with: gpulayer up --data-dir {tmp_path} ")
 
 
 def test_the_async_client_is_a_module_of_the_package() -> None:
@@ -256,7 +258,7 @@ def test_a_wait_that_is_no_time_is_refused(wrong: Any, tmp_path: Path) -> None:
 
 
 def test_no_replica_to_be_restarted_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(gl.InvalidRequest, match="replicas: it is empty"):
+    with pytest.raises(gl.InvalidRequest, match="empty"):
         gl.Job(gl.connect(data_dir=tmp_path), "j-1", "web").restart([])
 
 

@@ -10,7 +10,7 @@ import pytest
 import gpulayer as gl
 from gpulayer.client.calls import Feed
 from gpulayer.client.exchange import NoAnswer
-from gpulayer.client.stream import LINE_BYTES_MAX, RECONNECT_SECONDS_MAX, Absence, Following, Lines, StreamLost
+from gpulayer.client.stream import LINE_BYTES_MAX, RECONNECT_SECONDS_MAX, Absence, Lines, StreamLost, StreamState
 
 REFUSED = gl.Unreachable("no daemon answers")
 
@@ -23,8 +23,8 @@ def feed(*, is_resumed: bool = True) -> Feed[Any]:
     )
 
 
-def following(seconds: float = math.inf, *, is_resumed: bool = True, absence: Absence | None = None) -> Following:
-    return Following(feed(is_resumed=is_resumed), seconds, now=0.0, absence=absence)
+def following(seconds: float = math.inf, *, is_resumed: bool = True, absence: Absence | None = None) -> StreamState:
+    return StreamState(feed(is_resumed=is_resumed), seconds, now=0.0, absence=absence)
 
 
 def test_documents_are_put_together_from_any_pieces() -> None:
@@ -105,7 +105,7 @@ def test_what_is_not_followed_is_not_taken_up_again() -> None:
 def test_time_that_is_over_is_a_timeout_whatever_happened() -> None:
     state = following(10.0)
     state.path()
-    assert state.patience(now=0.0) == 10.0
+    assert state.read_timeout(now=0.0) == 10.0
     state.opened(now=0.0)
     state.got({"offset": "1"})
     assert isinstance(state.silence(now=9.0), StreamLost)
@@ -114,24 +114,24 @@ def test_time_that_is_over_is_a_timeout_whatever_happened() -> None:
         with pytest.raises(gl.WaitTimeout):
             state.pause_after(error, now=10.0)
     with pytest.raises(gl.WaitTimeout):
-        state.patience(now=10.0)
+        state.read_timeout(now=10.0)
 
 
 def test_who_waits_for_no_time_gets_one_look() -> None:
     state = following(0.0)
     state.path()
     state.opened(now=0.0)
-    assert state.patience(now=0.2) == pytest.approx(4.8)
+    assert state.read_timeout(now=0.2) == pytest.approx(4.8)
     state.got({"offset": "1"})
     with pytest.raises(gl.WaitTimeout):
-        state.patience(now=0.3)
+        state.read_timeout(now=0.3)
 
 
 def test_no_wait_is_longer_than_a_daemon_is_silent() -> None:
     state = following()
     state.path()
     state.opened(now=0.0)
-    assert state.patience(now=0.0) == 45.0
+    assert state.read_timeout(now=0.0) == 45.0
 
 
 def test_an_absence_is_told_once_and_its_end_too() -> None:

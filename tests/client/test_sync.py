@@ -284,6 +284,7 @@ def test_a_stream_that_is_left_early_closes_its_connection(daemon: Daemon) -> No
 FOLLOWING = """
 import os, signal, sys, threading
 import gpulayer as gl
+from tests.wording import pin
 job = gl.connect(data_dir=sys.argv[1]).job(sys.argv[2])
 try:
     for line in job.logs(follow=True):
@@ -319,35 +320,38 @@ def test_threads_share_a_client(daemon: Daemon) -> None:
 
 
 @pytest.mark.parametrize(
-    ("ask", "words"),
+    "ask",
     [
-        (lambda client, job: client.submit(["python", "serve.py"]), "request: .*gl.service"),
-        (lambda client, job: client.dry_run("python serve.py"), "request: .*gl.service"),
-        (lambda client, job: client.submit(gl.batch(["true"]), idempotency_key="a b"), "Idempotency-Key: .* 1 to 128"),
-        (lambda client, job: client.submit(gl.batch(["true"]), idempotency_key=7), "idempotency_key: 7 is not text"),
-        (lambda client, job: client.job(7), "job: 7 is not text"),
-        (lambda client, job: client.jobs("alive"), "state: .*live, ended, all"),
-        (lambda client, job: client.create_token("boss"), "role: .*admin, submit, read"),
-        (lambda client, job: client.revoke_token(None), "token: None is not text"),
-        (lambda client, job: job.endpoints(wait="120"), "wait: '120' is not a number of seconds"),
-        (lambda client, job: job.wait(timeout="1m"), "timeout: '1m' is not a number of seconds"),
-        (lambda client, job: job.wait(timeout=float("nan")), "timeout: nan"),
-        (lambda client, job: job.watch(timeout=True), "timeout: True"),
-        (lambda client, job: job.cancel(wait="yes"), "wait: 'yes'"),
-        (lambda client, job: job.restart(0), "replicas: 0 is not a list"),
-        (lambda client, job: job.restart(["0"]), "replicas: .*write "),
-        (lambda client, job: list(job.logs(tail="many")), "tail: .*write a number"),
-        (lambda client, job: list(job.logs(since="yesterday")), "since: .*UTC seconds"),
-        (lambda client, job: list(job.logs(after="nonsense")), "after: .*offset"),
+        lambda client, job: client.submit(["python", "serve.py"]),
+        lambda client, job: client.dry_run("python serve.py"),
+        lambda client, job: client.submit(gl.batch(["true"]), idempotency_key="a b"),
+        lambda client, job: client.submit(gl.batch(["true"]), idempotency_key=7),
+        lambda client, job: client.job(7),
+        lambda client, job: client.jobs("alive"),
+        lambda client, job: client.create_token("boss"),
+        lambda client, job: client.revoke_token(None),
+        lambda client, job: job.endpoints(wait="120"),
+        lambda client, job: job.wait(timeout="1m"),
+        lambda client, job: job.wait(timeout=float("nan")),
+        lambda client, job: job.watch(timeout=True),
+        lambda client, job: job.cancel(wait="yes"),
+        lambda client, job: job.restart(0),
+        lambda client, job: job.restart(["0"]),
+        lambda client, job: list(job.logs(tail="many")),
+        lambda client, job: list(job.logs(since="yesterday")),
+        lambda client, job: list(job.logs(after="nonsense")),
     ],
 )
-def test_a_call_that_is_wrong_says_what_and_what_would_be_right(
-    daemon: Daemon, ask: Callable[[gl.Client, gl.Job], object], words: str
+def test_an_invalid_call_names_the_argument_and_a_valid_value(
+    daemon: Daemon, ask: Callable[[gl.Client, gl.Job], object]
 ) -> None:
     client = client_of(daemon)
     job = client.submit(gl.batch(["true"]), idempotency_key="asked-wrongly")
-    with pytest.raises(gl.InvalidRequest, match=words):
+    with pytest.raises(
+        gl.InvalidRequest,
+    ) as caught:
         ask(client, job)
+    pin(caught.value)
 
 
 def test_what_is_printed_says_what_it_is_and_no_secret() -> None:

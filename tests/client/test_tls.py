@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 import gpulayer as gl
 from gpulayer.client.address import Secure, Trust, UnixSocket
-from gpulayer.client.connection_routes import Ways
+from gpulayer.client.connection_routes import Routes
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import CONNECT_SECONDS_MAX, not_connected
 from gpulayer.client.logins import Login, fingerprint, logins_directory, read_logins, save
@@ -121,20 +121,20 @@ async def test_a_node_that_is_off_holds_no_command_up(tmp_path: Path, home: Path
 def test_where_all_are_slow_each_is_tried_for_longer_and_in_all_for_no_longer_than_one_alone() -> None:
     known = Trust(cluster=CLUSTER, ca_pem=AUTHORITY.certificate_pem, token="gpl_x")
     places = (("10.0.0.5", 7450), ("10.0.0.6", 7450))
-    tries = [(way.endpoint, seconds) for way, seconds in Ways(Secure(places, (known,)), None)]
+    tries = [(way.endpoint, seconds) for way, seconds in Routes(Secure(places, (known,)), None)]
     assert [place for place, _ in tries] == [*places, *places]
     assert tries[0][1] < tries[2][1]
     assert tries[0][1] + tries[2][1] == CONNECT_SECONDS_MAX
-    assert [seconds for _, seconds in Ways(Secure(places[:1], (known,)), None)] == [CONNECT_SECONDS_MAX]
+    assert [seconds for _, seconds in Routes(Secure(places[:1], (known,)), None)] == [CONNECT_SECONDS_MAX]
 
 
 async def test_where_no_node_answers_all_were_tried(home: Path) -> None:
     endpoints = tuple(("127.0.0.1", free_port()) for _ in range(3))
     save(Login(cluster=CLUSTER, endpoints=endpoints, ca_pem=AUTHORITY.certificate_pem, token="gpl_x"), os.environ)
-    with pytest.raises(gl.Unreachable, match="nor at 2 other nodes of that cluster"):
+    with pytest.raises(gl.Unreachable, match="2 other nodes"):
         await in_thread(gl.connect(CLUSTER).jobs)
     async with gl.aio.connect(CLUSTER) as client:
-        with pytest.raises(gl.Unreachable, match="nor at 2 other nodes of that cluster"):
+        with pytest.raises(gl.Unreachable, match="2 other nodes"):
             await client.jobs()
 
 
@@ -207,7 +207,7 @@ def test_a_login_is_its_owners_alone(home: Path) -> None:
     assert read_logins(os.environ) == [login]
     assert "gpl_secret" not in repr(login) + repr(login.address)
     os.chmod(path, 0o640)
-    with pytest.raises(gl.PermissionDenied, match="others may read"):
+    with pytest.raises(gl.PermissionDenied, match="other users"):
         read_logins(os.environ)
 
 

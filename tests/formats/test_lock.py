@@ -83,7 +83,7 @@ BREAKING = {
     "names: refusal.missing_label was removed": (r"\bMissingLabel\b", "LabelMissing"),
     "names: cluster-file.is_needless was removed": (r"\bis_needless\b", "is_obsolete"),
     "api: POST /v1/cluster/rotate-keys was removed": (r"/v1/cluster/rotate-keys", "/v1/keys/rotate"),
-    ".peer_address was removed": (r'"peer_address"', '"peer"'),
+    "Node.gpus_excluded was removed": (r"gpus_excluded: Annotated", "excluded: Annotated"),
     "levels: JobSpec.check was removed": (r'"JobSpec\.check"', '"JobSpec.chek"'),
     "levels: JobSpec.prts is in the feature table, but in no format": (r'"JobSpec\.ports"', '"JobSpec.prts"'),
 }

@@ -7,7 +7,7 @@ import sys
 from typing import ClassVar
 
 from gpulayer.client.address import Trust
-from gpulayer.client.connection_routes import Way
+from gpulayer.client.connection_routes import Route
 from gpulayer.client.logins import Login
 from gpulayer.model.redaction import WithSecrets
 
@@ -24,9 +24,9 @@ def test_the_text_of_a_record_leaves_its_secrets_out_also_inside_of_others() -> 
 
 
 def test_what_the_command_line_keeps_of_a_login_has_secrets_that_are_fields() -> None:
-    hidden = {kind.__name__: set(kind.secrets) for kind in (Trust, Login, Way)}
+    hidden = {kind.__name__: set(kind.secrets) for kind in (Trust, Login, Route)}
     assert hidden == {"Trust": {"ca_pem", "token"}, "Login": {"ca_pem", "token"}, "Way": {"headers"}}
-    assert all(set(kind.secrets) <= set(kind.__struct_fields__) for kind in (Trust, Login, Way))
+    assert all(set(kind.secrets) <= set(kind.__struct_fields__) for kind in (Trust, Login, Route))
 
 
 def test_a_daemon_has_no_rich_whose_tracebacks_show_every_variable() -> None:

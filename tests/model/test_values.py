@@ -10,6 +10,7 @@ from gpulayer.model import units
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import checked_name, job_id, name_from_command
 from gpulayer.model.job import JobSpec, Requirements
+from tests.wording import pin
 
 
 def spec(**changes: object) -> JobSpec:
@@ -17,41 +18,43 @@ def spec(**changes: object) -> JobSpec:
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    "changes",
     [
-        ({"argv": ()}, "empty"),
-        ({"argv": ("",)}, "empty"),
-        ({"argv": ("a\0b",)}, "NUL"),
-        ({"argv": ("x" * 200_000,)}, "128 KiB"),
-        ({"argv": tuple(["y" * 100_000] * 6)}, "512 KiB"),
-        ({"argv": ("\udc80",)}, "UTF-8"),
-        ({"env": (("A B", "1"),)}, "not a variable"),
-        ({"env": (("", "1"),)}, "not a variable"),
-        ({"env": (("PORT", "1"),)}, "PORT is set by gpulayer"),
-        ({"env": (("HOST", "0.0.0.0"),)}, "HOST is set by gpulayer"),
-        ({"env": (("GPULAYER_REPLICA", "1"),)}, "reserved"),
-        ({"env": (("NOTIFY_SOCKET", "/x"),)}, "reserved"),
-        ({"name": "Web"}, "not a name"),
-        ({"name": "x" * 64}, "not a name"),
-        ({"workdir": "relative"}, "absolute"),
-        ({"replicas": 0}, "replicas"),
-        ({"replicas": 10_001}, "replicas"),
-        ({"restart": "sometimes"}, "restart"),
-        ({"max_restarts": -1}, "max-restarts"),
-        ({"priority": 101}, "priority"),
-        ({"timeout_seconds": 0.0}, "timeout"),
-        ({"timeout_seconds": float("nan")}, "timeout"),
-        ({"stop_grace_seconds": -1.0}, "stop-grace"),
-        ({"stop_signal": "STOP"}, "stop-signal"),
-        ({"kind": "batch"}, "restart"),
-        ({"kind": "batch", "restart": "never", "start_timeout_seconds": 3.0}, "start-timeout"),
+        {"argv": ()},
+        {"argv": ("",)},
+        {"argv": ("a\0b",)},
+        {"argv": ("x" * 200_000,)},
+        {"argv": tuple(["y" * 100_000] * 6)},
+        {"argv": ("\udc80",)},
+        {"env": (("A B", "1"),)},
+        {"env": (("", "1"),)},
+        {"env": (("PORT", "1"),)},
+        {"env": (("HOST", "0.0.0.0"),)},
+        {"env": (("GPULAYER_REPLICA", "1"),)},
+        {"env": (("NOTIFY_SOCKET", "/x"),)},
+        {"name": "Web"},
+        {"name": "x" * 64},
+        {"workdir": "relative"},
+        {"replicas": 0},
+        {"replicas": 10_001},
+        {"restart": "sometimes"},
+        {"max_restarts": -1},
+        {"priority": 101},
+        {"timeout_seconds": 0.0},
+        {"timeout_seconds": float("nan")},
+        {"stop_grace_seconds": -1.0},
+        {"stop_signal": "STOP"},
+        {"kind": "batch"},
+        {"kind": "batch", "restart": "never", "start_timeout_seconds": 3.0},
     ],
+    ids=lambda changes: ascii(changes)[:80],
 )
-def test_a_specification_that_cannot_be_meant_is_refused_with_words(changes: dict[str, object], words: str) -> None:
+def test_an_invalid_specification_cannot_be_built(changes: dict[str, object]) -> None:
     with pytest.raises(InvalidRequest) as caught:
         spec(**changes)
-    assert words in str(caught.value)
+    assert caught.value.field
     assert caught.value.hint
+    pin(caught.value)
 
 
 def test_without_a_port_its_variables_are_the_users() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.versions import accepts, parse_capability, parse_range
+from tests.wording import pin
 
 
 @pytest.mark.parametrize(
@@ -67,4 +68,4 @@ def test_a_compute_capability_is_a_version_like_others(typed: str) -> None:
 def test_what_is_no_compute_capability_is_answered_with_one() -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse_capability("hopper", "compute-capability")
-    assert caught.value.hint == "write 9.0 for that one or a newer one, ==9.0 for it alone, or a range like >=8.0,<9.0"
+    pin(caught.value.hint)

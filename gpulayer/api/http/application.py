@@ -105,12 +105,12 @@ def make_app(node: NodeFacade, *, trusted: bool, over_tls: bool = False) -> ASGI
     `trusted` is for the unix socket, where every caller is an admin. `over_tls` skips the Host header check, because
     a browser then verifies the name against the certificate.
     """
-    return _Application(node, _at_socket if trusted else _AtTcp(node, over_tls=over_tls), CLIENT_OPERATIONS)
+    return _Application(node, _at_socket if trusted else _AtTcp(node, over_tls=over_tls))
 
 
 def make_peer_app(node: NodeFacade) -> ASGIApp:
     """Return the application for requests that other nodes send or forward."""
-    return _Application(node, partial(_of_peer, node), OPERATIONS)
+    return _Application(node, partial(_of_peer, node))
 
 
 # --- authentication ---------------------------------------------------------------------------------------------------
@@ -156,11 +156,10 @@ async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
 class _Application:
     """The entry point of every request."""
 
-    def __init__(self, node: NodeFacade, authenticate: Authenticate, operations: tuple[Operation, ...]) -> None:
+    def __init__(self, node: NodeFacade, authenticate: Authenticate) -> None:
         self._node = node
         self._authenticate = authenticate
         self._views = ViewFactory(node)
-        self._operations = operations
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -193,7 +192,7 @@ class _Application:
         """Handle one request. Sends nothing if the daemon stops or the client disconnects meanwhile."""
         headers = Headers(scope=scope)
         caller = await self._authenticate(scope, headers)
-        operation, scope["path_params"] = self._route(scope)
+        operation, scope["path_params"] = _route(scope, OPERATIONS if caller and caller.is_node else CLIENT_OPERATIONS)
         check_role(caller, operation)
         if int(length := headers.get("content-length", "0")) > BODY_BYTES_MAX:
             raise _too_large(length)
@@ -254,18 +253,19 @@ class _Application:
         role = "token" if caller.digest else "admin"
         await forward(self._node, scope, scope[BODY], receive, send, role=role, token_digest=caller.digest)
 
-    def _route(self, scope: Scope) -> tuple[Operation, dict[str, str]]:
-        """Return the request's operation and its path parameters."""
-        method = "GET" if scope["method"] == "HEAD" else scope["method"]
-        allowed: list[str] = []
-        for each in self._operations:
-            if (parameters := each.match(scope["path"])) is not None:
-                if each.method == method:
-                    return each, parameters
-                allowed.append(each.method)
-        if allowed:
-            raise MethodNotAllowed(method[:20], scope["path"][:200], sorted(allowed))
-        raise no_such_path(scope["path"])
+
+def _route(scope: Scope, operations: tuple[Operation, ...]) -> tuple[Operation, dict[str, str]]:
+    """Return the request's operation and its path parameters."""
+    method = "GET" if scope["method"] == "HEAD" else scope["method"]
+    allowed: list[str] = []
+    for each in operations:
+        if (parameters := each.match(scope["path"])) is not None:
+            if each.method == method:
+                return each, parameters
+            allowed.append(each.method)
+    if allowed:
+        raise MethodNotAllowed(method[:20], scope["path"][:200], sorted(allowed))
+    raise no_such_path(scope["path"])
 
 
 async def _respond(operation: Operation, scope: Scope, receive: Receive, send: Send) -> None:

@@ -48,6 +48,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX as JOB_REPLICAS_MAX
 from gpulayer.model.replica import ReplicaStatus
+from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.schema import doc
 
 # Files are polled quickly after a line, and less often the longer they are quiet.
@@ -71,7 +72,9 @@ class _Query(Struct, frozen=True):
     ] = None
     previous: Annotated[bool, doc("Only runs that have ended. Cannot be combined with `run`.")] = False
     run: Annotated[int, Meta(ge=1, le=2**31)] | None = None
-    since: Annotated[Annotated[float, Meta(ge=0, le=1e12)] | None, doc("UTC seconds.")] = None
+    since: Annotated[
+        Annotated[float, Meta(ge=0, le=1e12)] | None, doc("UTC seconds."), hint("use UTC seconds, such as 1767225600.5")
+    ] = None
     tail: Annotated[Annotated[int, Meta(ge=0, le=1_000_000)] | None, doc("Start with this many last lines.")] = None
     follow: Follow = False
     after: Annotated[str | None, resume_offset(OFFSET_PATTERN)] = None

@@ -11,7 +11,7 @@ from msgspec import Struct
 from gpulayer.model import check
 from gpulayer.model.ids import checked_name, name_from_command
 from gpulayer.model.job import OPTIONS, JobKind, JobSpec, build_spec, checked_gpu_models, checked_volumes
-from gpulayer.model.options import InvalidOption, Option
+from gpulayer.model.options import InvalidOption, Option, blaming
 from gpulayer.model.units import MILLI, parse_cpus, parse_gpus
 from gpulayer.model.versions import parse_capability, parse_range
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Fields, Json, invalid, parse_json, shown
@@ -47,11 +47,11 @@ def spec_from_json(document: object) -> JobSpec:
 def submit_from_json(document: object) -> SubmitRequest:
     fields = Fields(document, SPEC_KEYS)
     kind = cast(JobKind, fields.one_of("kind", ("service", "batch")) if fields.has("kind") else "batch")
-    values = {
-        name: _read(fields, each)
-        for name, each in OPTIONS.items()
-        if (fields.given(each.json) if each.nullable else fields.has(each.json)) or each.kind == "command"
-    }
+    values = {}
+    for name, each in OPTIONS.items():
+        if (fields.given(each.json) if each.nullable else fields.has(each.json)) or each.kind == "command":
+            with blaming(each.json):
+                values[name] = _read(fields, each)
     is_derived = "name" not in values
     if is_derived:
         values["name"] = name_from_command(values["argv"])

@@ -9,39 +9,41 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from tests.wording import pin
+
 if TYPE_CHECKING:
     from tests.api.conftest import Answer, Daemon
 
 GOOD = {"command": ["true"]}
-WRONG_KEYS: list[tuple[dict[str, Any], str, str]] = [
-    ({"comand": ["true"]}, '"comand"', "did you mean command?"),
-    ({"replica": 2}, '"replica"', "did you mean replicas?"),
-    ({"command": "true"}, "command", "sh"),
-    ({"command": []}, "command", ""),
-    ({"command": [1]}, "command[0]: 1", "quotes"),
-    ({"replicas": "2"}, 'replicas: "2"', ""),
-    ({"replicas": True}, "replicas: true", ""),
-    ({"replicas": 0}, "replicas: 0", "10000"),
-    ({"replicas": None}, "replicas: null", ""),
-    ({"replicas": 1.5}, "replicas: 1.5", ""),
-    ({"gpus": 1.5}, "gpus: 1.5", "whole"),
-    ({"gpus": 0.0001}, "gpus: 0.0001", ""),
-    ({"gpu_model": ["A100"]}, "gpu_model", "gpus"),
-    ({"gpus": 1, "gpu_model": ""}, "gpu_model: an empty pattern", "leave it out"),
-    ({"gpus": 1, "gpu_model": ["A100", ""]}, "gpu_model: an empty pattern", "leave it out"),
-    ({"gpus": 1, "gpu_model": "x" * 129}, "gpu_model: ", "*"),
-    ({"gpus": 1, "gpu_model": ["A100"] * 33}, "gpu_model: more than 32", "*"),
-    ({"kind": "cron"}, 'kind: "cron"', "service, batch"),
-    ({"port": True}, "port: true", "service"),
-    ({"restart": "always"}, 'restart: "always"', "service"),
-    ({"name": "Web Server"}, "name", "a-z"),
-    ({"env": {"A": 1}}, "env", "quotes"),
-    ({"env": {"A=B": "1"}}, "env", ""),
-    ({"workdir": "here"}, "workdir", "/"),
-    ({"timeout_seconds": -1}, "timeout_seconds: -1", ""),
-    ({"priority": 101}, "priority: 101", "100"),
-    ({"stop_signal": "SEGV"}, 'stop_signal: "SEGV"', "TERM"),
-    ({"labels": ["a"]}, "labels", ""),
+WRONG_KEYS: list[dict[str, Any]] = [
+    {"comand": ["true"]},
+    {"replica": 2},
+    {"command": "true"},
+    {"command": []},
+    {"command": [1]},
+    {"replicas": "2"},
+    {"replicas": True},
+    {"replicas": 0},
+    {"replicas": None},
+    {"replicas": 1.5},
+    {"gpus": 1.5},
+    {"gpus": 0.0001},
+    {"gpu_model": ["A100"]},
+    {"gpus": 1, "gpu_model": ""},
+    {"gpus": 1, "gpu_model": ["A100", ""]},
+    {"gpus": 1, "gpu_model": "x" * 129},
+    {"gpus": 1, "gpu_model": ["A100"] * 33},
+    {"kind": "cron"},
+    {"port": True},
+    {"restart": "always"},
+    {"name": "Web Server"},
+    {"env": {"A": 1}},
+    {"env": {"A=B": "1"}},
+    {"workdir": "here"},
+    {"timeout_seconds": -1},
+    {"priority": 101},
+    {"stop_signal": "SEGV"},
+    {"labels": ["a"]},
 ]
 
 
@@ -49,7 +51,7 @@ def refusal(answer: Answer, status: int, code: str) -> Any:
     assert answer.status == status, answer
     assert answer.headers["content-type"] == "application/json"
     document = answer.json
-    assert set(document) == {"code", "message", "hint"}
+    assert set(document) - {"field"} == {"code", "message", "hint"}
     assert document["code"] == code
     assert document["message"]
     assert document["hint"]
@@ -80,13 +82,11 @@ def test_a_body_that_is_no_request_is_refused_with_the_cause(daemon: Daemon, bod
     assert said in document["message"]
 
 
-@pytest.mark.parametrize(("keys", "said", "hint"), WRONG_KEYS)
-def test_a_wrong_key_is_named_with_its_value_and_a_right_one(
-    daemon: Daemon, keys: dict[str, Any], said: str, hint: str
-) -> None:
+@pytest.mark.parametrize("keys", WRONG_KEYS, ids=lambda keys: json.dumps(keys)[:60])
+def test_an_invalid_key_is_named_in_the_error(daemon: Daemon, keys: dict[str, Any]) -> None:
     document = refusal(daemon.ask("POST", "/v1/jobs", GOOD | keys), 400, "invalid_request")
-    assert said in document["message"]
-    assert hint in document["hint"]
+    assert document["field"] == list(keys)[-1]
+    pin(f"{document['message']} ({document['hint']})")
 
 
 def test_a_hundred_mebibytes_are_refused_before_they_are_read(daemon: Daemon) -> None:

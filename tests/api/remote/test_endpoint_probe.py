@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from gpulayer.api.remote import endpoint_probe as reach_module
-from gpulayer.api.remote.endpoint_probe import Claim, Reach
+from gpulayer.api.remote.endpoint_probe import Claim, EndpointProber
 from gpulayer.model.ids import NodeId
 from gpulayer.model.replica import Endpoint
 from tests.own_ports import free_port
@@ -35,7 +35,7 @@ def connections(listener: socket.socket) -> int:
         count += 1
 
 
-async def is_reached(reach: Reach, endpoint: Endpoint, *, ready_since_utc: float = 1.0) -> bool:
+async def is_reached(reach: EndpointProber, endpoint: Endpoint, *, ready_since_utc: float = 1.0) -> bool:
     with trio.fail_after(60):
         return bool(await reach.reached([Claim(node=AWAY, endpoint=endpoint, ready_since_utc=ready_since_utc)]))
 
@@ -44,7 +44,7 @@ def test_who_listens_is_reached_and_everybody_is_answered_from_one_try(monkeypat
     monkeypatch.setattr(reach_module, "KEPT_SECONDS", 60.0)
 
     async def check() -> None:
-        reach = Reach()
+        reach = EndpointProber()
         with listening() as (listener, endpoint):
             async with trio.open_nursery() as nursery:
                 for _ in range(20):
@@ -57,7 +57,7 @@ def test_who_listens_is_reached_and_everybody_is_answered_from_one_try(monkeypat
 
 def test_one_that_refused_is_not_tried_again_before_its_node_has_been_back() -> None:
     async def check() -> None:
-        reach = Reach()
+        reach = EndpointProber()
         endpoint = Endpoint(address="127.0.0.1", port=free_port())
         assert not await is_reached(reach, endpoint)
         with listening(endpoint.port) as (listener, _):
@@ -73,7 +73,7 @@ def test_one_that_refused_is_not_tried_again_before_its_node_has_been_back() -> 
 
 def test_one_who_asks_and_goes_away_leaves_nobody_waiting() -> None:
     async def check() -> None:
-        reach = Reach()
+        reach = EndpointProber()
         with listening() as (listener, endpoint):
             # A full queue: the kernel answers no further connection.
             listener.listen(0)
@@ -93,13 +93,13 @@ def test_one_who_asks_and_goes_away_leaves_nobody_waiting() -> None:
 
 def test_what_is_no_address_is_not_reached() -> None:
     async def check() -> None:
-        assert not await is_reached(Reach(), Endpoint(address="no address", port=80))
+        assert not await is_reached(EndpointProber(), Endpoint(address="no address", port=80))
 
     trio.run(check)
 
 
 async def test_what_was_reached_is_listed_though_another_request_has_found_its_node_back() -> None:
-    reach = Reach()
+    reach = EndpointProber()
 
     async def forget() -> None:
         for _ in range(100):
@@ -114,7 +114,7 @@ async def test_what_was_reached_is_listed_though_another_request_has_found_its_n
 
 @pytest.mark.parametrize("steps", range(1, 6))
 async def test_a_try_that_its_asker_broke_off_says_nothing_to_the_next(steps: int) -> None:
-    reach = Reach()
+    reach = EndpointProber()
     with listening() as (_, endpoint):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(is_reached, reach, endpoint)
@@ -126,7 +126,7 @@ async def test_a_try_that_its_asker_broke_off_says_nothing_to_the_next(steps: in
 
 async def test_a_refusal_does_not_hide_a_later_run_on_the_same_port() -> None:
     """Nobody may have asked while its node was back."""
-    reach, endpoint = Reach(), Endpoint(address="127.0.0.1", port=free_port())
+    reach, endpoint = EndpointProber(), Endpoint(address="127.0.0.1", port=free_port())
     assert not await is_reached(reach, endpoint)
     with listening(endpoint.port):
         assert await is_reached(reach, endpoint, ready_since_utc=2.0)

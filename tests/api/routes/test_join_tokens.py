@@ -87,7 +87,7 @@ def test_a_token_for_one_node_is_for_a_member_that_needs_one(daemon: Daemon) -> 
     for named in (own["name"], own["id"]):
         refused = daemon.ask("POST", "/v1/join-tokens", HERE | {"node": named})
         assert (refused.status, refused.json["code"]) == (409, "refused")
-        assert "holds the log" in refused.json["message"]
+        assert "needs no token" in refused.json["message"]
     plain = made(daemon, node=None)
     assert (plain["node"], listed(daemon)[plain["id"]]["node"]) == (None, None)
 

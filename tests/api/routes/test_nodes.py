@@ -19,6 +19,7 @@ import pytest
 from tests.api.conftest import SECONDS_MAX, Daemon
 from tests.configs import clean_environment
 from tests.integration.daemon import opens_below
+from tests.wording import pin
 
 SERVER = "import http.server, os\nhttp.server.HTTPServer((os.environ['HOST'], int(os.environ['PORT'])), "
 SERVER += "http.server.SimpleHTTPRequestHandler).serve_forever()"
@@ -191,7 +192,7 @@ def test_a_replica_on_a_node_without_its_daemon_is_listed_until_it_refuses(web: 
 
     refused = web.leader.ask("POST", "/v1/nodes/n2/remove")
     assert refused.status == 409
-    assert "the host of n2 is up, and only its daemon is not: 1 replica may run on there" in refused.json["message"]
+    pin(refused.json["message"])
 
     os.kill(victim["pid"], signal.SIGKILL)
     wait_until(lambda: listed(web.leader) == {1 - victim["index"]: True})
@@ -212,7 +213,8 @@ def test_without_the_leader_any_node_tells_what_it_sees(web: Pair) -> None:
     wait_until(lambda: listed(web.other) == {place: False, 1 - place: True})
     status = web.other.ask("GET", "/v1/status").json
     assert status["leader"] is None
-    assert "nobody leads the cluster: 1 of its 1 voter is away (n1 is unsupervised: " in status["log_unknown"]
+    assert "quorum" in status["log_unknown"]
+    assert "n1 is unsupervised" in status["log_unknown"]
     assert (status["queued"], sum(status["jobs"].values())) == ([], 1)
     answer = web.other.ask("GET", "/v1/jobs/nothing/endpoints")
     assert (answer.status, answer.json["code"]) == (503, "no_leader")

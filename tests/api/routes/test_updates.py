@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tests.api.routes.test_streams import next_document, open_stream
+from tests.wording import pin
 
 if TYPE_CHECKING:
     from tests.api.conftest import Daemon
@@ -97,7 +98,8 @@ def test_who_goes_back_after_it_went_back_by_itself_is_told_so_and_is_not_taken_
     daemon.ask("POST", "/v1/jobs/web3/update", {"changes": {"command": ["false"]}, "min_healthy_seconds": 600})
     daemon.wait_for("web3", lambda status: status["revision"] == 4 and is_over(status))
     answer = daemon.ask("POST", "/v1/jobs/web3/rollback")
-    assert (answer.status, answer.json["message"]) == (409, "web3 went back already, for revision 3 has failed")
+    assert answer.status == 409
+    pin(answer.json["message"])
     assert daemon.ask("POST", "/v1/jobs/web3/rollback", {"to": 1, **FAST}).status == 202
     assert daemon.ask("GET", "/v1/jobs/web3/spec").json["env"] == {"V": "1"}
     daemon.ask("POST", "/v1/jobs/web3/cancel")
@@ -116,18 +118,19 @@ def test_a_restart_of_all_takes_along_what_has_ended_for_good(daemon: Daemon) ->
 def test_what_cannot_be_changed_is_refused_and_changes_nothing(daemon: Daemon) -> None:
     daemon.ask("POST", "/v1/jobs", service(name="firm"))
     daemon.ask("POST", "/v1/jobs", {"name": "once", "command": ["sleep", "60"]})
-    for body, status, said in (
-        ({}, 400, "one of changes and spec is needed"),
-        ({"changes": {"gpu": 1}}, 400, 'unknown key "gpu"'),
-        ({"changes": {"gpu": None}}, 400, 'unknown key "gpu"'),
-        ({"changes": {"gpus": "two"}}, 400, "gpus"),
-        ({"changes": {"name": "other"}}, 409, "name: firm has firm"),
-        ({"changes": {"on_worker_loss": "service"}}, 409, "on_worker_loss: firm has replica"),
-        ({"changes": {"priority": 7}, "revision": 5}, 409, "firm is at revision 1 by now, and not at 5"),
-        ({"changes": {"priority": 7}, "max_unavailable": 0}, 400, "max_unavailable"),
+    for body, status in (
+        ({}, 400),
+        ({"changes": {"gpu": 1}}, 400),
+        ({"changes": {"gpu": None}}, 400),
+        ({"changes": {"gpus": "two"}}, 400),
+        ({"changes": {"name": "other"}}, 409),
+        ({"changes": {"on_worker_loss": "service"}}, 409),
+        ({"changes": {"priority": 7}, "revision": 5}, 409),
+        ({"changes": {"priority": 7}, "max_unavailable": 0}, 400),
     ):
         answer = daemon.ask("POST", "/v1/jobs/firm/update", body)
-        assert (answer.status, said in answer.json["message"]) == (status, True), answer.json
+        assert answer.status == status, answer.json
+        pin(answer.json["message"])
     assert daemon.ask("POST", "/v1/jobs/once/update", {"changes": {"priority": 7}}).status == 409
     assert daemon.ask("POST", "/v1/jobs/firm/rollback").status == 409, "there is nothing earlier"
     assert daemon.status("firm")["revision"] == 1
