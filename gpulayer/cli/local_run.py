@@ -190,7 +190,7 @@ def _reason_for_here(reason: Mapping[str, Any] | None) -> Mapping[str, Any] | No
 
 
 def _for_here(hint: str) -> str:
-    hint = hint.replace(", which is the daemon's unless --env PATH gives yours", "")
+    """Drop the clauses of a hint that name a command for a daemon. Hints are stored as clauses joined by `; `."""
     return "; ".join(
         part for part in hint.split("; ") if "gpulayer " not in part or "gpulayer resources detect" in part
     )

@@ -45,6 +45,8 @@ class ProgressLine(NamedTuple):
     hint: str = ""
     is_warning: bool = False
     """The state will not change without a user's action."""
+    then: str = ""
+    """What happens next. It may be a countdown, so a change in it is not news."""
 
 
 def waiting_line(replica: Mapping[str, Any]) -> ProgressLine:
@@ -109,8 +111,8 @@ class _Progress(ABC):
 
     def _say(self, indexes: list[int], words: ProgressLine) -> None:
         self._news_at = time.monotonic()
-        said = f"warning: {_named(indexes)} {words.text}" if words.is_warning else f"{_named(indexes)}: {words.text}"
-        note(f"{self.prefix}{said}")
+        said = f"{'warning: ' if words.is_warning else ''}{_named(indexes)}: {words.text}"
+        note(f"{self.prefix}{said}{words.then and f'; {clean(words.then)}'}")
         self._advise(words.hint)
 
     def _advise(self, hint: str) -> None:
@@ -263,7 +265,7 @@ class ServiceProgress(_Progress):
             case "backing_off":
                 self._placed[replica["index"]] = replica["attempt"]
                 # Its hint follows its last output.
-                return ProgressLine(reason_sentence(reason) or "restarts")
+                return ProgressLine(reason_sentence(reason) or "ended", then=replica["next"] or "")
             case "stopping" if reason and reason["code"] == "never_ready":
                 # The same reason is reported in a moment, when the run has ended.
                 return ProgressLine()
@@ -287,8 +289,6 @@ class ServiceProgress(_Progress):
             if not reason or reason["code"] in _NORMAL_START_REASONS:
                 return ProgressLine()
             words = waiting_line({"state": "waiting", "reason": reason})
-            if words.is_warning:
-                return words._replace(text=f"at revision {successor['revision']} {words.text}")
             return self._unless_it_is_routine(words._replace(text=f"{what}: {words.text}"))
         return ProgressLine(f"{what} placed on {successor['node']}")
 

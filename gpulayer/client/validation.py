@@ -59,9 +59,9 @@ def texts(key: str, value: Any, what: str, example: str) -> tuple[str, ...]:
     return tuple(text(key, each) for each in value)
 
 
-def flag(key: str, value: Any, hint: str) -> bool:
+def flag(key: str, value: Any, help: str) -> bool:
     if not isinstance(value, bool):
-        raise wrong(key, value, "True or False", hint)
+        raise wrong(key, value, "True or False", f"it sets {help[0].lower()}{help[1:-1]}")
     return value
 
 

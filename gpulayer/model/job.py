@@ -137,7 +137,7 @@ class Requirements(Struct, frozen=True, kw_only=True):
             problem = ": {value:g} is neither a share below 1 nor a whole number"
             raise InvalidOption(gpus, problem, hint="use a number such as 1, 2 or 0.5", value=gpus_milli / MILLI)
         if not gpus_milli and (which := next((each for each in _WHICH_GPUS if getattr(self, each)), None)):
-            hint = "add {one} (or a share such as 0.5)"
+            hint = "add {one}, or a share such as 0.5"
             raise InvalidOption(OPTIONS[which], " selects GPUs, but gpus is 0", hint=hint, one=Setting(gpus, 1))
         for what, wanted in self.versions:
             if parse_range(wanted, what) != wanted:

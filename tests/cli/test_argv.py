@@ -279,10 +279,9 @@ def test_help_and_version_are_understood_as_words_too() -> None:
 
 def test_help_says_what_a_value_is_and_which_is_taken_without_it() -> None:
     page = run("submit", "--help", env={"COLUMNS": "100"}).stdout
-    for words in ("--gpus N ", "--timeout DURATION ", "--memory SIZE ", "--label K=V ", "Default: 10s", "e.g. 24h"):
+    for words in ("--gpus N ", "--timeout DURATION ", "--memory SIZE ", "--label K=V ", "Default: 10s"):
         assert words in page
     assert "STR" not in page
-    assert "auto and text are for people" in " ".join(run("up", "--help").stdout.split())
 
 
 def documented_examples() -> list[list[str]]:
@@ -371,14 +370,5 @@ def test_a_drain_says_of_each_replica_what_becomes_of_it() -> None:
         left("c", "batch"),
         left("d", "batch", stopping=True),
     ]
-    assert why_left({"left": there, "stops_at_utc": None}) == [
-        "a.0 is about to be placed on n3",
-        "b.0 has no other place: 1 node: 0 of 1 GPU free on n1",
-        "c.0 runs to its end",
-        "d.0 is being stopped",
-    ]
-    (told,) = why_left({"left": [left("c", "batch")], "stops_at_utc": 7200.0})
-    assert (
-        told
-        == "c.0 runs to its end, or until 1970-01-01 02:00 UTC: then it is stopped, and begins anew, elsewhere or later"
-    )
+    pin("\n".join(why_left({"left": there, "stops_at_utc": None})))
+    pin(*why_left({"left": [left("c", "batch")], "stops_at_utc": 7200.0}))

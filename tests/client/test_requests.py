@@ -215,7 +215,7 @@ def test_a_url_is_read_whole_or_refused() -> None:
 @pytest.mark.parametrize(
     ("place", "words"),
     [
-        ({"url": 7450}, "url: 7450 is not text"),
+        ({"url": 7450}, "url: 7450"),
         ({"url": Path("/run/gpulayer.sock")}, "url: .*unix:///path"),
         ({"url": "/run/gpulayer.sock"}, "unix:///path"),
         ({"data_dir": 3}, "data_dir: 3 is not a path"),

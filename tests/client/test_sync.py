@@ -17,6 +17,7 @@ import gpulayer as gl
 from gpulayer.client.stream import Absence
 from tests.client.peers import answers_lost, open_sockets, port_of
 from tests.integration.daemon import Daemon, get
+from tests.wording import pin
 
 SERVE = ["sh", "-c", "exec python3 -u -m http.server --bind $HOST $PORT"]
 SLEEP = ["sleep", "300"]
@@ -284,7 +285,6 @@ def test_a_stream_that_is_left_early_closes_its_connection(daemon: Daemon) -> No
 FOLLOWING = """
 import os, signal, sys, threading
 import gpulayer as gl
-from tests.wording import pin
 job = gl.connect(data_dir=sys.argv[1]).job(sys.argv[2])
 try:
     for line in job.logs(follow=True):

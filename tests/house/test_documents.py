@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from gpulayer.model.replica import REASON_CODES
+from tests.house import references
 
 ROOT = Path(__file__).parents[2]
 DECISIONS = ROOT / "docs" / "decisions"
@@ -73,6 +74,11 @@ def test_every_command_in_the_documents_exists() -> None:
             if not named or (apps[-1].default_command is None and rest and re.match(r"[a-z]", rest[0])):
                 unknown.append(f"{document.relative_to(ROOT)}: gpulayer {' '.join(words)}")
     assert not unknown
+
+
+@pytest.mark.parametrize("page", references.PAGES, ids=lambda page: page.name)
+def test_the_generated_references_are_current(page: Path) -> None:
+    assert page.read_text() == references.PAGES[page](), f"run {references.COMMAND}"
 
 
 def test_every_reason_code_is_listed_with_its_remedy() -> None:

@@ -25,7 +25,7 @@ def test_the_text_of_a_record_leaves_its_secrets_out_also_inside_of_others() -> 
 
 def test_what_the_command_line_keeps_of_a_login_has_secrets_that_are_fields() -> None:
     hidden = {kind.__name__: set(kind.secrets) for kind in (Trust, Login, Route)}
-    assert hidden == {"Trust": {"ca_pem", "token"}, "Login": {"ca_pem", "token"}, "Way": {"headers"}}
+    assert hidden == {"Trust": {"ca_pem", "token"}, "Login": {"ca_pem", "token"}, "Route": {"headers"}}
     assert all(set(kind.secrets) <= set(kind.__struct_fields__) for kind in (Trust, Login, Route))
 
 

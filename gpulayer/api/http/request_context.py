@@ -64,7 +64,7 @@ class ClusterView:
     def node_documents(self) -> list[NodeJson]:
         return [node_to_json(each) for each in self.stock]
 
-    def view(self, job: Job) -> JobView:
+    def view(self, job: Job, *, suggest_explain: bool = True) -> JobView:
         return job_view(
             job,
             self.statuses,
@@ -73,6 +73,7 @@ class ClusterView:
             nodes=self.state.nodes,
             seen=self.table.nodes,
             now_utc=self.now_utc,
+            suggest_explain=suggest_explain,
         )
 
     def reason_to_move(self, job: Job, index: int) -> Reason | None:

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Mapping
 from typing import Annotated, TypedDict
 
 from msgspec import Struct
-from msgspec.structs import replace
 from starlette.requests import Request
 
 from gpulayer.api.http.backend import NodeFacade
@@ -17,13 +16,12 @@ from gpulayer.core.placement.plan import ReplicaExplained, Verdict
 from gpulayer.core.placement.refusal import code_of, summary
 from gpulayer.core.placement.refusal import explain as explain_refusal
 from gpulayer.core.placement.score import read, told
-from gpulayer.core.views.hints import beside_explanation
 from gpulayer.core.views.job_status import ReplicaView
 from gpulayer.core.views.resolve import resolve_job_or_replica
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
-from gpulayer.model.replica import Reason, ReplicaState
+from gpulayer.model.replica import ReplicaState
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.jobs import HeldDevice, JobState, Named, ReasonJson, devices_to_json, reason_to_json
 from gpulayer.wire.api.schema import Count, doc
@@ -126,7 +124,7 @@ def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
             for each in explained
         ],
         "summary": said,
-        "warning": _reason_beside_explanation(node.planner.obstacle(node.observed_state, spec)),
+        "warning": reason_to_json(node.planner.obstacle(node.observed_state, spec)),
     }
 
 
@@ -135,7 +133,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     """Explain each replica's placement and state, with every node's verdict."""
     current = view_of(request)
     job, index = resolve_job_or_replica(current.state, request.path_params["job"])
-    view = current.view(job)
+    view = current.view(job, suggest_explain=False)
     explained = {
         each.replica: each for each in current.node.planner.explain(current.state, job, current.node.placeable())
     }
@@ -155,7 +153,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
         {
             "index": replica.index,
             "state": replica.state,
-            "reason": _reason_beside_explanation(replica.reason),
+            "reason": reason_to_json(replica.reason),
             "node": replica.node or None,
             "devices": devices_to_json(replica.devices),
             "why": list(_why(replica, explained.get(replica.index))),
@@ -170,13 +168,9 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
         "id": job.id,
         "name": job.name,
         "state": view.state,
-        "reason": _reason_beside_explanation(view.reason),
+        "reason": reason_to_json(view.reason),
         "replicas": replicas,
     }
-
-
-def _reason_beside_explanation(reason: Reason | None) -> ReasonJson | None:
-    return reason_to_json(replace(reason, hint=beside_explanation(reason.hint)) if reason is not None else None)
 
 
 def _history(details: AttemptDetails) -> list[_Step]:
