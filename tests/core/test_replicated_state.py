@@ -1,4 +1,4 @@
-"""The log and its state as one machine: nobody is answered before what the answer stands on is agreed."""
+"""Test that the replicated state machine returns no result before the entries that it depends on are committed."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ START = Instant(0.0)
 
 @dataclass
 class Node:
-    """One machine. Its disk takes what `sync` gives it."""
+    """One node. Its writes become durable when `sync` is called."""
 
     id: NodeId
     voters: frozenset[NodeId] = frozenset({A, B, C})
@@ -82,7 +82,7 @@ class Node:
 
 
 class Three:
-    """Three voters whose messages arrive at once, unless one of them is cut off."""
+    """Three voters with instant message delivery, unless one is partitioned."""
 
     def __init__(self) -> None:
         self.nodes = {id: Node(id) for id in (A, B, C)}
@@ -117,7 +117,7 @@ class Three:
 
 
 def alone() -> Node:
-    """A voter that leads, with its cluster founded."""
+    """Return the leader of a bootstrapped single-node cluster."""
     node = Node(A, voters=frozenset({A}))
     node.give(Tick())
     node.sync()
@@ -139,7 +139,7 @@ def test_nobody_is_told_yes_before_it_is_on_the_disk() -> None:
 
 
 def test_what_is_refused_costs_no_entry_and_stands_on_what_is_before_it() -> None:
-    """The second name is taken by a job that is not committed yet: the "no" waits for it."""
+    """The name is taken by an uncommitted job, so the rejection waits for that commit."""
     node = alone()
     node.want(submit(batch("one")))
     last = node.machine.consensus.log.last
@@ -204,7 +204,7 @@ def test_who_does_not_lead_says_so_and_names_who_does() -> None:
 
 
 def test_a_leader_that_was_replaced_says_neither_yes_nor_no_of_what_it_had_taken() -> None:
-    """A "no" of a leader without its majority may be of yesterday: it waits for a round too, and is declined."""
+    """A leader without a quorum may be stale, so its rejection waits for a read, which is declined."""
     three = Three()
     old = three.leader()
     old.want(CreateCluster(cluster_id="c-1"))

@@ -281,7 +281,7 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"{where} reserved for job {job}, which is earlier in the queue"
         case NotAllAtOnce(needed=needed, found=found):
             fit = "fits" if found == 1 else "fit"
-            return f"all {needed} replicas must start together, but only {found} {fit} now (one on {where})"
+            return f"all {needed} replicas must start together, but only {found} {fit} now (room on {where})"
         case MissingLabel(key=key, needed=needed, there=None):
             return f"label {key}={needed} missing on {where}"
         case MissingLabel(key=key, needed=needed, there=there):

@@ -103,4 +103,4 @@ def with_hint(reason: Reason, job_name: str) -> Reason:
 
 def beside_explanation(hint: str) -> str:
     """Remove the pointer to `job explain`. Superseded by `job_view(suggest_explain=False)`."""
-    return re.sub(r"; see `gpulayer job explain \S+`", "", hint)
+    return re.sub(r"; `gpulayer job explain \S+` has details", "", hint)

@@ -171,7 +171,7 @@ def job_view(
         found = waiting_reasons.get((job.id, index)) if isinstance(waiting_reasons, Mapping) else waiting_reasons(index)
         if found is None or found.code not in ("no_capacity", "never_fits") or not suggest_explain:
             return found
-        return replace(found, hint=f"{found.hint or hint_for(found.code)}; see `gpulayer job explain JOB`")
+        return replace(found, hint=f"{found.hint or hint_for(found.code)}; `gpulayer job explain JOB` has details")
 
     replicas = tuple(
         _with_node_warning(
@@ -600,12 +600,12 @@ def _reason_of_update(job: Job, replicas: tuple[ReplicaView, ...]) -> Reason:
     held = next((each for each in next_ones if each.reason is not None), None)
     if held is None or held.reason is None:
         min_healthy = job.rollout.min_healthy_seconds if job.rollout is not None else 0.0
-        if min_healthy and (done or any(each.state == "ready" for each in next_ones)):
+        if min_healthy and (done or next_ones) and all(each.state == "ready" for each in next_ones):
             what += f"; new replicas must stay ready for {format_duration(min_healthy)} (--min-healthy)"
         return Reason(code="updating", text=what)
     why = held.reason.text or held.reason.code
     if isinstance(held, Successor) and held.reason.code == "no_capacity":
-        what += f"; no spare capacity to start the next one beside its old instance: {why}"
+        what += f"; the old instance keeps running while its replacement waits for room ({why})"
     else:
         what += f"; the next one is {held.state.replace('_', ' ')}: {why}"
     hint = ""  # the default hint applies

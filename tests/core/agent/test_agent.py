@@ -1,4 +1,4 @@
-"""My assignments against my attempts: what a node begins, adopts, ends, reports and forgets."""
+"""Test how the agent starts, adopts, stops, reports and forgets attempts."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def found(ordered: Order, *, shim_alive: bool = True, run: int = 1, **changes: A
 
 
 class Table:
-    """An agent with its clock. It has begun, with these orders and these sandboxes, unless it is told to wait."""
+    """An agent with a clock. It has received these orders and sandboxes, unless told to wait."""
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ def test_an_assignment_is_begun_with_what_the_shell_must_know_of_it() -> None:
     table.orders(a)
     [told] = [told for told in table.effects if isinstance(told.effect, StartRun)]
     assert (told.attempt, told.order) == (a.assignment.id, a)
-    assert table.orders(a) == []  # said before
+    assert table.orders(a) == []  # duplicate
     assert table.state(a) == "starting"
 
 
@@ -151,7 +151,7 @@ def test_orders_of_another_node_are_none_of_ours() -> None:
 
 
 def test_what_runs_already_is_adopted_and_not_started() -> None:
-    """The node comes back: no second replica is started, and none is stopped."""
+    """After a daemon restart, no replica is duplicated or stopped."""
     a = order()
     table = Table(a, found=(found(a),))
     assert table.asked(StartRun) == table.asked(StopRun) == []
@@ -228,7 +228,7 @@ def test_a_report_that_the_log_does_not_show_is_repeated_one_at_a_time() -> None
     table.wait(0.2)
     assert [(report.outcome.result, report.released) for _, report in table.asked(Report)] == [("failed", False)]
     assert table.wait(1.0) == []
-    # The tree ends meanwhile: the next repetition says both in one.
+    # The tree exits in between, so the repeated report includes the release.
     table.tell(a, TreeGone(run=1))
     table.wait(REPORT_AGAIN_AFTER)
     assert [report.released for _, report in table.asked(Report)] == [True]
@@ -240,7 +240,7 @@ def test_when_the_log_has_the_outcome_only_the_release_is_repeated() -> None:
     table = Table(a)
     table.tell(a, started(), exited(3))
     table.orders(order(spec=BATCH, known=True))
-    assert table.agent.deadline == NEVER  # nothing is owed before the tree is gone
+    assert table.agent.deadline == NEVER  # no report is due before the tree is gone
     table.tell(a, TreeGone(run=1))
     table.wait(REPORT_AGAIN_AFTER)
     assert [told.effect for told in table.effects] == [ReportReleased()]
@@ -270,7 +270,7 @@ def test_a_run_whose_end_was_decided_elsewhere_is_stopped() -> None:
     assert [stop.why for _, stop in table.asked(StopRun)] == ["replica_ended"]
 
 
-# --- what nobody ordered -------------------------------------------------------------------------------------------
+# --- unassigned attempts -------------------------------------------------------------------------------------------
 
 
 def test_a_leftover_is_ended_with_grace_and_discarded_and_not_reported() -> None:
@@ -339,7 +339,7 @@ def test_an_assignment_that_is_given_up_during_its_start_leaves_nothing() -> Non
 def test_a_batch_that_was_ended_as_a_leftover_is_not_executed_again_should_an_order_appear() -> None:
     late = order(spec=BATCH)
     table = Table(found=(found(late),))
-    assert table.orders(late) == []  # it is being ended
+    assert table.orders(late) == []  # already stopping
     table.tell(late, exited(0), TreeGone(run=1))
     assert table.asked(StartRun) == []
     assert [(r.outcome.result, r.outcome.reason.code, r.released) for _, r in table.asked(Report)] == [
@@ -366,7 +366,7 @@ def test_stories_of_closed_attempts_are_bounded() -> None:
     assert table.agent.history(order(f"j-{CLOSED_MAX + 4}").assignment.id) != ()
 
 
-# --- what is refused here ------------------------------------------------------------------------------------------
+# --- refused starts ------------------------------------------------------------------------------------------------
 
 IN_USE = Reason(code="device_unavailable", text="GPU-0 is used by others: pid 7")
 SEEN = Accelerator(uuid="GPU-0", kind="cuda", vendor="nvidia", model="H100", memory_mib=1024, unhealthy="GPU is lost")
@@ -392,7 +392,7 @@ def test_a_refusal_is_repeated_until_the_log_shows_it_and_nothing_is_executed(sp
     assert table.orders() == []
     assert table.agent.statuses() == {}
     assert table.agent.deadline == NEVER
-    assert "is not started here" in " ".join(text for _, text in table.agent.history(a.assignment.id))
+    assert "cannot start" in " ".join(text for _, text in table.agent.history(a.assignment.id))
 
 
 def test_the_next_attempt_begins_although_the_one_before_was_refused_here() -> None:
@@ -406,7 +406,7 @@ def test_the_next_attempt_begins_although_the_one_before_was_refused_here() -> N
 
 
 def test_a_refused_attempt_that_is_cancelled_meanwhile_is_reported_all_the_same() -> None:
-    """The log makes an end of it: the replica is cancelled, and its devices are free."""
+    """The report lets the log cancel the replica and free its devices."""
     a = order()
     table = Table(a)
     table.tell(a, refused())
@@ -458,11 +458,11 @@ def test_devices_that_are_not_clear_keep_the_release_back() -> None:
     assert [told.effect for told in table.effects] == [ReportReleased(), Discard()]
 
 
-# --- orders that are not current -----------------------------------------------------------------------------------
+# --- stale orders --------------------------------------------------------------------------------------------------
 
 
 def test_before_orders_are_current_nothing_new_is_begun_and_nothing_is_ended() -> None:
-    """What waits may be placed elsewhere by now, what nobody ordered may be wanted: the leader knows."""
+    """A waiting replica may have been rescheduled, and an unassigned one may be wanted. Only the leader knows."""
     waiting, stray = order("j-a"), order("j-old")
     table = Table(waiting, order("j-b", BATCH), found=(found(stray),), is_current=False)
     assert table.effects == []
@@ -484,7 +484,7 @@ def test_a_service_that_runs_is_adopted_and_restarted_by_its_policy_without_curr
 
 
 def test_a_service_that_ended_while_the_daemon_was_away_is_restarted_only_by_current_orders() -> None:
-    """It may have been given back for want of its device, and be placed elsewhere, before that daemon ended."""
+    """The previous daemon may have refused it for lack of a device, and it may have been rescheduled."""
     a = order()
     table = Table(a, found=(found(a, alive=False, gone=True, exit=Exit(run=1, code=1)),), is_current=False)
     assert table.effects == []
@@ -550,7 +550,7 @@ def test_a_restart_that_is_wanted_waits_for_current_orders() -> None:
 
 
 def test_what_has_no_supervisor_any_more_is_swept_and_started_again_only_by_current_orders() -> None:
-    """After a reboot of the host it may run elsewhere; and what lives on without its shim still serves."""
+    """After a reboot it may be running elsewhere, and a process that outlived its shim is still serving."""
     a = order()
     table = Table(a, found=(found(a, shim_alive=False),), is_current=False)
     assert table.effects == []
@@ -560,7 +560,7 @@ def test_what_has_no_supervisor_any_more_is_swept_and_started_again_only_by_curr
 
 @pytest.mark.parametrize("is_ordered", [True, False])
 def test_what_happens_to_what_was_found_is_known_when_it_is_judged(is_ordered: bool) -> None:
-    """The events of a leftover that ended meanwhile do not come again: it must not wait for them for ever."""
+    """A leftover's exit events are not repeated, so the agent must not wait for them."""
     a = order(spec=BATCH)
     table = Table(found=(found(a),), is_current=False)
     table.tell(a, exited(0, uptime=51.0))
@@ -594,11 +594,11 @@ def test_time_that_passes_before_it_is_judged_counts() -> None:
     table.now += 20.0
     table.orders(limited)
     table.tell(limited, exited(uptime=70.0))
-    # Its tree is waited for, until its time is over: begun 70 s ago, in ten.
+    # It waits for the tree until the timeout, 10 s from now for a run that started 70 s ago.
     assert table.agent.deadline == table.now + 10.0
 
 
-# --- what was recalled ---------------------------------------------------------------------------------------------
+# --- recalls -------------------------------------------------------------------------------------------------------
 
 RECALLED = Reason(code="not_accepted", text="n1 is alive and has said nothing of this order for 5 s")
 

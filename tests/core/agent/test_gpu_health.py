@@ -1,4 +1,4 @@
-"""What a node says of its devices, from what the driver says of them: never a crash, never a silent zero."""
+"""Test the device inventory: no driver reading may crash it or silently hide a GPU."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from gpulayer.model.inventory import CONFIRM_SECONDS, DeviceProcess, DeviceReadi
 from gpulayer.model.node import Accelerator, Capabilities
 from gpulayer.model.units import Instant
 from gpulayer.wire.codec import decode, encode
+from tests.wording import pin
 
 GIB = 1024
 NO_DRIVER = ReadingFailed(code="no_driver", text="there is no libnvidia-ml.so.1", hint="install the driver")
@@ -40,7 +41,7 @@ GONE = SeenProcess(kind="gone")
 
 
 def gpu(number: int, **more: Any) -> DeviceReading:
-    """`GPU-<number>`, idle and well."""
+    """Return an idle, healthy `GPU-<number>`."""
     told: dict[str, Any] = dict(
         index=number,
         uuid=f"GPU-{number}",
@@ -53,7 +54,7 @@ def gpu(number: int, **more: Any) -> DeviceReading:
 
 
 def instance(number: int, of: int = 0, **more: Any) -> DeviceReading:
-    """`MIG-<number>`, of the GPU with that index."""
+    """Return `MIG-<number>`, an instance of the GPU with index `of`."""
     told: dict[str, Any] = dict(
         uuid=f"MIG-{number}", model="NVIDIA H100 MIG 1g.10gb", memory_mib=10 * GIB, parent=f"GPU-{of}"
     )
@@ -61,7 +62,7 @@ def instance(number: int, of: int = 0, **more: Any) -> DeviceReading:
 
 
 def lost(index: int, *problems: str, **more: Any) -> DeviceReading:
-    """So lost that it does not even tell its UUID."""
+    """Return a lost device that does not report its UUID."""
     return DeviceReading(index=index, problems=problems or (LOST,), **more)
 
 
@@ -74,14 +75,14 @@ def with_processes(index: int, *listed: DeviceProcess, **more: Any) -> DeviceRea
 
 
 def read_once(reading: Reading) -> Inventory:
-    """What one reading says by itself, without a history."""
+    """Return a new inventory after one reading."""
     inventory = Inventory()
     inventory.step(DevicesRead(result=reading), Instant(0.0))
     return inventory
 
 
 def known(index: int, **more: Any) -> Accelerator:
-    """As the log has it from an earlier daemon."""
+    """Return a device as an earlier daemon committed it."""
     return replace(read_once(Reading(devices=(gpu(index),))).accelerators[0], **more)
 
 
@@ -120,7 +121,7 @@ class Host:
 
     @property
     def unhealthy(self) -> dict[str, str]:
-        """Of those that are not well, why."""
+        """The reasons of the unhealthy devices."""
         return {device.uuid: device.unhealthy for device in self.inventory.accelerators if device.unhealthy}
 
     @property
@@ -132,7 +133,7 @@ class Host:
         }
 
 
-# --- what is there ------------------------------------------------------------------------------------------------
+# --- detection ----------------------------------------------------------------------------------------------------
 
 
 def test_a_new_device_that_is_well_can_be_used_at_once() -> None:
@@ -166,11 +167,11 @@ def test_a_device_unknown_to_everyone_is_none() -> None:
     assert not host.inventory.can_tell("GPU-9")
 
 
-# --- well and unwell ----------------------------------------------------------------------------------------------
+# --- health -------------------------------------------------------------------------------------------------------
 
 
 def test_a_bad_device_is_unhealthy_at_once_and_leaves_the_others_alone() -> None:
-    """One dead GPU made all of the host unusable."""
+    """One dead GPU must not make the whole host unusable."""
     host = Host(gpu(0), gpu(1), gpu(2))
     host.read(gpu(0), gpu(1, problems=("uncorrectable ECC errors", "2 pages to retire")), gpu(2))
     assert host.unhealthy == {"GPU-1": "uncorrectable ECC errors; 2 pages to retire"}
@@ -212,7 +213,7 @@ def test_a_device_that_the_driver_stops_reporting_stays_listed_and_comes_back() 
     host = Host(gpu(0), gpu(1))
     host.read(gpu(0), times=5)
     assert list(host.unhealthy) == ["GPU-1"]
-    assert "does not report it any more" in host.unhealthy["GPU-1"]
+    pin(host.unhealthy["GPU-1"])
     assert host.inventory.accelerators[1].memory_mib == 80 * GIB
     host.read(gpu(0), gpu(1), times=GOOD_READINGS_NEEDED)
     assert host.unhealthy == {}
@@ -226,7 +227,7 @@ def test_a_lost_device_is_known_by_its_number_where_it_does_not_tell_its_uuid() 
 
 
 def test_a_device_that_never_told_its_uuid_is_a_note_with_its_number() -> None:
-    """A driver that names no device must not look like a host that has none."""
+    """A driver that reports no UUIDs must not look like a host without GPUs."""
     host = Host(gpu(0), lost(1), DeviceReading(index=2))
     assert host.uuids == ["GPU-0"]
     first, second = host.inventory.undetected
@@ -270,7 +271,7 @@ def test_a_device_whose_memory_the_driver_does_not_tell_can_be_used() -> None:
 
 @pytest.mark.parametrize("in_order", [True, False])
 def test_two_devices_with_one_uuid_are_one_that_cannot_be_used(in_order: bool) -> None:
-    """Nobody can be pinned to it; and it must not count twice as fast towards being well."""
+    """No replica can be pinned to it, and it must not collect good readings twice as fast."""
     twins = (gpu(0), gpu(1, uuid="GPU-0")) if in_order else (gpu(1, uuid="GPU-0"), gpu(0))
     host = Host(*twins, gpu(2))
     assert host.uuids == ["GPU-0", "GPU-2"]
@@ -294,13 +295,11 @@ def test_no_driver_and_no_sign_of_a_gpu_is_no_error() -> None:
 
 
 def test_no_driver_where_a_card_is_there_is_an_error_with_the_remedy() -> None:
-    """After an upgrade the probe silently found nothing."""
+    """Detection must not fail silently, for example after a driver upgrade."""
     host = Host()
     host.fail(NO_DRIVER, "NVIDIA card 0000:3b:00.0")
     assert host.inventory.gpu_detect == "error"
-    assert host.inventory.undetected == (
-        "NVIDIA GPUs: there is no libnvidia-ml.so.1 (NVIDIA card 0000:3b:00.0 is there): install the driver",
-    )
+    pin("\n".join(host.inventory.undetected))
 
 
 @pytest.mark.parametrize("code", ["failed", "hangs", "crashed", "garbage"])
@@ -346,7 +345,7 @@ def test_what_the_driver_says_of_itself_is_passed_on() -> None:
     assert host.inventory.drivers == (("cuda", "12.4"), ("nvidia", "550.1"))
 
 
-# --- what an earlier daemon knew ----------------------------------------------------------------------------------
+# --- devices known from the log -----------------------------------------------------------------------------------
 
 
 def test_a_known_device_is_unhealthy_until_the_driver_has_reported_it_once() -> None:
@@ -409,7 +408,7 @@ def test_an_excluded_device_is_not_listed_but_can_be_told_of() -> None:
 
 
 def test_an_excluded_gpu_takes_its_instances_with_it() -> None:
-    """Its model names the GPU, not the instances, which have another."""
+    """The excluded model matches the GPU, but not its instances."""
     made: dict[str, Any] = dict(is_excluded=lambda device: device.model == "NVIDIA H100")
     host = Host(instance(1, 0), gpu(0, is_split=True), known=[replace(known(0), uuid="MIG-2", parent="GPU-0")], **made)
     host.read(instance(1, 0), gpu(0, is_split=True))
@@ -434,7 +433,7 @@ def test_a_split_gpu_is_listed_as_its_instances() -> None:
 def test_a_split_gpu_without_instances_is_said_to_be_useless() -> None:
     host = Host(split(), gpu(1))
     assert host.uuids == ["GPU-1"]
-    assert host.inventory.undetected == ("GPU-0 is in MIG mode and has no instances, so nothing can run on it",)
+    pin("\n".join(host.inventory.undetected))
 
 
 def test_switching_mig_on_replaces_an_idle_gpu_by_its_instances_and_off_gives_it_back() -> None:
@@ -461,7 +460,8 @@ def test_an_instance_that_is_destroyed_is_no_loss_unless_a_replica_holds_it() ->
     host.held = frozenset({"MIG-2"})
     host.read(split())
     assert host.uuids == ["MIG-2"]
-    assert host.unhealthy == {"MIG-2": "this MIG instance is not there any more"}
+    assert list(host.unhealthy) == ["MIG-2"]
+    pin(host.unhealthy["MIG-2"])
     host.held = frozenset()
     host.read(split())
     assert host.uuids == []
@@ -484,7 +484,7 @@ def test_known_instances_of_a_gpu_that_is_whole_again_are_no_loss_after_a_restar
 
 
 def test_a_lost_gpu_takes_all_its_instances_with_it_and_each_says_why() -> None:
-    """The second and later ones were said to have been taken out."""
+    """No instance may be reported as physically removed."""
     host = Host(split(), instance(1), instance(2), gpu(1))
     host.read(lost(0), gpu(1))
     assert host.unhealthy == {"MIG-1": LOST, "MIG-2": LOST}
@@ -502,7 +502,7 @@ def test_a_device_that_says_to_be_a_part_of_itself_is_a_part_of_nothing() -> Non
     host = Host(gpu(0, parent="GPU-0"))
     assert host.inventory.accelerators[0].parent == ""
     host.read()
-    assert "does not report it" in host.unhealthy["GPU-0"]
+    pin(host.unhealthy["GPU-0"])
 
 
 # --- foreign processes --------------------------------------------------------------------------------------------
@@ -529,7 +529,7 @@ def test_where_foreign_processes_are_allowed_they_change_nothing() -> None:
 
 
 def test_where_foreign_processes_are_allowed_one_that_has_just_ended_is_not_in_the_way_either() -> None:
-    """Where they come and go, there is one in nearly every reading."""
+    """With short-lived processes, nearly every reading has one that has just exited."""
     host = Host(foreign_processes="allow")
     host.processes = {7: GONE}
     host.read(with_processes(0, process(7)))
@@ -554,25 +554,25 @@ def test_a_pid_that_nobody_has_looked_up_is_somebody_elses() -> None:
 def test_a_few_are_named_and_the_others_counted() -> None:
     host = Host()
     host.read(with_processes(0, *(process(pid, None) for pid in range(1, PROCESSES_NAMED + 3))))
-    assert host.foreign["GPU-0"][0] == "pid 1, pid 2, pid 3 and 2 more"
+    pin(host.foreign["GPU-0"][0])
 
 
 def test_a_process_that_is_listed_twice_is_named_once() -> None:
-    """One that computes and draws is in two lists of the driver."""
+    """The driver lists compute and graphics processes separately."""
     host = Host()
     host.read(with_processes(0, process(7), process(7), process(8)))
-    assert host.foreign["GPU-0"][0] == "pid 7 holds 20GiB, pid 8 holds 20GiB"
+    pin(host.foreign["GPU-0"][0])
 
 
 def test_an_amount_that_wavers_is_no_news_and_one_that_changed_is() -> None:
-    """Each change of a text is an entry of the log."""
+    """Every change of the text costs a log entry."""
     host = Host(with_processes(0, process(7, 20)))
     told = host.foreign
     for gib in (21.0, 19.5, 27.9, 20.0):
         host.read(with_processes(0, process(7, gib)))
         assert host.foreign == told
     host.read(with_processes(0, process(7, 28.5)))
-    assert host.foreign["GPU-0"][0] == "pid 7 holds 28.5GiB"
+    pin(host.foreign["GPU-0"][0])
 
 
 def test_an_amount_that_creeps_up_is_told_in_the_end() -> None:
@@ -597,13 +597,14 @@ def test_another_process_is_news() -> None:
 
 
 def test_more_processes_than_are_listed_make_it_foreign_without_naming_them_and_without_wavering() -> None:
-    """A million of them, and every second another number."""
+    """The count may be huge, and may change every second."""
     host = Host()
     listed = [process(pid) for pid in range(1, 129)]
     host.processes = dict.fromkeys(range(1, 129), OURS)
     host.read(with_processes(0, *listed, process_count=1_000_000))
     (words, milli) = host.foreign["GPU-0"]
-    assert (words, milli) == ("more than 128 processes are on it", 1000)
+    assert milli == 1000
+    pin(words)
     host.read(with_processes(0, *listed, process_count=1_000_007))
     assert host.foreign["GPU-0"][0] == words
     host.read(with_processes(0, *listed))
@@ -624,8 +625,8 @@ def test_a_share_that_another_daemon_holds_leaves_the_rest() -> None:
     host = Host(gpu(0), declared=[declared("A")])
     host.hear(ElsewhereSeen(elsewhere={"GPU-0": Elsewhere(milli=300), "A": Elsewhere(milli=1000)}))
     assert host.foreign == {
-        "GPU-0": ("held by another gpulayer of this host", 300),
-        "A": ("held by another gpulayer of this host", 1000),
+        "GPU-0": (Elsewhere(milli=1).text, 300),
+        "A": (Elsewhere(milli=1).text, 1000),
     }
     assert [device.usable_milli for device in host.inventory.accelerators] == [700, 0]
     host.hear(ElsewhereSeen(elsewhere={}))
@@ -674,11 +675,11 @@ def test_a_lock_that_cannot_be_taken_makes_the_device_unhealthy_while_it_lasts()
     assert host.unhealthy == {"GPU-0": LOST}
 
 
-# --- ended, and not confirmed -------------------------------------------------------------------------------------
+# --- unconfirmed releases -----------------------------------------------------------------------------------------
 
 
 def ended_replica(pid: int = 7) -> Host:
-    """A replica held GPU-0; its process is gone, and the driver lists it still."""
+    """Return a host whose driver still lists an exited replica's process on GPU-0."""
     host = Host(gpu(0), gpu(1))
     host.held = frozenset({"GPU-0"})
     host.processes = {pid: OURS}
@@ -715,8 +716,7 @@ def test_a_process_that_is_gone_for_thirty_seconds_makes_the_device_unhealthy() 
 
 
 def test_processes_that_come_and_go_are_not_taken_for_one_that_stays() -> None:
-    """A replica that starts a short process after the other: in nearly every reading there is one that has just ended.
-    The device was unhealthy after thirty seconds."""
+    """A replica that runs a series of short processes must not make its device unhealthy."""
     host = Host(gpu(0))
     host.held = frozenset({"GPU-0"})
     for pid in range(100, 100 + 3 * round(CONFIRM_SECONDS)):
@@ -798,14 +798,12 @@ def test_a_device_that_is_declared_and_found_is_listed_once_as_the_driver_says()
     assert (found.uuid, found.source, found.model) == ("GPU-0", "nvml", "NVIDIA H100")
     assert (found.foreign_milli, found.unhealthy) == (100, "no room"), "what is known of its lock goes along"
     assert other.uuid == "A"
-    assert host.inventory.undetected == (
-        "GPU-0 is declared in the configuration and found by the driver, whose word counts",
-    )
+    pin("\n".join(host.inventory.undetected))
     assert host.inventory.can_tell("GPU-0")
 
 
 def test_a_declared_device_does_not_come_back_when_the_driver_says_that_it_is_taken_apart() -> None:
-    """Listed again beside its instances, as declared and well, it could be handed out."""
+    """Otherwise it would be listed as healthy beside its instances, and could be assigned."""
     host = Host(declared=[declared("GPU-0")])
     host.read(split(), instance(1))
     assert host.uuids == ["MIG-1"]
@@ -821,7 +819,7 @@ def test_a_device_that_is_declared_and_excluded_is_excluded() -> None:
     assert host.uuids == []
 
 
-# --- laws ---------------------------------------------------------------------------------------------------------
+# --- properties ---------------------------------------------------------------------------------------------------
 
 _texts = st.text("aé|\0 ", max_size=5)
 _uuids = st.sampled_from(["", "GPU-0", "GPU-1", "MIG-0", "MIG-1"])
@@ -874,7 +872,7 @@ _events: st.SearchStrategy[InventoryEvent] = st.one_of(
 
 
 def told(inventory: Inventory) -> tuple[object, ...]:
-    """All that it says."""
+    """Return everything that the inventory reports."""
     uuids = ("", "GPU-0", "GPU-1", "MIG-0", "MIG-1", "A")
     return (
         inventory.accelerators,
@@ -900,8 +898,10 @@ def test_no_driver_however_mad_breaks_the_list(
     excluded: frozenset[str],
     is_known: bool,
 ) -> None:
-    """Nothing raises; each device is listed once, in an order that is the same for everyone, and can go into the log;
-    what was excluded is never listed; and a device that was there is still there, or it was taken apart."""
+    """Nothing raises. Each device is listed once, in a stable order, and is encodable.
+
+    Excluded devices are never listed, and a known device disappears only when it is split.
+    """
     inventory = Inventory(
         declared=[declared("A"), declared("GPU-1")],
         known=[known(0), known(3)] if is_known else [],
@@ -940,7 +940,7 @@ def test_no_driver_however_mad_breaks_the_list(
 def test_the_order_in_which_the_driver_lists_its_devices_changes_nothing(readings: list[Reading], random: Any) -> None:
     one, other = Inventory(declared=[declared("A")]), Inventory(declared=[declared("A")])
     for number, reading in enumerate(readings):
-        # Two answers under one number and one UUID contradict each other: whose facts are kept is anyone's choice.
+        # Two readings with the same index and UUID conflict, so either may be kept.
         devices = list({(device.index, device.uuid): device for device in reading.devices}.values())
         reading = replace(reading, devices=tuple(devices))
         random.shuffle(devices)
@@ -973,7 +973,7 @@ def test_the_hash_seed_changes_nothing() -> None:
 
 
 class Devices(RuleBasedStateMachine):
-    """Four GPUs whose faults come and go: each is judged by its own readings alone."""
+    """Four GPUs with intermittent faults. Each one's health depends only on its own readings."""
 
     NUMBER = 4
 
@@ -981,7 +981,7 @@ class Devices(RuleBasedStateMachine):
     def begins(self) -> None:
         self.host = Host(*(gpu(index) for index in range(self.NUMBER)))
         self.good = dict.fromkeys(range(self.NUMBER), GOOD_READINGS_NEEDED)
-        """How many good readings in a row, and as many as are needed where it never was bad."""
+        """Consecutive good readings per GPU. One that never failed starts with enough."""
 
     @rule(
         states=st.lists(

@@ -1,4 +1,4 @@
-"""Small words to make states with, and random histories that are half sense and half nonsense."""
+"""Provide builders for cluster states, and random histories of valid and invalid commands."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ def failed(code: int = 3, *, restarts: int = 0) -> Outcome:
 
 
 class Cluster:
-    """A state that commands are applied to, checked after each."""
+    """A cluster state whose invariants are checked after each command."""
 
     def __init__(self, *commands: Command) -> None:
         self.state = ClusterState()
@@ -163,7 +163,7 @@ class Cluster:
         self.do(*commands)
 
     def do(self, *commands: Command, seconds_later: float = 1.0) -> Applied:
-        """Apply them and give what came of the last one."""
+        """Apply the commands, and return the result of the last one."""
         for command in commands:
             entry = LogEntry(
                 index=self.state.index + 1, term=1, at_utc=self.state.time_utc + seconds_later, command=command
@@ -175,7 +175,7 @@ class Cluster:
         return self.applied[-1] if self.applied else Applied(state=self.state, result=Accepted())
 
     def plan(self) -> Applied:
-        """Place what can be placed."""
+        """Commit a plan for the waiting replicas."""
         return self.do(as_command(plan(self.state, {})))
 
     def job(self, job: str = "j-web") -> Job:
@@ -183,12 +183,12 @@ class Cluster:
 
     @property
     def kinds(self) -> list[str]:
-        """Of the events of the last command."""
+        """The kinds of the last command's events."""
         return [event.kind for event in self.applied[-1].events]
 
 
 def shuffled(state: ClusterState, seed: int) -> ClusterState:
-    """The same state, every mapping filled in another order."""
+    """Return an equal state whose mappings have a different insertion order."""
     rng = Random(seed)
 
     def mixed(mapping: Any) -> Any:
@@ -206,7 +206,7 @@ def shuffled(state: ClusterState, seed: int) -> ClusterState:
     )
 
 
-# --- random histories: an act is a function of the state as it is, so that most of it makes sense ------------------
+# --- random histories: each act depends on the current state, so that most commands are valid ---------------------
 
 Act = Callable[[ClusterState], Command]
 
@@ -269,7 +269,7 @@ gpus = st.lists(
 
 @st.composite
 def admissions(draw: st.DrawFn, number: int | None = None) -> AdmitNode:
-    """Of one of three nodes, now and then under the name of another."""
+    """Admit one of three nodes, sometimes under another's name."""
     if number is None:
         number = draw(st.integers(1, 3))
     name = draw(st.sampled_from([f"n{number}", f"n{number}", f"n{number}", "n1"]))
@@ -280,7 +280,7 @@ def admissions(draw: st.DrawFn, number: int | None = None) -> AdmitNode:
 
 
 def _placed(state: ClusterState, seed: int) -> AttemptId | None:
-    """One of those that have an assignment."""
+    """Pick an attempt that has an assignment."""
     ids = sorted(
         replica.assignment.id
         for job in state.jobs.values()
@@ -328,7 +328,7 @@ def _recalls_something(seed: int, accepts: bool) -> Act:
 
 
 def _loses_something(seed: int, is_all: bool) -> Act:
-    """All of a node, or one attempt; now and then decided before something else happened."""
+    """Lose a whole node or one attempt, sometimes with a stale generation."""
 
     def act(state: ClusterState) -> Command:
         if not state.nodes:
@@ -346,7 +346,7 @@ def _loses_something(seed: int, is_all: bool) -> Act:
 
 
 def _comes_back(seed: int, part: int) -> Act:
-    """The next lost node, with each copy that it had, some of them or none."""
+    """Reconcile the next lost node, with all, some or none of its instances."""
 
     def act(state: ClusterState) -> Command:
         if not state.nodes:
@@ -377,7 +377,7 @@ def _keeps_a_copy(seed: int) -> Act:
 
 
 def _updates_something(seed: int, what: dict[str, Any], failed: bool) -> Act:
-    """A job gets another specification, it is the turn of some of its replicas, or that is over."""
+    """Update a job, replace some of its replicas, or end its rollout."""
 
     def act(state: ClusterState) -> Command:
         jobs = sorted(job.id for job in state.jobs.values() if job.rollout is not None or seed % 5 < 2)
@@ -564,8 +564,7 @@ _submits = st.builds(
     idempotency_key=st.sampled_from(["", "", "k1", "k2"]),
     request_digest=st.sampled_from(["d1", "d2"]),
 ).map(_always)
-# What moves work on is the most common: histories of refusals only would prove little. (Not one_of, which takes equal
-# branches for one.)
+# Favour acts that make progress, since a history of rejections proves little. one_of would merge equal branches.
 acts: st.SearchStrategy[Act] = st.sampled_from([*"eeeeepppprrcsootlllnuuu"]).flatmap(
     lambda letter: {
         "e": _ends,
@@ -584,7 +583,7 @@ acts: st.SearchStrategy[Act] = st.sampled_from([*"eeeeepppprrcsootlllnuuu"]).fla
 
 @st.composite
 def histories(draw: st.DrawFn) -> list[Act]:
-    """Nodes and jobs first, so that there is something to go wrong with; then whatever comes."""
+    """Draw nodes and jobs first, then arbitrary acts."""
     opening: list[Command] = [CreateCluster(cluster_id="c-1")]
     opening += [draw(admissions(number)) for number in range(1, draw(st.integers(1, 3)) + 1)]
     opening += [
@@ -596,7 +595,7 @@ def histories(draw: st.DrawFn) -> list[Act]:
 
 @st.composite
 def states(draw: st.DrawFn) -> ClusterState:
-    """A state that a random history leads to."""
+    """Draw the state after a random history."""
     cluster = Cluster()
     for act in draw(histories()):
         cluster.do(act(cluster.state))

@@ -1,4 +1,4 @@
-"""What each command does to the state, and what none of them may ever do."""
+"""Test the effect of each command on the cluster state, and the invariants of all commands."""
 
 from __future__ import annotations
 
@@ -50,6 +50,7 @@ from tests.core.cluster.states import (
     submit,
     succeeded,
 )
+from tests.wording import pin
 
 WEB = JobId("j-web")
 
@@ -86,7 +87,7 @@ def test_a_known_node_is_changed_and_keeps_its_time_of_admission() -> None:
     first = cluster.state.nodes[NodeId("n-n1")]
     cluster.do(admit("n1", gpu("g0"), gpu("g1")))
     assert cluster.kinds == ["node.changed"]
-    assert "has 2 accelerators" in cluster.applied[-1].events[0].text
+    pin(cluster.applied[-1].events[0].text)
     assert cluster.state.nodes[NodeId("n-n1")].admitted_at_utc == first.admitted_at_utc
     cluster.do(admit("n1", gpu("g0"), gpu("g1")))
     assert cluster.kinds == [], "nothing changed, nothing is said"
@@ -106,7 +107,7 @@ def test_a_device_listed_twice_by_its_node_is_refused() -> None:
 
 
 def changed(before: tuple[Accelerator, ...], after: tuple[Accelerator, ...], **more: Any) -> str:
-    """What is said when a node with these devices becomes one with those."""
+    """Return the event text for a change of a node's devices."""
     first, second = admit("n1", *before), admit("n1", *after)
     second = replace(second, capabilities=replace(second.capabilities, **more))
     (event,) = Cluster(first).do(second).events
@@ -118,45 +119,45 @@ BOB = "pid 7 (python of user bob) holds 20GiB"
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "text"),
+    ("before", "after"),
     [
-        (gpu("g0"), gpu("g0", unhealthy="GPU is lost"), "g0 (A100) is unhealthy: GPU is lost"),
-        (gpu("g0", unhealthy="hot"), gpu("g0", unhealthy="GPU is lost"), "g0 (A100) is unhealthy: GPU is lost"),
-        (gpu("g0", unhealthy="hot"), gpu("g0"), "g0 (A100) is well again"),
-        (gpu("g0"), gpu("g0", foreign_milli=1000), f"g0 (A100) is used by others: {BOB}"),
-        (gpu("g0", foreign_milli=1000), gpu("g0"), "g0 (A100) is free of others"),
-        (
-            gpu("g0", unhealthy="hot"),
-            gpu("g0", foreign_milli=1000),
-            f"g0 (A100) is well again; g0 (A100) is used by others: {BOB}",
-        ),
-        (gpu("g0"), gpu("g0", unhealthy="hot", model=""), "g0 is unhealthy: hot"),
-        (gpu("g0", foreign_milli=300), gpu("g0", foreign_milli=500), "g0 (A100) has used by others 0.5, was 0.3"),
-        (gpu("g0"), gpu("g0", gib=40), "g0 (A100) has memory 40GiB, was 80GiB"),
-        (
-            replace(gpu("GPU-1", index=1), pci_bus_id="0000:3b:00.0"),
-            gpu("GPU-1", index=0),
-            "GPU-1 (GPU 0, A100) has number 0, was 1, PCI address none, was 0000:3b:00.0",
-        ),
+        (gpu("g0"), gpu("g0", unhealthy="GPU is lost")),
+        (gpu("g0", unhealthy="hot"), gpu("g0", unhealthy="GPU is lost")),
+        (gpu("g0", unhealthy="hot"), gpu("g0")),
+        (gpu("g0"), gpu("g0", foreign_milli=1000)),
+        (gpu("g0", foreign_milli=1000), gpu("g0")),
+        (gpu("g0", unhealthy="hot"), gpu("g0", foreign_milli=1000)),
+        (gpu("g0"), gpu("g0", unhealthy="hot", model="")),
+        (gpu("g0", foreign_milli=300), gpu("g0", foreign_milli=500)),
+        (gpu("g0"), gpu("g0", gib=40)),
+        (replace(gpu("GPU-1", index=1), pci_bus_id="0000:3b:00.0"), gpu("GPU-1", index=0)),
+    ],
+    ids=[
+        "fails",
+        "other-fault",
+        "recovers",
+        "in-use",
+        "freed",
+        "recovers-in-use",
+        "no-model",
+        "share",
+        "memory",
+        "index",
     ],
 )
-def test_a_change_of_a_device_is_told_with_its_name_and_the_reason(
-    before: Accelerator, after: Accelerator, text: str
-) -> None:
+def test_a_change_of_a_device_is_told_with_its_name_and_the_reason(before: Accelerator, after: Accelerator) -> None:
     beside = gpu("g1", unhealthy="was so before", foreign_milli=1000)
-    assert changed((before, beside), (after, beside)) == text
+    pin(changed((before, beside), (after, beside)))
 
 
 def test_a_device_that_is_new_and_not_well_is_told_with_the_reason() -> None:
-    assert changed((), (gpu("g0", unhealthy="hot"), gpu("g1", foreign_milli=1000))) == (
-        f"it has 2 accelerators, had 0; g0 (A100) is unhealthy: hot; g1 (A100) is used by others: {BOB}"
-    )
+    pin(changed((), (gpu("g0", unhealthy="hot"), gpu("g1", foreign_milli=1000))))
 
 
 def test_a_driver_that_cannot_be_asked_any_more_is_told_with_the_reason() -> None:
-    """Nothing is found, and nobody is told."""
+    """A failed detection must not be silent."""
     text = changed((gpu("g0"),), (gpu("g0", unhealthy="it hangs"),), gpu_detect="error", undetected=("it hangs",))
-    assert text == "gpu_detect=error: it hangs; g0 (A100) is unhealthy: it hangs"
+    pin(text)
     assert changed((), (), gpu_detect="ok", undetected=("NVLink",)) == "gpu_detect=ok"
 
 
@@ -168,14 +169,12 @@ def test_what_is_told_of_devices_is_bounded() -> None:
 
 
 def test_another_change_of_a_node_is_told_by_its_name() -> None:
-    """It was said that its CPUs, memory, disk, labels, volumes or drivers are others."""
-    assert changed((gpu("g0"),), (gpu("g0"),), cpus_milli=1500, labels=(("zone", "a"),)) == (
-        "CPUs 1.5, was 16; labels zone=a, was none"
-    )
+    """The event names the property that changed."""
+    pin(changed((gpu("g0"),), (gpu("g0"),), cpus_milli=1500, labels=(("zone", "a"),)))
 
 
 def test_room_on_a_disk_comes_and_goes_without_an_event() -> None:
-    """Each eighth that was written or freed stood in the events of the cluster."""
+    """Disk usage changes too often for the event feed."""
     first = admit("n1", gpu("g0"))
     later = replace(first, capabilities=replace(first.capabilities, disk_usable_mib=1024))
     cluster = Cluster(first)
@@ -197,7 +196,7 @@ def test_a_submitted_job_waits_with_all_its_replicas() -> None:
 def test_an_explicit_name_in_use_is_refused_and_free_again_once_the_job_ended() -> None:
     cluster = Cluster(submit(service()), submit(service(), "j-other"))
     assert rejected(cluster).code == "refused"
-    assert rejected(cluster).message == "name web is in use by job j-web"
+    pin(rejected(cluster).message)
     cluster.do(StopJob(job=WEB, reason=CANCELLED), submit(service(), "j-other"))
     assert accepted(cluster).name == "web"
 
@@ -234,7 +233,7 @@ def test_a_plan_copies_what_the_replica_holds_into_its_assignment() -> None:
     assert assignment.devices == (DeviceShare(uuid="g0", milli=500),)
     assert (assignment.cpus_milli, assignment.memory_mib, assignment.attempt) == (2000, 100, 1)
     assert cluster.kinds == ["replica.assigned"]
-    assert "replica 0 of web placed on n1 with 0.5 GPU" in cluster.applied[-1].events[0].text
+    pin(cluster.applied[-1].events[0].text)
 
 
 def placement(job: str = "j-web", **more: object) -> Placement:
@@ -269,7 +268,7 @@ def test_a_placement_that_no_longer_holds_is_dropped(wrong: dict[str, object]) -
 
 
 def test_two_placements_of_one_plan_never_share_a_whole_gpu() -> None:
-    """The second is dropped and waits; it is not started without its GPU."""
+    """The second placement is dropped and requeued."""
     cluster = one_gpu()
     cluster.do(submit(service("a", gpus=1)), submit(service("b", gpus=1)))
     both = (placement("j-a"), placement("j-b"))
@@ -313,7 +312,7 @@ def test_cpus_and_memory_are_checked_again_by_the_log() -> None:
 
 
 def placed_shares(cluster: Cluster, *shares: tuple[str, str, int]) -> list[bool]:
-    """One plan with a share of a device for each job: which of them were placed?"""
+    """Commit one plan with a device share for each job, and return which were placed."""
     made = tuple(placement(f"j-{job}", devices=(DeviceShare(uuid=uuid, milli=milli),)) for job, uuid, milli in shares)
     cluster.do(CommitPlan(based_on=cluster.state.index, placements=made))
     return [each not in accepted(cluster).dropped for each in made]
@@ -343,7 +342,7 @@ def test_one_placement_with_a_gpu_and_a_part_of_it_is_dropped() -> None:
     assert accepted(cluster).dropped == (made,)
 
 
-# --- ends ---------------------------------------------------------------------------------------------------------
+# --- outcomes -----------------------------------------------------------------------------------------------------
 
 
 def running(spec_: object = None, *, nodes: int = 1) -> Cluster:
@@ -354,7 +353,7 @@ def running(spec_: object = None, *, nodes: int = 1) -> Cluster:
 
 
 def test_what_an_ended_replica_held_is_free_only_when_it_is_released() -> None:
-    """A GPU is free again when no process of the old replica is left, not when its end is known."""
+    """A GPU becomes free when the last process is gone, not when the outcome is known."""
     cluster = running()
     cluster.do(ended(failed(), released=False), submit(service("next", gpus=1)))
     cluster.plan()
@@ -367,14 +366,13 @@ def test_what_an_ended_replica_held_is_free_only_when_it_is_released() -> None:
 
 
 def test_the_job_says_which_replica_ended_and_how() -> None:
-    """It has failed, and why."""
     cluster = running()
     cluster.do(ended(failed(3, restarts=3)))
     outcome = cluster.job().outcome
     assert outcome is not None
     assert (outcome.result, outcome.restarts) == ("failed", 3)
     assert outcome.reason.code == "exit_nonzero"
-    assert outcome.reason.text == "replica 0 ended: exit code 3 after 3 restarts"
+    pin(outcome.reason.text)
     assert outcome.exit is not None
     assert outcome.exit.code == 3
     assert cluster.kinds == ["replica.ended", "replica.released", "job.ended"]
@@ -398,7 +396,6 @@ def test_a_replica_that_ended_for_good_stops_the_others_and_gives_the_job_its_ou
 
 
 def test_with_keep_a_failed_replica_ends_alone() -> None:
-    """One that fails takes nothing along where that was asked for."""
     cluster = running(service(replicas=2, gpus=1, on_replica_end="keep"), nodes=2)
     cluster.do(ended(failed()))
     other = cluster.job().replicas[1].assignment
@@ -449,11 +446,11 @@ def test_a_report_said_twice_is_accepted_and_changes_nothing() -> None:
     assert isinstance(accepted(cluster), Accepted)
     assert cluster.job() == before
     cluster.do(ended(succeeded()))
-    assert "ended already" in rejected(cluster).message, "the first outcome stays"
+    pin(rejected(cluster).message)  # the first outcome stays
 
 
 def test_a_second_report_that_differs_still_releases() -> None:
-    """A daemon that died between the end and the release may tell it in other words; its GPU must not stay held."""
+    """A daemon that restarts before the release may word the outcome differently. The GPU must still be freed."""
     cluster = running()
     cluster.do(ended(failed(3), released=False), ended(failed(4), released=True))
     outcome = cluster.job().outcome
@@ -466,9 +463,9 @@ def test_a_report_about_another_attempt_changes_nothing() -> None:
     cluster = running()
     before = cluster.job()
     cluster.do(ended(failed(), attempt=2))
-    assert rejected(cluster).message == "replica 0 of web is at attempt 1, not at attempt 2"
+    pin(rejected(cluster).message)
     cluster.do(ReplicaReleased(job=WEB, replica=0, attempt=1))
-    assert rejected(cluster).message == "replica 0 of web has not ended"
+    pin(rejected(cluster).message)
     assert cluster.job() == before
 
 
@@ -484,7 +481,7 @@ def test_a_refused_replica_waits_again_and_its_next_attempt_is_another_one() -> 
     cluster.do(refused())
     assert cluster.kinds == ["replica.refused", "replica.released"]
     event = cluster.applied[-1].events[0]
-    assert event.text == "n1 cannot run replica 0 of web, which waits again: g0 is used by others: pid 7"
+    pin(event.text)
     assert dict(event.data) == {"attempt": "1", "reason": "device_unavailable"}
     (replica,) = cluster.job().replicas
     assert (replica.assignment, replica.outcome, replica.attempts) == (None, None, 1)
@@ -501,11 +498,11 @@ def test_what_the_node_saw_of_the_devices_is_in_the_same_entry_so_no_plan_choose
     cluster.do(refused(gpu("g0", foreign_milli=1000), gpu("unknown")))
     assert devices(cluster) == {"g0": gpu("g0", foreign_milli=1000), "g1": gpu("g1", foreign_milli=1000)}
     assert cluster.kinds == ["replica.refused", "replica.released", "node.changed"]
-    assert cluster.applied[-1].events[2].text == f"node n1 changed: g0 (A100) is used by others: {BOB}"
+    pin(cluster.applied[-1].events[2].text)
     cluster.plan()
     assert cluster.job().replicas[0].assignment is None
     cluster.do(admit("n1", gpu("g0"), gpu("g1", foreign_milli=1000)))
-    assert "g0 (A100) is free of others" in cluster.applied[-1].events[0].text
+    pin(cluster.applied[-1].events[0].text)
     cluster.plan()
     assert cluster.job().replicas[0].assignment is not None
 
@@ -525,7 +522,7 @@ def test_a_late_refusal_of_an_older_attempt_does_not_touch_the_next_one() -> Non
     cluster.do(refused())
     cluster.plan()
     cluster.do(refused(gpu("g1", unhealthy="hot")))
-    assert rejected(cluster).message == "replica 0 of web is at attempt 2, not at attempt 1"
+    pin(rejected(cluster).message)
     assert devices(cluster)["g1"].unhealthy == ""
     assert cluster.job().replicas[0].assignment is not None
 
@@ -533,7 +530,7 @@ def test_a_late_refusal_of_an_older_attempt_does_not_touch_the_next_one() -> Non
 def test_an_end_after_the_refusal_is_about_an_attempt_that_is_over() -> None:
     cluster = running()
     cluster.do(refused(), ended(failed()))
-    assert rejected(cluster).message == "replica 0 of web waits again after attempt 1"
+    pin(rejected(cluster).message)
     assert cluster.job().replicas[0].outcome is None
 
 
@@ -611,7 +608,7 @@ def test_stopping_a_running_job_withdraws_and_waits_for_the_release() -> None:
     assert outcome is not None
     assert outcome.result == "cancelled", "how it died does not matter: it was told to"
     cluster.do(StopJob(job=WEB, reason=CANCELLED), seconds_later=180)
-    assert "job web ended already (cancelled 3m ago" in rejected(cluster).message
+    pin(rejected(cluster).message)
 
 
 def test_a_restart_is_counted_on_the_replica_and_its_assignment() -> None:
@@ -622,11 +619,11 @@ def test_a_restart_is_counted_on_the_replica_and_its_assignment() -> None:
     assert replica.assignment is not None
     assert replica.restart_serial == replica.assignment.restart_serial == 1
     cluster.do(RestartReplicas(job=WEB, replicas=(1,)))
-    assert "waits for a place" in rejected(cluster).message
+    pin(rejected(cluster).message)
     cluster.do(RestartReplicas(job=WEB, replicas=(0, 1)))
     assert len(accepted(cluster).skipped) == 1
     cluster.do(StopJob(job=WEB, reason=CANCELLED), RestartReplicas(job=WEB, replicas=(0,)))
-    assert rejected(cluster).message == "job web is stopping"
+    pin(rejected(cluster).message)
 
 
 def test_a_replica_that_has_ended_for_good_begins_anew_when_it_is_restarted() -> None:
@@ -675,7 +672,7 @@ def test_a_token_is_created_once_and_revoked_once() -> None:
     assert rejected(cluster).code == "not_found"
 
 
-# --- laws ---------------------------------------------------------------------------------------------------------
+# --- properties ---------------------------------------------------------------------------------------------------
 
 
 def test_an_entry_out_of_order_is_our_own_mistake() -> None:
@@ -698,14 +695,16 @@ def test_more_events_than_an_entry_has_numbers_for_are_folded() -> None:
         cluster.plan()
     events = cluster.do(RestartReplicas(job=WEB, replicas=tuple(range(1100)))).events
     assert len(events) == EVENTS_PER_ENTRY_MAX
-    assert events[-1].text == "and 101 more of the same"
+    pin(events[-1].text)
 
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories(), st.integers(0, 1000))
 def test_any_history_keeps_what_must_hold_whatever_the_order_of_the_mappings(history: list[Act], seed: int) -> None:
-    """Sense or nonsense: nothing raises, check() holds after each entry (Cluster.do), a rejected command changes
-    nothing but the entry's own numbers, and two voters with differently filled mappings agree."""
+    """Nothing raises, check() holds after each entry, and a rejected command changes only the index, term and time.
+
+    The result does not depend on the insertion order of mappings.
+    """
     cluster = Cluster()
     for act in history:
         before = cluster.state
@@ -731,21 +730,21 @@ def test_any_history_keeps_what_must_hold_whatever_the_order_of_the_mappings(his
 
 
 def test_a_job_that_is_over_and_not_released_yet_is_not_cancelled_any_more() -> None:
-    """It was accepted, and the job succeeded all the same."""
+    """Otherwise the cancellation would be accepted, and the job would succeed anyway."""
     cluster = Cluster(admit("n1"), submit(batch("web")))
     cluster.plan()
     cluster.do(ended(succeeded(), released=False))
     refusal = cluster.do(StopJob(job=JobId("j-web"), reason=CANCELLED)).result
     assert isinstance(refusal, Rejected)
-    assert "ended already (succeeded" in refusal.message
+    pin(refusal.message)
 
 
-# --- what it costs --------------------------------------------------------------------------------------------------
+# --- cost -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("about", ["blocks", "lost nodes"])
 def test_an_entry_about_many_nodes_looks_at_a_job_a_few_times_and_not_for_each(about: str) -> None:
-    """All voters stand still as long: with a thousand nodes and some thousand jobs that was seconds."""
+    """Applying blocks every voter, and a scan per node would take seconds in a large cluster."""
     looks = 0
 
     class Replicas(tuple[Replica, ...]):

@@ -1,7 +1,6 @@
-"""Whatever happens to nodes and jobs, it comes to rest: nothing waits for what nobody will do.
+"""Test that the cluster converges after any history of drains, losses, returns, GPU failures and scaling.
 
-Stories of drains, losses, returns, failed GPUs and scaling, as they come. Then nothing more happens, every node does
-what it is told, and the leader's own machines say what is due.
+After the history, no more faults occur, every node follows its orders, and the leader's machines propose what is due.
 """
 
 from __future__ import annotations
@@ -144,7 +143,7 @@ def _faults(state: ClusterState) -> list[Command]:
 
 
 def _kept(state: ClusterState) -> list[KeepCopy]:
-    """Everything is ready."""
+    """Return the KeepCopy commands, assuming that every instance is ready."""
     copies = DuplicateResolver()
     copies.follow(ClusterState(), state, LONG_AGO)
     for node in state.nodes:
@@ -153,7 +152,7 @@ def _kept(state: ClusterState) -> list[KeepCopy]:
 
 
 def _replaced(state: ClusterState) -> list[Command]:
-    """Those whose turn it is; everything that serves is ready."""
+    """Return the next rollout commands, assuming that every serving instance is ready."""
     planner = Planner()
     rollouts = Rollouts(
         fits_instead=lambda job, replicas: planner.fits_instead(state, job, replicas, {}),
@@ -163,12 +162,12 @@ def _replaced(state: ClusterState) -> list[Command]:
     for node in state.nodes:
         there = frozenset(copy.id for copy in state.assignments(node))
         rollouts.hear(node, LONG_AGO, attempts=there, ready=there, busy=frozenset(), backing_off=frozenset(), failed={})
-    rollouts.due(state, LONG_AGO)  # since when it finds no place
+    rollouts.due(state, LONG_AGO)  # starts the timer for an unplaced replacement
     return [*rollouts.due(state, NOW)]
 
 
 def _nodes_do(state: ClusterState, *, is_begun: bool) -> list[Command]:
-    """Who was lost is back, what is told to stop ends, and what is asked back had begun, or not."""
+    """Return the nodes' reports: lost nodes return, withdrawn instances end, and recalls are answered."""
     done: list[Command] = [
         Reconcile(node=node.id, generation=node.generation, found=_lost_with(state, node.id))
         for node in state.nodes.values()

@@ -1,4 +1,4 @@
-"""The steps of a key's rotation: at each, whoever seals is understood by everybody."""
+"""Test that at every step of a key rotation, all nodes can decrypt each other's packets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A GPU that fails under a replica: what goes elsewhere, what ends, and what stays."""
+"""Test which replicas move, end or stay when their GPU fails."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Outcome, Reason
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service, submit
+from tests.wording import pin
 
 N1 = NodeId("n-n1")
 WEB = JobId("j-web")
@@ -19,7 +20,7 @@ STOPPED = Outcome(result="cancelled", reason=Reason(code="device_lost"))
 
 
 def on_a_bad_gpu(spec: JobSpec, *, fault: str = "lost", others: int = 1) -> Cluster:
-    """On g1 of n1, which has failed since."""
+    """Return a cluster with the job on n1's GPU g1, which has then failed."""
     cluster = Cluster(admit("n1", gpu("g1")), submit(spec))
     cluster.plan()
     cluster.do(admit("n1", gpu("g1", fault=fault), *(gpu(f"g{number + 2}") for number in range(others))))
@@ -33,7 +34,7 @@ def told(cluster: Cluster, now: Instant = DUE) -> list[DeviceFailed]:
 
 
 def gpus_of(replica: Replica) -> list[tuple[str, bool]]:
-    """Of its copies, its own first, and whether each is told to stop."""
+    """Return each instance's GPU and whether it is withdrawn, primary first."""
     return [(copy.devices[0].uuid, copy.withdrawn is not None) for copy in replica.copies]
 
 
@@ -42,11 +43,12 @@ def only(cluster: Cluster) -> Replica:
 
 
 def test_a_service_is_ready_on_another_gpu_before_it_is_stopped_on_the_one_that_failed() -> None:
-    """The other GPU may be one of the same node, although replicas of a job are spread."""
+    """The replacement may use another GPU on the same node, despite spread=node."""
     cluster = on_a_bad_gpu(service(gpus=1), fault="errors")
     (command,) = told(cluster)
     assert command.reason is not None
-    assert (command.reason.code, command.reason.text) == ("device_lost", "g1 of n1 has failed: errors")
+    assert command.reason.code == "device_lost"
+    pin(command.reason.text)
     cluster.do(command)
     assert cluster.kinds == ["replica.leaving"]
     cluster.plan()

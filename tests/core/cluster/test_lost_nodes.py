@@ -1,4 +1,4 @@
-"""What becomes of replicas whose node is given up, and of their copies when it is back."""
+"""Test what happens to replicas when their node is lost, and when it returns."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def attempt(number: int = 1, job: str = "j-web", replica: int = 0) -> AttemptId:
 
 
 def placed(spec: JobSpec) -> Cluster:
-    """On n1, the first by name; n2 is free."""
+    """Return a cluster with the job on n1, and n2 free."""
     cluster = Cluster(admit("n1", gpu("g1")), admit("n2", gpu("g2")), submit(spec))
     cluster.plan()
     return cluster
@@ -54,7 +54,7 @@ def only(cluster: Cluster, job: str = "j-web") -> Replica:
 
 
 def where(replica: Replica) -> dict[str, bool]:
-    """Nodes of its copies, its own first, and whether each is told to stop."""
+    """Return each instance's node and whether it is withdrawn, primary first."""
     return {copy.node: copy.withdrawn is not None for copy in replica.copies}
 
 
@@ -113,7 +113,7 @@ def test_a_service_that_lives_for_years_is_placed_again_however_many_hosts_it_ha
 
 
 def test_a_whole_service_is_placed_again_as_one_when_it_says_so() -> None:
-    """Its other replicas are stopped first: two halves of it would talk past one another."""
+    """The other replicas are stopped first, so that two halves of the service never run together."""
     nodes = [admit(f"n{number}") for number in (1, 2, 3, 4)]
     cluster = Cluster(*nodes, submit(service(replicas=2, on_worker_loss="service")))
     cluster.plan()
@@ -128,7 +128,8 @@ def test_a_whole_service_is_placed_again_as_one_when_it_says_so() -> None:
 
 
 def test_a_service_that_is_placed_again_as_one_has_its_retries_as_one() -> None:
-    """However many of its replicas a loss takes. And what comes back with its node is stopped: its others are gone."""
+    """A loss counts once, however many replicas it takes. An instance that returns is stopped, since its peers are
+    gone."""
     nodes = [admit(f"n{number}") for number in (1, 2, 3)]
     spec = service(replicas=4, spread="any", on_worker_loss="service", retry_max_attempts=1)
     cluster = Cluster(*nodes, submit(spec))
@@ -174,7 +175,7 @@ def test_a_loss_that_was_decided_before_the_node_came_back_changes_nothing() -> 
     assert where(only(cluster)) == {N1: False}
 
 
-# --- back -----------------------------------------------------------------------------------------------------------
+# --- return ---------------------------------------------------------------------------------------------------------
 
 
 def test_what_still_runs_and_was_not_placed_again_goes_on_as_if_nothing_had_been() -> None:
@@ -206,7 +207,7 @@ def test_of_two_copies_the_one_that_is_ready_stays_and_then_the_other_is_stopped
 
 
 def test_what_may_not_run_twice_stays_where_it_is_when_the_other_node_is_back() -> None:
-    """There it would be begun anew, with a lease."""
+    """On the returned node it would have to start over, with a new lease."""
     cluster = placed(service(gpus=1, stop_after_seconds=10.0))
     lose(cluster)
     cluster.plan()
@@ -243,7 +244,7 @@ def test_a_batch_that_still_runs_is_kept_only_if_the_newer_attempt_has_not_begun
 
 
 def test_of_a_batch_that_was_lost_twice_one_attempt_goes_on_when_both_nodes_are_back() -> None:
-    """Both did, if the third had not begun: the work was done twice, and the first end of it was not heard."""
+    """Otherwise, if the third attempt had not started, both would continue and the work would be done twice."""
     n3 = NodeId("n-n3")
     cluster = placed(batch("web", retry_max_attempts=9))
     lose(cluster)

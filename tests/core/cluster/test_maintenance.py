@@ -1,4 +1,4 @@
-"""Cordon, drain and uncordon: what moves, in which order, and what waits."""
+"""Test cordon, drain and uncordon."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DRAINED = Outcome(result="cancelled", reason=Reason(code="node_drained"))
 
 
 def placed(spec: JobSpec, *more: AdmitNode) -> Cluster:
-    """On n1."""
+    """Return a cluster with the job on n1."""
     cluster = Cluster(admit("n1", gpu("g1")), submit(spec))
     cluster.plan()
     cluster.do(*more)
@@ -39,7 +39,7 @@ def only(cluster: Cluster) -> Replica:
 
 
 def where(replica: Replica) -> list[tuple[str, bool]]:
-    """Nodes of its copies, its own first, and whether each is told to stop."""
+    """Return each instance's node and whether it is withdrawn, primary first."""
     return [(copy.node, copy.withdrawn is not None) for copy in replica.copies]
 
 
@@ -141,7 +141,7 @@ def test_a_batch_that_came_to_its_end_when_it_was_drained_is_done() -> None:
 
 
 def test_what_a_drained_node_brings_back_after_its_time_is_stopped_there_too() -> None:
-    """It was away at the deadline: the batch ran on, and the node was never empty."""
+    """A node that was lost at the deadline must still end up empty."""
     cluster = placed(batch("web", retry_max_attempts=1))
     attempt = AttemptId(ReplicaId(WEB, 0), 1)
     cluster.do(DrainNode(node=N1, by_utc=cluster.state.time_utc + 5.0))
@@ -163,7 +163,7 @@ def test_a_batch_is_not_stopped_for_a_deadline_that_was_put_off_at_the_last_mome
 
 
 def test_a_drain_that_is_asked_for_again_keeps_its_deadline_until_somebody_says_another() -> None:
-    """`node drain n1 --wait` shows how far it is."""
+    """Users repeat `node drain n1 --wait` to check progress."""
     cluster = placed(batch("web"))
     cluster.do(DrainNode(node=N1, by_utc=50.0), DrainNode(node=N1))
     assert cluster.state.nodes[N1].drained_by_utc == 50.0

@@ -1,4 +1,4 @@
-"""Blocked nodes and GPUs: what is placed there, until when, and what those are told that wait."""
+"""Test manual and automatic blocks of nodes and GPUs."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from gpulayer.model.node import Block
 from gpulayer.model.replica import Outcome, Reason
 from gpulayer.model.units import format_moment
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service, submit
+from tests.wording import pin
 
 N1, N2 = NodeId("n-n1"), NodeId("n-n2")
 HOUR = 3600.0
@@ -35,7 +36,7 @@ def test_nothing_new_is_placed_on_a_blocked_node_before_the_block_ends_in_the_lo
     cluster.plan()
     assert placed_on(cluster, "j-web") == (N1, []), "what runs there stays"
     assert placed_on(cluster, "j-late") is None
-    assert why_waits(cluster, "j-late") == "1 node: nothing is placed on n1: blocked until 01:00 UTC: fan"
+    pin(why_waits(cluster, "j-late"))
     assert cluster.state.nodes[N1].shown_marks == ("blocked",)
 
     cluster.do(submit(service("later")), seconds_later=2 * HOUR)
@@ -56,9 +57,7 @@ def test_of_a_node_with_a_blocked_gpu_the_others_are_used() -> None:
     cluster.plan()
     assert placed_on(cluster, "j-a") == (N1, ["g2"])
     assert placed_on(cluster, "j-c") == (N1, [])
-    assert (
-        why_waits(cluster, "j-b") == "1 node: 0 of 2 GPUs free on n1 (GPU 0 (g1) blocked until 01:00 UTC: hot; 1 held)"
-    )
+    pin(why_waits(cluster, "j-b"))
     assert cluster.state.nodes[N1].shown_marks == ()
     cluster.do(UnblockNode(node=N1, gpu="g1"))
     cluster.plan()
@@ -95,21 +94,22 @@ def test_the_newer_block_holds_and_unblock_ends_all_of_a_node() -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "words"),
+    "command",
     [
-        (BlockNode(node=N2, until_utc=100.0), "there is no node n-n2"),
-        (BlockNode(node=N1, gpu="g9", until_utc=100.0), "node n1 has no GPU g9"),
-        (BlockNode(node=N1, until_utc=40 * 86400.0), "30d at most"),
-        (BlockNode(node=N1, until_utc=0.5), "30d at most"),
-        (UnblockNode(node=N2), "there is no node n-n2"),
-        (EndBlocks(), "the time of no block is over"),
+        BlockNode(node=N2, until_utc=100.0),
+        BlockNode(node=N1, gpu="g9", until_utc=100.0),
+        BlockNode(node=N1, until_utc=40 * 86400.0),
+        BlockNode(node=N1, until_utc=0.5),
+        UnblockNode(node=N2),
+        EndBlocks(),
     ],
+    ids=["no-node", "no-gpu", "too-long", "past", "unblock-no-node", "none-expired"],
 )
-def test_what_makes_no_sense_is_refused(command: BlockNode | UnblockNode | EndBlocks, words: str) -> None:
+def test_what_makes_no_sense_is_refused(command: BlockNode | UnblockNode | EndBlocks) -> None:
     cluster = Cluster(admit("n1", gpu("g1")))
     result = cluster.do(command).result
     assert isinstance(result, Rejected)
-    assert words in result.message
+    pin(f"{result.code}: {result.message}")
 
 
 def test_a_long_block_is_told_with_its_date() -> None:
@@ -118,16 +118,14 @@ def test_a_long_block_is_told_with_its_date() -> None:
     assert format_moment(start + 59 * 86400, seen_from_utc=start) == "2027-03-01 00:00 UTC"
     assert format_moment(1_709_164_800.0, seen_from_utc=0.0) == "2024-02-29 00:00 UTC"
     assert format_moment(951_868_799.0, seen_from_utc=0.0) == "2000-02-29 23:59 UTC"
-    assert Block(since_utc=start, until_utc=start + 7 * 86400, reason="fan").text == (
-        "blocked until 2027-01-08 00:00 UTC: fan"
-    )
+    pin(Block(since_utc=start, until_utc=start + 7 * 86400, reason="fan").text)
 
 
-# --- by itself ------------------------------------------------------------------------------------------------------
+# --- automatic blocks -----------------------------------------------------------------------------------------------
 
 
 def failing(cluster: Cluster, *names: str, reason: str = "spawn_failed", seconds_later: float = 1.0) -> None:
-    """Services that are placed on n1 and do not start there."""
+    """Place these services on n1, and fail their starts."""
     for name in names:
         cluster.do(submit(service(name, labels=(("at", "n1"),))))
         cluster.plan()
@@ -151,10 +149,8 @@ def test_a_node_on_which_three_jobs_cannot_be_started_is_blocked_by_itself_longe
     failing(cluster, "c")
     assert blocks(cluster) == [("", 600.0)]
     (event,) = cluster.applied[-1].events
-    assert (event.kind, event.text) == (
-        "node.blocked",
-        "node n1 is blocked until 00:10 UTC: 3 jobs could not be started there (a, b, c: spawn_failed)",
-    )
+    assert event.kind == "node.blocked"
+    pin(event.text)
     for names, lasts in (("def", 3600.0), ("ghi", 86400.0), ("jkl", 86400.0)):
         cluster.do(EndBlocks(), seconds_later=blocks(cluster)[0][1])
         failing(cluster, *names)

@@ -1,4 +1,4 @@
-"""An order that its node says nothing of: taken back, unless the node has begun with it."""
+"""Test that an unacknowledged assignment is recalled, unless its node has started it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from gpulayer.core.views.job_status import ReplicaView, job_view
 from gpulayer.model.ids import JobId
 from gpulayer.model.replica import Assignment, Reason
 from tests.core.cluster.states import CANCELLED, Cluster, admit, ended, failed, gpu, refused, service, submit
+from tests.wording import pin
 
 WHY = Reason(code="no_answer", text="n1 has said nothing of it for 5 s")
 WEB = JobId("j-web")
@@ -86,7 +87,7 @@ def test_a_recalled_replica_is_not_shown_as_stopping() -> None:
     assert seen.state == "assigned"
     assert seen.reason is not None
     assert seen.reason.text == WHY.text
-    assert "placed again" in seen.next
+    pin(seen.next)
 
 
 def test_a_recalled_replica_of_a_job_that_stops_ends_with_it() -> None:

@@ -1,4 +1,4 @@
-"""Who is let into the cluster, under which name, how often by one token, and who is let go."""
+"""Test joining, naming, join token limits and node removal."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ from gpulayer.model.replica import Reason
 from gpulayer.model.trust import Authority, GossipKey, JoinToken
 from gpulayer.wire.codec import decode, encode
 from tests.core.cluster.states import CANCELLED, Cluster, admit, capabilities, ended, gpu, service, submit, succeeded
+from tests.wording import pin
 
 SECRET = b"s" * 32
 FOUNDED = FoundTrust(
@@ -116,11 +117,11 @@ def test_a_derived_name_in_use_gets_a_number_and_an_explicit_one_is_refused() ->
 
 
 def test_a_known_node_that_joins_again_keeps_its_name_and_its_time_of_admission() -> None:
-    """Its certificate was lost or has expired."""
+    """A node rejoins when its certificate is lost or has expired."""
     cluster = founded(token(uses=3), join("n1", node="n-a", derived=True, key_digest="k"))
     first = cluster.state.nodes[NodeId("n-a")]
     cluster.do(token("t-2", node="n-a"))
-    assert "lets node n1-2 in again" in cluster.applied[-1].events[0].text
+    pin(cluster.applied[-1].events[0].text)
     cluster.do(join("n1", node="n-a", derived=True, token="t-2", key_digest="new"))
     assert accepted(cluster).name == "n1-2"
     assert cluster.kinds == ["node.rejoined"]
@@ -131,14 +132,15 @@ def test_a_known_node_that_joins_again_keeps_its_name_and_its_time_of_admission(
 
 
 def test_a_token_for_new_hosts_lets_nobody_in_as_a_member() -> None:
-    """Whoever held one with a use left got a certificate of any member that was down."""
+    """Otherwise any token holder could get the certificate of a member that is down."""
     cluster = founded(token(uses=3), join("n2", key_digest="k"))
     for key in ("", "another"):
         cluster.do(join("n2", key_digest=key))
         result = cluster.applied[-1].result
         assert isinstance(result, Rejected)
         assert result.code == "duplicate_id"
-        assert "n-n2 is a member already, under the name n2" in result.message
+        assert "n-n2" in result.message
+        assert " n2" in result.message
         assert "--join --node n2" in result.hint
     assert uses_left(cluster) == 2
     cluster.do(join("n1"), join("n2", token="t-9"))
@@ -186,7 +188,7 @@ def test_who_lost_the_answer_asks_again_with_the_same_key_and_spends_nothing() -
 
 
 def test_who_was_removed_does_not_come_back_by_the_use_that_it_had_spent() -> None:
-    """With its old key it passed for one that had lost the answer, and was given the cluster's new keys."""
+    """With its old key, it must not pass for a retry and receive the cluster's new keys."""
     cluster = founded(token(), join("n2", key_digest="k"), RemoveNode(node=NodeId("n-n2")))
     for key in ("k", ""):
         cluster.do(join("n2", key_digest=key))
@@ -263,7 +265,7 @@ def test_a_removed_node_comes_back_as_a_new_one_with_a_new_token() -> None:
 
 
 def test_a_lost_node_is_forgotten_after_three_days_and_its_name_is_free_again() -> None:
-    """Elsewhere dead hosts stayed in every list for ever. One with a vote that nobody could take over stays."""
+    """Dead hosts must not stay listed forever. A voter without a replacement stays."""
     cluster = founded(token(uses=2), join("n2"))
     for node in ("n-n1", "n-n2"):
         reason = Reason(code="node_lost", text="nothing on its host answers")
@@ -276,7 +278,7 @@ def test_a_lost_node_is_forgotten_after_three_days_and_its_name_is_free_again() 
     cluster.do(replace(command, nodes=(NodeId("n-n2"), NodeId("n-n1"), NodeId("n-n9"))))
     assert list(cluster.state.nodes) == ["n-n1"]
     assert cluster.kinds == ["node.removed"]
-    assert "node n2 is forgotten: it was given up 3d" in cluster.applied[-1].events[0].text
+    pin(cluster.applied[-1].events[0].text)
     cluster.do(token("t-2", lasts=300_000.0), join("n2", node="n-other", token="t-2"))
     assert accepted(cluster).name == "n2"
 
@@ -292,7 +294,7 @@ def test_a_lost_node_that_is_back_is_not_forgotten() -> None:
     assert node in cluster.state.nodes
 
 
-# --- what was stored before -----------------------------------------------------------------------------------------
+# --- older stored data ----------------------------------------------------------------------------------------------
 
 
 def test_a_state_without_trust_is_read_as_it_was() -> None:
@@ -320,7 +322,7 @@ def test_join_tokens_and_joins_are_read_as_they_were_stored_before_there_were_to
 
 
 def test_an_older_log_comes_to_the_state_that_it_came_to() -> None:
-    """A member came in with any token then; whoever was refused because of that is refused still."""
+    """In old logs a member could rejoin with any token, and replay must give the same results."""
     old = join("n2", key_digest="k", keeps_known_ids=False)
     assert b"keeps_known_ids" not in encode(old)
     cluster = founded(token(uses=2), old, replace(old, key_digest="another"))

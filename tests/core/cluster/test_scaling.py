@@ -1,4 +1,4 @@
-"""More replicas of a service, fewer, and one less in particular; those that stay are not touched."""
+"""Test scaling a service and stopping one replica, without disturbing the others."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from gpulayer.core.views.job_status import job_view
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, failed, service, submit
+from tests.wording import pin
 
 WEB = JobId("j-web")
 
@@ -30,7 +31,7 @@ def running(replicas: int, nodes: int = 4, **more: Any) -> Cluster:
 
 
 def going_on(cluster: Cluster) -> list[int]:
-    """Those that run, and are not told to stop."""
+    """Return the indexes of the replicas that are placed and not withdrawn."""
     replicas = cluster.job().replicas
     return [each.index for each in replicas if each.assignment is not None and each.assignment.withdrawn is None]
 
@@ -43,7 +44,7 @@ def shown(cluster: Cluster) -> list[tuple[int, str]]:
 
 
 def test_a_service_that_is_scaled_up_without_room_goes_on_and_the_new_one_waits() -> None:
-    """Elsewhere a failed scale-up has ended the service."""
+    """A failed scale-up must not end the service."""
     cluster = running(1, nodes=1)
     (first,) = cluster.job().replicas
     cluster.do(scaled(2))
@@ -115,7 +116,7 @@ def test_without_shrink_another_one_takes_its_place() -> None:
 
 
 def test_the_next_one_takes_the_free_index_and_its_attempts_are_counted_on() -> None:
-    """Two processes of one name would share a sandbox, and the report of the older one be taken for the newer."""
+    """A reused attempt id would share a sandbox, and the old attempt's report would end the new one."""
     cluster = running(3)
     cluster.do(StopReplica(job=WEB, replica=1, shrinks=True))
     cluster.do(scaled(4))
@@ -155,23 +156,24 @@ def test_a_job_that_was_scaled_down_and_is_cancelled_ends_when_all_of_it_is_gone
 
 
 @pytest.mark.parametrize(
-    ("command", "words"),
+    "command",
     [
-        (scaled(0), "a service has one at least"),
-        (scaled(REPLICAS_MAX + 1), "are too many: web can have 10000"),
-        (ScaleJob(job=JobId("j-train"), replicas=2), "train is a batch"),
-        (StopReplica(job=JobId("j-train"), replica=0), "train is a batch"),
-        (ScaleJob(job=JobId("j-old"), replicas=2), "job old has ended (cancelled)"),
-        (ScaleJob(job=JobId("j-none"), replicas=2), "there is no job j-none"),
-        (StopReplica(job=WEB, replica=0, shrinks=True), "the only one of web"),
-        (StopReplica(job=WEB, replica=1), "has no replica 1"),
-        (StopReplica(job=JobId("j-big"), replica=0), "waits for a place: there is nothing to stop"),
+        scaled(0),
+        scaled(REPLICAS_MAX + 1),
+        ScaleJob(job=JobId("j-train"), replicas=2),
+        StopReplica(job=JobId("j-train"), replica=0),
+        ScaleJob(job=JobId("j-old"), replicas=2),
+        ScaleJob(job=JobId("j-none"), replicas=2),
+        StopReplica(job=WEB, replica=0, shrinks=True),
+        StopReplica(job=WEB, replica=1),
+        StopReplica(job=JobId("j-big"), replica=0),
     ],
+    ids=["zero", "too-many", "batch", "stop-batch", "ended", "no-job", "last", "no-replica", "waiting"],
 )
-def test_what_cannot_be_scaled_says_why(command: Command, words: str) -> None:
+def test_what_cannot_be_scaled_says_why(command: Command) -> None:
     cluster = running(1)
     cluster.do(submit(batch()), submit(service("old")), StopJob(job=JobId("j-old"), reason=CANCELLED))
     cluster.do(submit(service("big", gpus=8)))
     result = cluster.do(command).result
     assert isinstance(result, Rejected)
-    assert words in result.message
+    pin(f"{result.code}: {result.message}")

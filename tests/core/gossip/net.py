@@ -1,6 +1,6 @@
-"""A few gossip cores that are connected in virtual time: packets of the real codec, links with an order, refusals.
+"""Connect a few gossip cores in virtual time, with the real codec, ordered links and refusals.
 
-Small on purpose: it is for tests of single rules; faults in all their mixtures are the simulator's.
+This is for tests of single rules. Combinations of faults belong in the simulator.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from gpulayer.model.member import Member, Run
 from gpulayer.model.units import Instant
 from gpulayer.wire.peer.gossip import HEAD_BYTES, decode, encode, size_of
 
-# A sealed packet's header and tag, and those of UDP and IP.
+# The header and tag of an encrypted packet, plus the UDP and IP headers.
 OVERHEAD = 60 + 28
 ROOM = 1100
 
@@ -61,12 +61,12 @@ class Host:
     gossip: Gossip
     address: Address
     is_up: bool = True
-    """Its daemon runs."""
+    """Whether its daemon is running."""
     is_on: bool = True
-    """The host answers: refuses, where the daemon is not up."""
+    """Whether the host is up. If the daemon is not, the host refuses packets."""
     is_paused: bool = False
     waiting: list[GossipEvent] = field(default_factory=list)
-    """What came while it was paused."""
+    """Events that arrived while it was paused."""
     links: set[NodeId] = field(default_factory=set)
     opening: dict[NodeId, list[SendFrame]] = field(default_factory=dict)
     changes: list[tuple[float, MemberChanged]] = field(default_factory=list)
@@ -93,7 +93,7 @@ Filter = Callable[[Host, Host, str], bool]
 
 
 class Net:
-    """`latency`: one way, in seconds, uniform. `loss`: of datagrams."""
+    """A network. `latency` is the uniform one-way delay in seconds, and `loss` applies to datagrams."""
 
     def __init__(self, seed: int = 1, *, latency: tuple[float, float] = (0.0005, 0.0015), loss: float = 0.0) -> None:
         self.random = Random(seed)
@@ -103,13 +103,13 @@ class Net:
         self.hosts: dict[NodeId, Host] = {}
         self.by_address: dict[Address, Host] = {}
         self.is_cut: Filter = lambda a, b, kind: False
-        """(from, to, "datagram" or "stream") -> nothing gets through."""
+        """Whether traffic (from, to, "datagram" or "stream") is blocked."""
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._last: dict[tuple[NodeId, NodeId], float] = {}
         self.kinds: Counter[str] = Counter()
 
-    # --- building -----------------------------------------------------------------------------------------------
+    # --- setup --------------------------------------------------------------------------------------------------
 
     def add(self, number: int, *, epoch: int = 1, profile: Profile | None = None, **more: Any) -> Host:
         own = Run(node_id(number), epoch, self.random.getrandbits(64))
@@ -129,14 +129,14 @@ class Net:
         return host
 
     def start(self, count: int, *, settle: float = 3.0, **more: Any) -> list[Host]:
-        """A cluster of so many, who all know the first as their seed, after they have found one another."""
+        """Start `count` hosts with the first as their seed, and let them converge."""
         hosts = [self.add(number, **more) for number in range(count)]
         for host in hosts:
             self.give(host, SetSeeds(addresses=(hosts[0].address,)))
         self.run(settle)
         return hosts
 
-    # --- doing --------------------------------------------------------------------------------------------------
+    # --- actions ------------------------------------------------------------------------------------------------
 
     def give(self, host: Host, event: GossipEvent) -> list[GossipEffect]:
         if not host.is_up:
@@ -152,7 +152,7 @@ class Net:
         return effects
 
     def kill(self, host: Host) -> None:
-        """The daemon; its host goes on and refuses."""
+        """Kill the daemon. Its host stays up and refuses packets."""
         host.is_up = False
         for peer in sorted(host.links):
             self._break(self.hosts[peer], host, "closed")
@@ -162,7 +162,7 @@ class Net:
         host.is_up = host.is_on = False
 
     def restart(self, host: Host, **more: Any) -> Host:
-        """A new run of it, at the same address."""
+        """Start a new run at the same address."""
         if host.is_up:
             self.kill(host)
         again = self.add(host.number, epoch=host.gossip.own.run.epoch + 1, **more)
@@ -176,7 +176,7 @@ class Net:
         def wake() -> None:
             host.is_paused = False
             waiting, host.waiting = host.waiting, []
-            for event in waiting:  # input before timers, as the shell does it
+            for event in waiting:  # input before timers, as in the real shell
                 self.give(host, event)
             self._plan_tick(host)
 
@@ -186,7 +186,7 @@ class Net:
         self.run_until(lambda: False, seconds)
 
     def run_until(self, condition: Callable[[], bool], seconds: float) -> float:
-        """-> seconds that it took; as many as given, if it never came true."""
+        """Return the seconds until `condition` holds, or `seconds` if it never does."""
         begun, end = self.now, self.now + seconds
         while self._queue and self._queue[0][0] <= end:
             self.now, _, act = heapq.heappop(self._queue)
@@ -203,10 +203,10 @@ class Net:
         return all(host.sees(node) in states for host in self.up() if host.id != node)
 
     def is_settled(self) -> bool:
-        """Everybody who is up is alive to everybody who is up."""
+        """Return whether all running hosts consider each other alive."""
         return all(self.all_see(host.id, "alive") for host in self.up())
 
-    # --- inside -------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------
 
     def _at(self, when: float, act: Callable[[], None]) -> None:
         heapq.heappush(self._queue, (when, next(self._order), act))
@@ -261,7 +261,7 @@ class Net:
 
         def arrive() -> None:
             if target.is_up and target.id != effect.to:
-                return  # a packet is sealed for its receiver, and nobody else can open it
+                return  # only the intended receiver can decrypt a packet
             if target.is_up and self.by_address[effect.address] is target:
                 self.give(target, Received(source=source, messages=decode(data), at=host.address))
             elif target.is_on and not self.is_cut(target, host, "datagram"):

@@ -1,4 +1,4 @@
-"""Anti-entropy: differences are found, whatever the order, and cost what they are worth."""
+"""Test that anti-entropy finds all differences, in any order and at a proportional cost."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def test_a_thousand_members_are_told_in_messages_that_name_whole_buckets() -> No
 
 
 def test_an_empty_bucket_is_told_too() -> None:
-    """Else the other side would not learn that its members are missing here."""
+    """Otherwise the peer would not learn that we lack its members."""
     (message,) = digest_messages(1, [], [3, 5, 3, 64, -1])
     assert message.buckets == (3, 5)
 

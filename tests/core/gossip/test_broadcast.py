@@ -1,4 +1,4 @@
-"""Rumours: how often they are told, and which ends which."""
+"""Test how often rumours are sent, and which supersede which."""
 
 from __future__ import annotations
 

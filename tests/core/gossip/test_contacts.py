@@ -1,4 +1,4 @@
-"""Cores that look for one another: seeds, those who were here once, the registry, links worth keeping."""
+"""Test peer discovery through seeds, former members and the registry, and link upkeep."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_who_is_taken_out_of_the_registry_is_forgotten_and_told_nothing_more() -
     )[1]  # type: ignore[method-assign]
     net.run(30.0)
     assert [effect for effect in sent if effect.to == expelled.id] == []  # type: ignore[attr-defined]
-    # It is shown the door each time, and does not run against it: that was 6,000 links a second.
+    # It is rejected each time, and must back off instead of opening thousands of links a second.
     assert expelled.gossip.counters()["frames_sent"] < 30 * 3 * 4
     assert all(host.gossip.member(expelled.id) is None for host in hosts[:3])
 
@@ -204,11 +204,11 @@ def test_a_link_that_ends_without_a_goodbye_makes_its_other_end_be_asked_at_once
 
 
 def test_a_node_with_blocked_connections_that_is_left_alone_says_it_no_more() -> None:
-    """Only a link took it back, and there was nobody to open one to: the last node got no work until its restart."""
+    """With no peer left to connect to, the flag must still clear, or the last node would get no work."""
     net = Net(13)
     hosts = net.start(4)
     blocked = hosts[3]
-    net.run(130.0)  # links of the start are over
+    net.run(130.0)  # let the startup links close
     net.is_cut = lambda a, b, kind: kind == "stream" and blocked in (a, b)
     net.give(blocked, SetLeader(node=hosts[0].id))
     net.run_until(lambda: blocked.gossip.own.flags & TCP_IMPAIRED, 60)
@@ -221,7 +221,7 @@ def test_a_node_whose_connections_are_blocked_says_so_and_takes_it_back_when_the
     net = Net(13)
     hosts = net.start(6)
     blocked = hosts[3]
-    net.run(130.0)  # links of the start are over
+    net.run(130.0)  # let the startup links close
     net.is_cut = lambda a, b, kind: kind == "stream" and blocked in (a, b)
     for host in hosts:
         net.give(host, SetLeader(node=hosts[0].id))

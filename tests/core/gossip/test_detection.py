@@ -1,4 +1,4 @@
-"""Cores that are connected with one another: who is found dead, how fast, and who is not."""
+"""Test failure detection between connected cores: its speed and its false positives."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ def seeds(*hosts: Host) -> SetSeeds:
 
 
 def say(net: Net, to: Host, source: Host, *messages: Message) -> None:
-    """A packet that `source` need not have sent."""
+    """Inject a packet as if `source` had sent it."""
     net.give(to, Received(source=source.gossip.own.run, messages=messages, at=source.address))
 
 
 def speak(net: Net, seconds: float) -> None:
-    """All hear each other five times a second, by other ways than gossip."""
+    """Simulate non-gossip traffic between all hosts, five times a second."""
     for _ in range(round(seconds / 0.2)):
         for host in net.up():
             for other in net.up():
@@ -85,13 +85,13 @@ def test_a_host_that_is_off_is_found_dead_by_everybody_within_the_bound(count: i
 
 
 def test_members_that_speak_to_each_other_anyway_are_hardly_probed_and_found_dead_as_soon() -> None:
-    """Three voters: their log's messages say five times a second that they live."""
+    """Among three voters, Raft heartbeats already prove liveness five times a second."""
     net = Net(3)
     hosts = net.start(3)
-    speak(net, 10.0)  # what was new at the start is told
+    speak(net, 10.0)  # let the startup rumours finish
     net.kinds.clear()
     speak(net, 60.0)
-    # Six pairs, each once in five seconds, to see that datagrams go both ways still.
+    # Six pairs, each once every five seconds, to verify that UDP still works both ways.
     assert 60 < net.kinds["Ping"] < 90
     net.power_off(hosts[2])
     taken = 0.0
@@ -106,8 +106,7 @@ def test_members_that_speak_to_each_other_anyway_are_hardly_probed_and_found_dea
 
 @pytest.mark.parametrize("count", [2, 3])
 def test_who_hears_others_by_their_links_alone_is_not_isolated(count: int) -> None:
-    """Between two probes, five seconds apart, a node of a small cluster took itself for cut off and showed all others
-    as silent: it named no leader then, and placed nothing on them."""
+    """Probes may be five seconds apart in a small cluster. In between, a node must not consider itself isolated."""
     net = Net(count)
     hosts = net.start(count)
     for _ in range(300):
@@ -117,7 +116,7 @@ def test_who_hears_others_by_their_links_alone_is_not_isolated(count: int) -> No
 
 
 def test_members_that_are_not_probed_are_asked_at_once_when_our_record_has_changed() -> None:
-    """A ping says how far it is: whoever has missed the change itself must not wait for five seconds."""
+    """A ping carries the record version, so a member that missed the change need not wait five seconds."""
     for seed in range(5):
         net = Net(seed)
         hosts = net.start(3)
@@ -130,7 +129,7 @@ def test_members_that_are_not_probed_are_asked_at_once_when_our_record_has_chang
 
 @pytest.mark.full
 def test_timers_that_come_early_or_late_do_not_stop_probing() -> None:
-    """An answer whose timer had not been set yet, or had run out already, ended it for good elsewhere (C28)."""
+    """An ack that arrives before its timer is set, or after it expired, must not stop probing (C28)."""
     net, chance = Net(28), Random(28)
     host = net.start(8)[0]
     for _ in range(40):
@@ -146,7 +145,7 @@ def test_timers_that_come_early_or_late_do_not_stop_probing() -> None:
 
 
 def test_one_member_that_is_refused_buries_nobody() -> None:
-    """A firewall on one host rejects what it sends; all others hear the members well."""
+    """One host's firewall rejects its own packets, while all other members are healthy."""
     net = Net(4)
     hosts = net.start(5)
     fooled = hosts[0]
@@ -168,7 +167,7 @@ def test_two_killed_daemons_of_three_are_found_too() -> None:
 
 
 def test_what_proved_that_a_daemon_is_gone_does_so_also_when_others_come_meanwhile() -> None:
-    """One refusal is enough for the last one that is left. Then it found many, and its cause was silence, at once."""
+    """One refusal is enough for the last member left. Finding more members must not change the cause to silence."""
     net = Net(4)
     last, killed = net.start(2)
     net.kill(killed)
@@ -197,7 +196,7 @@ def test_a_daemon_that_comes_back_at_once_is_alive_in_its_new_run() -> None:
     assert net.is_settled()
 
 
-# --- no deaths ------------------------------------------------------------------------------------------------------
+# --- false positives ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("loss", [0.01, 0.25, 0.4])
@@ -262,7 +261,7 @@ def test_a_member_whose_datagrams_are_blocked_stays_and_is_told_of_once() -> Non
 
 
 def test_a_member_that_hears_nothing_buries_no_others() -> None:
-    """It can send: its accusations reach everybody, and so do the answers of the accused."""
+    """It can still send, so its accusations reach everyone, and so do the refutations."""
     net = Net(7)
     hosts = net.start(8)
     deaf = hosts[-1]
@@ -292,8 +291,10 @@ def test_a_host_that_cannot_send_accuses_nobody() -> None:
 
 
 def test_a_host_that_cannot_send_to_some_accuses_those_and_not_itself() -> None:
-    """A route that is gone, or a rule of its own firewall, towards half of the members. Each packet to one of them
-    fails, those of gossip too, and more of these than a round of probes has packets."""
+    """A missing route or local firewall rule affects half the members.
+
+    Gossip packets to them fail too, so there are more failed sends than a probe round has packets.
+    """
     net = Net(13)
     hosts = net.start(4)
     here, there = hosts[:2], hosts[2:]
@@ -309,13 +310,13 @@ def test_a_host_that_cannot_send_to_some_accuses_those_and_not_itself() -> None:
 
 
 def test_a_member_that_only_some_hear_is_kept_by_their_word_and_marked() -> None:
-    """It hears nothing and says little, but witnesses vouch for it; new work should go elsewhere."""
+    """It receives nothing and sends little, but witnesses vouch for it. New work should go elsewhere."""
     net = Net(12)
     hosts = net.start(6)
     half = hosts[-1]
     net.is_cut = lambda a, b, kind: b is half
     for _ in range(40):
-        for host in hosts[:-1]:  # it goes on sending, to whom it reaches
+        for host in hosts[:-1]:  # it keeps sending to the members that it can reach
             ping = Ping(seq=0, target=host.id, epoch=host.gossip.own.run.epoch)
             net.give(host, Received(source=half.gossip.own.run, messages=(ping,), at=half.address))
         net.run(1.0)
@@ -326,7 +327,7 @@ def test_a_member_that_only_some_hear_is_kept_by_their_word_and_marked() -> None
     assert not any(host.member(half.id).flags & IMPAIRED for host in hosts[:-1])
 
 
-# --- words ----------------------------------------------------------------------------------------------------------
+# --- rumours --------------------------------------------------------------------------------------------------------
 
 
 def test_who_is_accused_answers_the_accuser_at_once() -> None:
@@ -435,7 +436,7 @@ def test_who_left_is_never_called_dead_and_does_not_come_back_in_that_run() -> N
 
 @pytest.mark.parametrize("count", [3, 9, 30])
 def test_who_leaves_is_there_until_everybody_has_heard_it(count: int) -> None:
-    """Its host refuses what others go on to send to it: two of them, and it was called dead."""
+    """If it exited early, its host would refuse two members and it would be declared dead."""
     net = Net(count)
     hosts = net.start(count)
     net.run(3)
@@ -445,7 +446,7 @@ def test_who_leaves_is_there_until_everybody_has_heard_it(count: int) -> None:
 
 
 def test_who_is_told_of_a_leave_by_a_comparison_alone_takes_no_older_word_for_a_return() -> None:
-    """The teller has heard that it left at an incarnation whose own word has passed it by; that word comes late."""
+    """The peer knows of the leave at an incarnation whose Alive it missed. That Alive arrives late."""
     net = Net(190)
     hosts = net.start(4)
     teller, hearer, leaver = hosts[1], hosts[0], hosts[2]
@@ -497,14 +498,14 @@ def test_that_we_left_is_for_us_to_say_and_not_believed_from_others() -> None:
 
 
 def test_two_members_at_one_address_are_marked_and_not_buried_and_nobody_else_is_suspected() -> None:
-    """Which of the two a packet reaches changes all the time, as it does with a doubled IP address on one network."""
+    """Packets alternate between the two, as with a duplicate IP address on one network."""
     net = Net(24)
     hosts = net.start(5)
     twin = net.add(9, address=hosts[4].address)
     net.give(twin, seeds(hosts[0]))
     net.run(3.0)
     pair = {hosts[4].id, twin.id}
-    # A connection does not outlive such a change.
+    # Connections do not survive the switch.
     net.is_cut = lambda a, b, kind: kind == "stream" and bool({a.id, b.id} & pair)
     for turn in range(240):
         net.by_address[twin.address] = (hosts[4], twin)[turn % 2]
@@ -525,7 +526,7 @@ def test_two_members_at_one_address_are_marked_and_not_buried_and_nobody_else_is
 
 
 def test_a_new_identity_at_an_old_address_does_not_keep_the_old_one_alive() -> None:
-    """A host whose data directory was wiped: nothing is heard of its former node any more."""
+    """After a wiped data directory, the host's former id is never heard again."""
     net = Net(25)
     hosts = net.start(5)
     net.kill(hosts[4])
@@ -537,7 +538,7 @@ def test_a_new_identity_at_an_old_address_does_not_keep_the_old_one_alive() -> N
 
 
 def test_a_lie_that_a_member_has_left_is_refuted_as_any_other() -> None:
-    """One member's word would else put another out of the cluster until that one is restarted."""
+    """Otherwise one member could expel another until that one restarts."""
     net = Net(26)
     hosts = net.start(8)
     victim, liar = hosts[3], hosts[7]
@@ -552,7 +553,7 @@ def test_a_lie_that_a_member_has_left_is_refuted_as_any_other() -> None:
 
 
 def test_reporters_and_witnesses_that_nobody_knows_count_for_nothing() -> None:
-    """One member could else make up as many as a death takes, and the table of them would grow without end."""
+    """Otherwise one member could invent enough reporters for a death, and grow the table without limit."""
     net = Net(27)
     hosts = net.start(6)
     victim, liar = hosts[3], hosts[5]

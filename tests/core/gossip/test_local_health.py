@@ -1,4 +1,4 @@
-"""The local health score."""
+"""Test the local health score."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which word about a member is newer."""
+"""Test the ordering of rumours about a member."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_only_a_higher_incarnation_brings_a_member_back(state: str) -> None:
 
 
 def test_what_is_passed_on_in_a_members_name_is_what_it_said_itself() -> None:
-    """Not the incarnation of an accusation that we happen to have heard: only the owner raises that."""
+    """Only the member itself raises its incarnation, so an accusation's must not be forwarded as its own."""
     table = members()
     table.hear_alive(alive(3), NOW)
     table.suspect(B, 9, NOW)

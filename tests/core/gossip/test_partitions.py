@@ -1,4 +1,4 @@
-"""Clusters that are cut in two, and members that hear nobody: who is held dead, how soon, and by whom."""
+"""Test failure detection in network partitions and on isolated members."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_both_sides_of_a_cut_hold_each_other_dead_as_soon_as_a_host_without_powe
         assert net.run_until(net.is_settled, 30.0) < 15.0, f"seed {seed}"
 
 
-# --- nobody is heard --------------------------------------------------------------------------------------------------
+# --- isolation --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [3, 4, 8])
@@ -89,7 +89,7 @@ def test_the_other_of_two_is_dead_though_nothing_is_heard_of_anybody() -> None:
 
 
 def test_two_of_three_that_lose_power_one_after_the_other_are_both_dead() -> None:
-    """The one that is left hears nobody then; but there was somebody who could have been heard when it began."""
+    """The survivor hears no member, but could have heard one when the first suspicion began."""
     net = Net(5)
     hosts = net.start(3)
     net.run(3.0)
@@ -100,7 +100,7 @@ def test_two_of_three_that_lose_power_one_after_the_other_are_both_dead() -> Non
 
 
 def test_who_hears_nobody_finds_those_who_are_at_its_seeds_by_now() -> None:
-    """Whoever is alive in its table may be elsewhere: all others were restarted at other addresses meanwhile."""
+    """Its table may be outdated: here all other members have restarted at new addresses."""
     net = Net(6)
     hosts = net.start(4)
     net.run(3.0)

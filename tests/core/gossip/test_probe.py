@@ -1,4 +1,4 @@
-"""Probe rounds: whose turn it is, who is asked, what is due when."""
+"""Test the order, relays and deadlines of probe rounds."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_what_proves_a_path_ends_with_its_time_and_with_a_change_of_our_record()
 
 
 def test_in_a_small_cluster_everybody_else_is_a_relay() -> None:
-    """A random choice would miss the only one with a working path now and then."""
+    """A random choice would sometimes miss the only working path."""
     for seed in range(50):
         assert probes(seed).relays_for(N[0], N[:2]) == [N[1]]
         assert set(probes(seed).relays_for(N[0], N[:4])) == set(N[1:4])
@@ -106,7 +106,7 @@ def test_one_member_is_probed_once_at_a_time_and_a_few_at_once() -> None:
 
 
 def test_a_relay_says_in_time_that_it_has_heard_nothing() -> None:
-    """At 80 % of the window in which the asker, if it is well, still listens."""
+    """The nack is due at 80% of a healthy requester's window."""
     turns = probes()
     relayed = turns.relay(Run(N[1], 1, 1), 5, N[2], 1, NOW)
     assert relayed is not None

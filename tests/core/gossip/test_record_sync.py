@@ -1,4 +1,4 @@
-"""How a change of a record gets to everybody, and what that costs."""
+"""Test how record changes reach every member, and at what cost."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from gpulayer.model.member import Run
 from tests.core.gossip.net import Host, Net
 
 KEY = "r/j-abcdefghij.0.1"
-# A replica's record is of about this size.
+# About the size of a replica's record entry.
 SMALL = 400
 LARGE = 8000
 
@@ -36,7 +36,7 @@ def have(hosts: Iterable[Host], owner: Host, value: bytes) -> bool:
 
 
 def heard(owner: Host, version: int, *, node: NodeId | None = None, epoch: int = 1) -> GossipEvent:
-    """`owner` says how far a record is, its own where no other node is named."""
+    """Return `owner`'s announcement of a record version, its own unless `node` is given."""
     newer = Newer(node=node or owner.id, epoch=epoch, gc_version=0, version=version)
     return Received(source=owner.gossip.own.run, messages=(newer,), at=owner.address)
 
@@ -69,7 +69,7 @@ def test_a_change_is_carried_to_each_about_once_and_told_of_in_few_bytes() -> No
 
 
 def test_what_is_compared_is_the_table_as_it_is_now() -> None:
-    """It is summed up anew only where something has changed."""
+    """The cached hashes must be recomputed after a change."""
     net = Net(5, loss=0.05)
     hosts = net.start(6)
 
@@ -180,7 +180,7 @@ def test_a_node_that_is_not_known_or_has_said_nothing_is_not_behind() -> None:
 
 
 def test_the_record_of_the_run_before_is_stale_from_the_first_link_of_the_next() -> None:
-    """A daemon asks for its orders seconds before it has looked at its GPUs and says anything."""
+    """A daemon requests its orders seconds before it has detected its GPUs and published a record."""
     net = Net(3)
     host, owner = net.start(2)
     net.give(owner, SetOwn(values={KEY: b"ready"}))
@@ -191,7 +191,7 @@ def test_the_record_of_the_run_before_is_stale_from_the_first_link_of_the_next()
 
 
 def test_a_copy_of_a_node_does_not_write_into_the_record_of_the_original() -> None:
-    """Both count the same versions: two records of one version differed for good."""
+    """Both use the same version numbers, so copies at one version could differ permanently."""
     net = Net(3)
     host, owner = net.start(2)
     entries = (Entry(key=KEY, version=1, value=b"of the copy"),)
@@ -205,7 +205,7 @@ def test_a_copy_of_a_node_does_not_write_into_the_record_of_the_original() -> No
     assert have([host], owner, b"true")
 
 
-# --- last words: the replicas of a daemon that is killed serve on, and only its record says where ---------------------
+# --- after a crash: a killed daemon's replicas keep serving, and only its record lists them ---------------------------
 
 
 def led_by_the_first(net: Net, count: int) -> list[Host]:
@@ -237,7 +237,7 @@ def test_who_has_missed_a_change_hears_of_it_with_the_death_of_its_owner() -> No
     net.run(0.3)
     rumour = heard(owner, owner.gossip.own.version[1])
     for host in hosts[:2] * 6:
-        net.give(host, rumour)  # so often that they tell it no more
+        net.give(host, rumour)  # often enough that they stop gossiping it
     net.kill(owner)
     net.is_cut = lambda *_: False
     assert net.run_until(lambda: have([unlucky], owner, b"ready"), 30.0) < 1.0
@@ -249,7 +249,7 @@ def test_who_asked_an_owner_in_vain_asks_the_next_that_has_its_record() -> None:
     net.kill(owner)
     net.run(1.0)
     net.give(asking, heard(owner, 9))
-    net.run(2.5)  # its pauses are long by now
+    net.run(2.5)  # its backoff is long by now
     asked = asking.gossip.counters()["pulls"]
     net.give(asking, heard(first, 9, node=owner.id))
     net.run(0.1)

@@ -1,4 +1,4 @@
-"""Records: what an owner tells of itself, and what others hold of it, whatever the network does to its deltas."""
+"""Test that record copies stay consistent with their owner under any network faults."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from gpulayer.model.member import Run
 from gpulayer.model.record import RECORD_BYTES_MAX, RECORDS_BYTES_MAX
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.wire.peer.gossip import HEAD_BYTES, decode, encode, size_of
+from tests.wording import pin
 
 PROFILE = Profile()
 NOW = Instant(1000.0)
@@ -37,7 +38,7 @@ def owner_with(values: Mapping[str, bytes | None], epoch: int = 1) -> Records:
 
 
 def sent(delta: Delta) -> Delta:
-    """As the other end has it: what only lives in memory hides what a codec would do to it."""
+    """Round-trip a delta through the codec, which an in-memory copy would bypass."""
     (received,) = decode(encode([delta]))
     assert isinstance(received, Delta)
     return received
@@ -78,12 +79,12 @@ def test_what_was_given_out_never_changes() -> None:
 @pytest.mark.parametrize(
     ("values", "told"),
     [
-        ({"a": bytes(VALUE_BYTES_MAX + 1)}, f"{VALUE_BYTES_MAX} may be"),
-        ({"a": bytes(VALUE_BYTES_MAX), "b": bytes(9000)}, f"{RECORD_BYTES_MAX} bytes may be"),
-        ({f"k{n}": b"" for n in range(ENTRIES_MAX + 1)}, f"{ENTRIES_MAX} may be"),
-        ({"": b""}, "128 ASCII characters"),
-        ({"k" * 129: b""}, "128 ASCII characters"),
-        ({"ü": b""}, "128 ASCII characters"),
+        ({"a": bytes(VALUE_BYTES_MAX + 1)}, str(VALUE_BYTES_MAX)),
+        ({"a": bytes(VALUE_BYTES_MAX), "b": bytes(9000)}, str(RECORD_BYTES_MAX)),
+        ({f"k{n}": b"" for n in range(ENTRIES_MAX + 1)}, str(ENTRIES_MAX)),
+        ({"": b""}, "128 ASCII"),
+        ({"k" * 129: b""}, "128 ASCII"),
+        ({"ü": b""}, "128 ASCII"),
     ],
 )
 def test_a_change_beyond_a_bound_is_refused_whole_and_says_so(values: dict[str, bytes], told: str) -> None:
@@ -97,12 +98,12 @@ def test_a_change_beyond_a_bound_is_refused_whole_and_says_so(values: dict[str, 
 
 
 def test_what_fits_is_told_where_not_everything_does_and_deletes_come_first() -> None:
-    """What is gone must not stay listed because something else is too large."""
+    """A dead endpoint must not stay listed because another key is too large."""
     owner = owner_with({"gone": bytes(VALUE_BYTES_MAX), "r": b"starting"})
     values = {f"k{n}": bytes(60_000) for n in range(6)} | {"r": b"ready", "gone": None, "huge": bytes(RECORD_BYTES_MAX)}
     changed, why = owner.set_own_as_fits(values, NOW)
     assert changed == ("gone", "r", "k0", "k1", "k2", "k3")
-    assert f"{RECORD_BYTES_MAX} bytes may be" in why
+    pin(why)
     assert "run fewer replicas" in why
     assert "gone" not in owner.values(A)
     assert owner.values(A)["r"] == b"ready"
@@ -133,15 +134,15 @@ def test_all_records_together_are_bounded_too() -> None:
     observer = records_of(B, profile=replace(PROFILE, members_max=400))
     for number in range(400):
         node = NodeId(f"n-{number + 16:016x}")
-        # Not written by an owner 400 times over: a whole record in one delta.
+        # Send a whole record in one delta, instead of 400 writes by an owner.
         entry = Entry("a", 1, bytes(VALUE_BYTES_MAX))
         delta = Delta(node=node, epoch=1, gc_version=0, from_version=0, to_version=1, entries=(entry,), max_version=1)
         applied = observer.apply(delta, NOW)
         if applied.refused:
             break
-    assert f"leave room for {RECORDS_BYTES_MAX % bytes_of(entry)}" in applied.refused
+    pin(applied.refused)
     assert number == RECORDS_BYTES_MAX // bytes_of(entry)
-    with pytest.raises(Refused, match="leave room for"):
+    with pytest.raises(Refused, match=str(RECORDS_BYTES_MAX % bytes_of(entry))):
         observer.set_own({"a": bytes(VALUE_BYTES_MAX)}, NOW)
     observer.check()
 
@@ -151,8 +152,8 @@ def test_records_of_more_nodes_than_members_may_be_are_refused() -> None:
     assert not give(owner_with({"a": b"1"}), observer)[0].refused
     other = records_of(C)
     other.set_own({"a": b"1"}, NOW)
-    assert "records of 1 nodes are here, 1 may be" in give(other, observer, C)[0].refused
-    assert "1 may be" in observer.announced(D, 1, (0, 1)).refused
+    pin(give(other, observer, C)[0].refused)
+    pin(observer.announced(D, 1, (0, 1)).refused)
     observer.forget(A)
     assert not give(other, observer, C)[0].refused
 
@@ -172,7 +173,7 @@ def test_a_delete_is_remembered_for_a_while_and_then_collected() -> None:
 
 
 def test_collections_that_are_due_soon_go_along_with_the_first() -> None:
-    """Each is told to everybody."""
+    """Each collection is gossiped to every member, so they are batched."""
     owner = owner_with({f"k{n}": b"" for n in range(10)})
     for n in range(10):
         owner.set_own({f"k{n}": None}, Instant(NOW + n))
@@ -214,7 +215,7 @@ def test_one_who_missed_a_delete_for_too_long_is_given_everything_anew() -> None
 
 
 def test_a_deleted_key_does_not_come_back_from_one_who_has_not_collected_it() -> None:
-    """Observers that drop tombstones at times of their own give a dead node's keys back to one another for ever."""
+    """If observers expired tombstones independently, they would keep resurrecting a dead node's keys."""
     owner, early, late = owner_with({"a": b"1", "b": b"2"}), records_of(B), records_of(C)
     give(owner, late)
     owner.set_own({"a": None}, NOW)
@@ -287,8 +288,8 @@ def test_an_old_or_doubled_delta_changes_nothing() -> None:
 
 
 def test_parts_of_different_states_make_no_state_that_never_was() -> None:
-    """`k` was written anew between two parts: neither has it. A copy that took each part as it came, and called itself
-    up to date, would lack it for ever once the owner is gone."""
+    """`k` was rewritten between two parts, so neither has it. Applying parts as they arrive would lose it
+    permanently."""
     owner, witness, observer = owner_with({"k": b"1", "x": b"1", "y": b"1"}), records_of(C), records_of(B)
     give(owner, witness)
     owner.set_own({"k": b"2"}, NOW)
@@ -385,7 +386,7 @@ def test_a_series_that_outgrows_its_bound_is_refused() -> None:
         step = Delta(node=A, epoch=1, gc_version=0, from_version=n - 1, to_version=n, entries=(entry,), max_version=100)
         refused = refused or observer.apply(step, NOW).refused
         observer.check()
-    assert "far above" in refused
+    pin(refused)
 
 
 # --- runs -----------------------------------------------------------------------------------------------------------
@@ -535,17 +536,19 @@ def test_a_forgotten_node_leaves_nothing_behind() -> None:
     observer.check()
 
 
-# --- the law --------------------------------------------------------------------------------------------------------
+# --- properties -----------------------------------------------------------------------------------------------------
 
 
 KEYS = st.sampled_from(["a", "b", "c", "d", "e"])
-# Arrives, arrives twice, later (or never: what is later at the end is lost), is lost.
+# A delta arrives, is duplicated, is delayed (possibly past the end of the test), or is lost.
 FATES = st.lists(st.sampled_from(["now", "now", "now", "twice", "later", "lost"]), min_size=6, max_size=6)
 
 
 class Gossiping(RuleBasedStateMachine):
-    """An owner that restarts, observers, and a network that loses, doubles, reorders and cuts. Every copy is at all
-    times a state that the owner was in at that version, and with an honest exchange at the end all are equal."""
+    """An owner that restarts, observers, and a network that drops, duplicates, reorders and splits deltas.
+
+    Every copy is always a state that the owner had at that version, and all copies converge after a clean exchange.
+    """
 
     observers = (B, C, D)
 
@@ -619,7 +622,7 @@ class Gossiping(RuleBasedStateMachine):
 
     @rule(back=st.integers(1, 3), takers=st.lists(st.sampled_from(observers), max_size=3))
     def push(self, back: int, takers: list[NodeId]) -> None:
-        """The last few changes, to some who may not have got there yet."""
+        """Push the last few changes to observers that may be further behind."""
         gc_version, max_version = self.owner.own_version
         for delta in self.owner.deltas(A, (gc_version, max(0, max_version - back)), 1000):
             for taker in takers:
@@ -648,7 +651,7 @@ class Gossiping(RuleBasedStateMachine):
         self.owner.check()
 
     def teardown(self) -> None:
-        """The faults are over: an exchange or two with anybody who has it, and all are equal."""
+        """Without faults, one or two exchanges make all copies equal."""
         if not hasattr(self, "owner"):
             return
         for _ in range(2):

@@ -1,4 +1,4 @@
-"""Suspicions: how long they last, who confirms them, and what ends them early."""
+"""Test suspicion timeouts, confirmations and early ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which of several copies of a replica stays, and when that is said."""
+"""Test which of a replica's instances is kept, and when."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def later(seconds: float) -> Instant:
 
 
 def returned() -> tuple[Cluster, DuplicateResolver]:
-    """Placed on n1, lost, placed on n2, and n1 is back with it."""
+    """Return a replica that was lost on n1 and rescheduled to n2, after n1 has returned with it."""
     cluster = Cluster(admit("n1"), submit(service()))
     cluster.plan()
     cluster.do(admit("n2"), MarkLost(node=N1, generation=1, attempts=(OLD,), reason=Reason(code="node_lost")))
@@ -80,7 +80,7 @@ def test_a_copy_of_an_older_revision_does_not_stay() -> None:
 
 
 def test_of_two_that_are_ready_the_older_one_stays() -> None:
-    """The host that was only cut off has its model in memory; it is heard a moment after it is back."""
+    """The partitioned host still has its model loaded, and its record arrives just after it returns."""
     cluster, copies = returned()
     copies.hear(N2, frozenset({NEW}), later(-60))
     assert copies.due(cluster.state, later(0.5)) == []
@@ -115,7 +115,7 @@ def test_what_is_to_leave_its_node_does_not_stay_however_ready_it_is() -> None:
 
 
 def test_where_all_copies_are_to_leave_and_there_is_no_other_place_the_one_that_is_ready_is_enough() -> None:
-    """Else the node that was drained last is not empty before somebody adds a third one."""
+    """Otherwise the node that was drained last would not empty until a third node is added."""
     cluster = Cluster(admit("n1"), submit(service()))
     cluster.plan()
     cluster.do(admit("n2"), DrainNode(node=N1))

@@ -1,4 +1,4 @@
-"""Which starts that came to nothing speak against their node."""
+"""Test which failed starts count against their node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LATER = Instant(NOW + POLL_SECONDS)
 
 
 def on_two_nodes() -> tuple[Cluster, AttemptId, AttemptId]:
-    """A service with the attempts on n1 and on n2."""
+    """Return a cluster with a service, and its attempts on n1 and n2."""
     cluster = Cluster(admit("n1"), admit("n2"), submit(service(replicas=2)))
     cluster.plan()
     by_node = {

@@ -1,4 +1,4 @@
-"""When a leader plans, and what it lets the cluster forget."""
+"""Test when the leader plans, recalls assignments and collects garbage."""
 
 from __future__ import annotations
 
@@ -61,12 +61,13 @@ from tests.core.cluster.states import (
     service,
     submit,
 )
+from tests.wording import pin
 
 NOW = Instant(1000.0)
 
 
 class Led:
-    """A cluster with its leader; what it proposes is committed only when the test says so."""
+    """A cluster with a leader, whose proposals commit only when the test says so."""
 
     def __init__(self, *commands: Command) -> None:
         self.cluster = Cluster()
@@ -127,7 +128,7 @@ def test_a_job_that_waits_is_planned_again_only_when_something_it_waits_for_chan
 
 
 def refuse(led: Led, *observed: Accelerator) -> None:
-    """Its node cannot carry out the newest attempt, and says what it sees."""
+    """Have the node refuse the latest attempt, and report its devices."""
     led.do(refused(*observed, attempt=led.cluster.job().replicas[0].attempts))
 
 
@@ -144,7 +145,7 @@ def test_a_refused_replica_is_planned_at_once_where_there_is_another_place() -> 
 def test_what_was_refused_is_planned_again_when_its_node_changes_and_not_before(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A plan, a refusal, a plan, a refusal …: two entries of the log each, as fast as the disk allows."""
+    """Plans and refusals must not alternate as fast as the disk allows."""
     led = Led(admit("n1", gpu("g0")), submit(service(gpus=1)))
     led.commit()
     in_use = gpu("g0", foreign_milli=1000)
@@ -154,7 +155,7 @@ def test_what_was_refused_is_planned_again_when_its_node_changes_and_not_before(
         nothing_is_computed.setattr(leader_module.Planner, "plan", None)
         for _ in range(5):
             led.now = Instant(led.now + 10)
-            led.do(admit("n1", in_use))  # its node says again what it has said with the refusal
+            led.do(admit("n1", in_use))  # its record repeats what the refusal reported
             led.step(Tick())
     led.do(admit("n1", replace(in_use, foreign="pid 8")))
     assert not led.proposed, "looked at, and still in use"
@@ -180,8 +181,7 @@ def test_a_node_that_refuses_whatever_it_gets_gets_one_plan_for_each_change_of_i
 
 
 def test_a_refusal_that_says_nothing_new_is_not_answered_by_the_same_plan_at_once() -> None:
-    """A node that does not know a device any more has nothing to tell of it, and its record follows only after seconds:
-    until then the same plan was made again and refused again, as fast as the disk allows."""
+    """A node cannot report a device that it no longer knows, and its record is committed only seconds later."""
     led = Led(admit("n1", gpu("g0")), submit(service(gpus=1)))
     led.commit()
     refuse(led)
@@ -200,7 +200,7 @@ def test_a_refusal_that_says_nothing_new_is_not_answered_by_the_same_plan_at_onc
 
 
 def test_a_plan_and_its_refusal_that_are_told_as_one_are_not_missed() -> None:
-    """The state is the same as before, and the replica waited until something else changed."""
+    """The state looks unchanged, but the replica must be planned again."""
     led = Led(admit("n1", gpu("g0")), submit(service(gpus=1)))
     led.cluster.do(led.proposed.pop(0), refused())
     led.step(StateAdvanced(state=led.cluster.state))
@@ -231,7 +231,7 @@ def test_a_node_that_opens_is_planned_for() -> None:
 
 
 def test_nothing_is_placed_on_a_node_that_was_let_in_and_has_not_been_seen_yet() -> None:
-    """It may have died in its join; a replica that went there would wait for it for ever."""
+    """It may have died while joining, and a replica placed there would wait forever."""
     led = Led(admit("n1", gpu("g0")))
     led.step(PlaceableChanged(placeable={NodeId("n-n1"): ""}))
     led.do(admit("n2", gpu("g1"), gpu("g2")), submit(service(gpus=2)))
@@ -242,8 +242,8 @@ def test_nothing_is_placed_on_a_node_that_was_let_in_and_has_not_been_seen_yet()
 
 @pytest.mark.parametrize("spec", [service(stop_after_seconds=20.0), batch()])
 def test_what_has_a_lease_or_one_attempt_is_placed_only_where_somebody_answers(spec: JobSpec) -> None:
-    """If its host has just gone, and nobody has noticed, the one would wait until a lease is over that it never had,
-    and the other would end as lost without having begun."""
+    """If the host has just died, one would wait out a lease that it never had, and the other be lost before
+    starting."""
     led = Led(admit("n1"), admit("n2"))
     led.cluster.do(submit(spec))
     (first,) = led.leader.step(StateAdvanced(state=led.cluster.state), led.now)
@@ -255,7 +255,7 @@ def test_what_has_a_lease_or_one_attempt_is_placed_only_where_somebody_answers(s
 
 
 def test_what_one_node_has_refused_and_another_not_answered_for_is_planned_again() -> None:
-    """When both had passed, all was as for the plan that had come to nothing, and so there was no other."""
+    """Afterwards the inputs equal those of the failed plan, which must not suppress a new one."""
     led = Led(admit("n1"), admit("n2"), submit(batch("a")))
 
     def n1_does_not_answer() -> None:
@@ -341,7 +341,7 @@ def test_beyond_their_number_the_oldest_ended_jobs_go_first_in_batches() -> None
     assert len(second.command.jobs) == 5, "the batch was full: the rest follows without waiting a minute"
 
 
-# --- what nodes say ------------------------------------------------------------------------------------------------
+# --- node reports --------------------------------------------------------------------------------------------------
 
 N1 = NodeId("n-n1")
 
@@ -355,7 +355,7 @@ def says(led: Led, *attempts: AttemptId, about: NodeFacts | None = None, is_hear
 
 
 def wait(led: Led, seconds: float) -> list[Command]:
-    """Ticks when they are due; what was proposed meanwhile."""
+    """Run the due ticks, and return what was proposed."""
     before, end = len(led.proposed), led.now + seconds
     while led.leader.deadline <= end:
         led.now = max(led.now, led.leader.deadline)
@@ -380,7 +380,7 @@ def test_an_order_that_its_node_says_nothing_of_is_recalled_after_five_seconds()
     assert isinstance(command, WithdrawUnaccepted)
     assert (command.job, command.replica, command.attempt) == (attempt.replica.job, 0, 1)
     assert command.reason.code == "not_accepted"
-    assert "n1 is alive and has said nothing of this order for 5 s" in command.reason.text
+    pin(command.reason.text)
     led.commit()
     assert wait(led, 60.0) == [], "said once; what follows is its node's answer"
 
@@ -502,7 +502,7 @@ def test_a_node_that_is_not_heard_or_not_admitted_is_not_committed() -> None:
 
 
 def test_a_change_of_a_node_that_is_committed_behind_its_removal_does_not_let_it_in_again() -> None:
-    """Its free disk space had changed as it left: it stayed a member, and its certificate opened every door."""
+    """A change in free disk space during a leave must not keep the node, and its certificate, valid."""
     led = Led(admit("n0"), admit("n1", gpu("g0")))
     says(led, about=facts("n1"))
     led.do(RemoveNode(node=N1))
@@ -512,7 +512,7 @@ def test_a_change_of_a_node_that_is_committed_behind_its_removal_does_not_let_it
 
 
 def test_nothing_is_proposed_before_the_whole_log_is_applied() -> None:
-    """The rest of it may hold the very plan, or the end of what is planned for."""
+    """The unapplied entries may already contain the plan, or end the job."""
     cluster = Cluster(admit("n1"), submit(service()))
     leader = Leader(log_end=4)
     assert leader.step(StateAdvanced(state=cluster.state), NOW) == []
@@ -530,7 +530,7 @@ def test_nothing_is_proposed_before_the_whole_log_is_applied() -> None:
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories(), st.lists(st.sampled_from(["commit", "fail", "wait", "tick"]), min_size=1, max_size=10))
 def test_whatever_happens_nothing_that_fits_waits_in_the_end(history: list[Act], fates: list[str]) -> None:
-    """Proposals that are late, lost or overtaken; once they get through, the queue holds only what has no place."""
+    """Proposals may be late, lost or overtaken. Once they commit, only replicas that do not fit are left waiting."""
     led = Led(admit("n1", gpu("g0")))
     for number, act in enumerate(history):
         led.do(act(led.cluster.state))

@@ -1,4 +1,4 @@
-"""When a node is given up, with what, and when nobody is."""
+"""Test when nodes and their replicas are declared lost, and the safeguards against it."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from gpulayer.model.job import LOST_AFTER_SECONDS, LOST_AFTER_SILENT_SECONDS
 from gpulayer.model.member import MemberState
 from gpulayer.model.units import Instant
 from tests.core.cluster.states import Cluster, admit, batch, service, submit, succeeded
+from tests.wording import pin
 
 STEP = 0.25
 
@@ -40,7 +41,7 @@ def id_of(name: str) -> NodeId:
 
 @dataclass
 class Host:
-    """As the others find it."""
+    """A host as its peers see it."""
 
     state: MemberState = "alive"
     answers: bool = True
@@ -48,7 +49,7 @@ class Host:
 
 
 class World:
-    """A leader, n1, among other hosts; a tenth of a second after it is asked for, a try has been made."""
+    """The leader n1 and other hosts. A probe completes 0.1 s after it is requested."""
 
     def __init__(self, count: int, *commands: Command) -> None:
         self.now = 1000.0
@@ -125,7 +126,7 @@ class World:
                 self.step(Tick())
 
     def fall_silent(self, *names: str) -> None:
-        """As a host without power does: doubted, and dead four seconds later."""
+        """Cut the hosts' power: they are suspect at once, and dead four seconds later."""
         for name in names:
             self.see(name, "suspect")
         self.go(4)
@@ -138,7 +139,7 @@ class World:
 
 
 def everywhere(*specs: str) -> list[Command]:
-    """Jobs with a replica on each of the four nodes."""
+    """Return jobs that have a replica on each of the four nodes."""
     made: dict[str, Command] = {
         "web": submit(service("web", replicas=4)),
         "queue": submit(service("queue", replicas=4, port=False)),
@@ -175,7 +176,7 @@ def test_a_host_that_answers_keeps_its_work_until_its_daemon_was_gone_for_a_minu
     world.go(2)
     ((_, command),) = world.given_up
     assert attempts(command) == {"j-web", "j-train"}
-    assert "its daemon is gone" in command.reason.text
+    pin(command.reason.text)
 
 
 def test_whose_host_answers_is_told_until_it_is_silent_or_back() -> None:
@@ -200,7 +201,7 @@ def test_whose_host_answers_is_told_until_it_is_silent_or_back() -> None:
 
 @pytest.mark.parametrize("answers", [False, True])
 def test_a_new_leader_finds_out_whose_host_is_up_of_those_that_were_given_up_before(answers: bool) -> None:
-    """Else a host that is off would be called what it was when its daemon went, for as long as it is away."""
+    """Otherwise a host that was switched off later would keep its old status."""
     world = World(12, *everywhere("web"))
     for name in ("n9", "n10", "n11", "n12"):
         world.see(name, "dead", answers=True)
@@ -242,7 +243,7 @@ def test_a_node_that_is_alive_again_before_it_is_given_up_has_lost_nothing() -> 
 
 
 def test_a_leader_that_stood_still_judges_nobody_by_what_it_knew_before() -> None:
-    """Who was away when it fell asleep may have come back meanwhile, and be in the buffers that it has not read."""
+    """A node may have returned during the stall, with its packets still unread."""
     world = World(4, *everywhere("web", "queue", "train"))
     world.see("n2", "dead", answers=True)  # its daemon is gone
     world.see("n3", "suspect")
@@ -269,10 +270,9 @@ def test_patience_is_the_jobs_to_choose() -> None:
 
 
 def test_a_daemon_that_is_stopped_says_how_long_its_work_is_left_alone() -> None:
-    """Whoever stopped one for more than a minute lost a batch by it, and had read that it goes on."""
+    """Users must learn that a batch is lost if the daemon stays down for too long."""
     told = while_away([service("a"), batch("b", lost_after_seconds=900.0)], others=2)
-    assert "not back within 60s (--lost-after)" in told
-    assert "a batch ends as lost" in told
+    pin(told)
     assert "lost" not in while_away([service("a")], others=0), "nobody is there to give them up"
     assert while_away([], others=2) == ""
 
@@ -289,7 +289,7 @@ def test_a_leader_that_does_not_reach_half_of_the_members_gives_up_nobody() -> N
 
 
 def test_many_that_go_silent_together_are_given_up_one_by_one_after_a_minute() -> None:
-    """More than 30 % of 12: that is a switch, and its hosts run on."""
+    """More than 30% of 12 nodes suggests a failed switch, behind which the hosts keep running."""
     world = World(12, submit(service(replicas=12)))
     began = world.now
     world.fall_silent("n2", "n3", "n4", "n5")
@@ -343,7 +343,7 @@ def test_a_node_without_work_is_given_up_too_and_not_tried_for_ever() -> None:
 
 
 def test_a_node_that_was_let_in_and_is_not_heard_yet_gets_a_minute() -> None:
-    """Three that join at once were taken for a network that had failed."""
+    """Three simultaneous joins must not look like a partition."""
     world = World(2)
     world.go(1000)
     world.cluster.do(*(admit(f"n{number}") for number in (3, 4, 5)))
@@ -374,7 +374,7 @@ def test_what_must_not_run_twice_is_given_up_only_when_its_lease_is_certainly_ov
 
 
 def test_a_new_leader_counts_leases_from_its_election() -> None:
-    """The one before may have given one in its last moment."""
+    """The previous leader may have granted one at the last moment."""
     world = World(4, submit(service("one", replicas=4, stop_after_seconds=20, stop_grace_seconds=10)))
     began = world.now
     world.fall_silent("n3")
@@ -383,7 +383,7 @@ def test_a_new_leader_counts_leases_from_its_election() -> None:
 
 
 def test_what_was_begun_a_moment_ago_has_a_lease_that_nobody_has_asked_for() -> None:
-    """A node begins it by orders that are current, and may do so until nothing reaches it any more."""
+    """A node may start it from current orders until the moment it is cut off."""
     world = World(4, submit(service("one", replicas=4, stop_after_seconds=20, stop_grace_seconds=10)))
     world.go(600)
     doubted_at = world.now

@@ -1,4 +1,4 @@
-"""Whoever has the log finds the plans in it again; one that is not what its inputs give is told."""
+"""Test that any node with the log can reproduce its plans, and reports a mismatch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gpulayer.core.consensus.log import Entry
 from gpulayer.core.leader.core import Leader, PlaceableChanged, StateAdvanced
 from gpulayer.core.leader.plan_check import can_be_checked, difference, when_placed
 from gpulayer.core.placement.plan import Planner
-from gpulayer.core.placement.refusal import explain
+from gpulayer.core.placement.refusal import NotEnoughGpusFree, NotPlaceable, explain
 from gpulayer.core.placement.score import read
 from gpulayer.core.replicated_state import PlanMade
 from gpulayer.model.cluster import ClusterState
@@ -23,12 +23,13 @@ from gpulayer.model.replica import Reason
 from gpulayer.model.units import Instant
 from gpulayer.wire.codec import decode, encode
 from tests.core.cluster.states import Act, Cluster, admit, gpu, histories, service, shuffled, submit
+from tests.wording import pin
 
 NOW = Instant(0.0)
 
 
 def planned(state: ClusterState, placeable: dict[NodeId, str]) -> CommitPlan | None:
-    """What one that was elected just now would do."""
+    """Return the plan that a newly elected leader would propose."""
     leader = Leader()
     leader.step(PlaceableChanged(placeable=placeable), NOW)
     found = [effect.command for effect in leader.step(StateAdvanced(state=state), NOW)]
@@ -43,7 +44,7 @@ def test_a_voter_that_followed_the_log_finds_the_plan_of_a_new_leader(
     cluster, planner = Cluster(), Planner()
     for act in history:
         cluster.do(act(cluster.state))
-        placeable = {node: "it is silent" if node in closed else "" for node in cluster.state.nodes}
+        placeable = {node: "silent" if node in closed else "" for node in cluster.state.nodes}
         command = planned(cluster.state, placeable)
         if command is not None:
             made = PlanMade(before=shuffled(cluster.state, seed), command=command)
@@ -59,18 +60,16 @@ def test_what_is_not_as_the_log_gives_it_is_told() -> None:
     (placement,) = command.placements
     other = replace(placement, node=NodeId("n-n2"), devices=(replace(placement.devices[0], uuid="g2"),))
     made = PlanMade(before=cluster.state, command=replace(command, placements=(other,)))
-    assert difference(Planner(), made, placements_max=9) == (
-        "at entry 3 the leader chose n2 g2:1000 for j-a.0, and n1 g1:1000 for j-a.0 is right"
-    )
+    pin(difference(Planner(), made, placements_max=9))
     made = PlanMade(before=cluster.state, command=replace(command, placements=()))
     assert "chose nothing" in difference(Planner(), made, placements_max=9)
     cluster.plan()
     made = PlanMade(before=cluster.state, command=command)
-    assert "what is free and waits at entry 4 is " in difference(Planner(), made, placements_max=9)
+    pin(difference(Planner(), made, placements_max=9))
 
 
 def test_a_plan_of_another_version_is_not_compared() -> None:
-    """While a cluster is upgraded node by node its planners may differ."""
+    """Planners may differ during a rolling upgrade."""
     cluster = Cluster(admit("n1"), submit(service()))
     command = planned(cluster.state, {})
     assert command is not None
@@ -87,7 +86,7 @@ def test_a_replica_keeps_what_was_weighed_when_it_was_placed() -> None:
 
 
 def test_what_each_node_said_when_a_replica_was_placed_is_made_again_from_the_log() -> None:
-    """Two jobs of one plan: the second was told of what the first had taken, and that is gone by now."""
+    """The second job of the plan was refused because of the first, which has since been stopped."""
     cluster, entries = Cluster(), list[Entry]()
 
     def commit(command: Command) -> None:
@@ -100,7 +99,7 @@ def test_what_each_node_said_when_a_replica_was_placed_is_made_again_from_the_lo
     middle = cluster.state
     commit(submit(service("a", gpus=1)))
     commit(submit(service("b", gpus=1)))
-    plan = planned(cluster.state, {NodeId("n-n1"): "", NodeId("n-n2"): "", NodeId("n-n3"): "it is silent"})
+    plan = planned(cluster.state, {NodeId("n-n1"): "", NodeId("n-n2"): "", NodeId("n-n3"): "silent"})
     assert plan is not None
     commit(plan)
     commit(StopJob(job=JobId("j-a"), reason=Reason(code="cancelled")))
@@ -117,8 +116,10 @@ def test_what_each_node_said_when_a_replica_was_placed_is_made_again_from_the_lo
         )
         return None if found is None else [explain(each.refusal) for each in found if each.refusal is not None]
 
+    closed = explain(NotPlaceable(node="n3", reason="silent"))
+    full = explain(NotEnoughGpusFree(node="n1", needed=1, free=0, all=1))
     for bases in ([ClusterState()], [ClusterState(), middle], [middle, cluster.state]):
-        assert said("j-a", bases) == ["nothing is placed on n3: it is silent"]
-        assert said("j-b", bases) == ["0 of 1 GPU free on n1", "nothing is placed on n3: it is silent"]
+        assert said("j-a", bases) == [closed]
+        assert said("j-b", bases) == [full, closed]
     assert said("j-b", [cluster.state]) is None, "no state from before it is left"
     assert said("j-b", [middle], attempt=2) is None, "it was not placed"

@@ -1,4 +1,4 @@
-"""How a service is updated: whose turn it is, when it is stopped first, and when it goes back."""
+"""Test rolling updates: their order, stop-first replacement and rollback."""
 
 from __future__ import annotations
 
@@ -29,35 +29,36 @@ from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Exit, Outcome, Reason, ReplicaStatus
 from gpulayer.model.units import Instant
 from tests.core.cluster.states import Cluster, admit, gpu, service, submit
+from tests.wording import pin
 
 STEP = 0.25
 
 
 @dataclass
 class Program:
-    """What one revision of it does."""
+    """The behaviour of one revision."""
 
     loads_for: float = 1.0
     crashes_after: float | None = None
-    """Seconds after it is ready."""
+    """Seconds after it becomes ready."""
     ends_for_good: bool = False
     exit_code: int = 3
     busy: tuple[int, ...] = ()
-    """The replicas that serve, and to which their daemon gets no connection."""
+    """The replicas that are serving, but too busy to accept their daemon's probe."""
 
 
 @dataclass
 class Fleet:
-    """A leader, its log, and nodes that do at once what they are told; what they run is ready when it has loaded."""
+    """A leader, its log, and nodes that follow orders immediately. An instance is ready once it has loaded."""
 
     cluster: Cluster
     programs: dict[str, Program]
-    """By the first word of the command."""
+    """Keyed by the command's first word."""
     now: float = 100.0
     leader: Leader = field(default_factory=Leader)
     since: dict[AttemptId, float] = field(default_factory=dict)
     ready: list[tuple[float, tuple[int, ...]]] = field(default_factory=list)
-    """How many were ready, by revision as first begun, whenever that has changed."""
+    """The ready count per original revision, recorded at each change."""
     commands: list[str] = field(default_factory=list)
     broken: set[AttemptId] = field(default_factory=set)
 
@@ -156,7 +157,7 @@ def spec(argv: str, like: JobSpec) -> JobSpec:
 
 
 def fleet(nodes: int, *, replicas: int = 1, v1: Program | None = None, v2: Program | None = None, **more: Any) -> Fleet:
-    """As many nodes of one GPU each, which each replica needs."""
+    """Return a fleet of single-GPU nodes. Each replica needs one GPU."""
     made = Cluster(*(admit(f"n{node}", gpu(f"g{node}")) for node in range(1, nodes + 1)))
     made.do(submit(spec("v1", service(replicas=replicas, gpus=1, **more))))
     found = Fleet(cluster=made, programs={"v1": v1 or Program(), "v2": v2 or Program()})
@@ -205,7 +206,7 @@ def test_an_update_that_always_fails_takes_one_replica_at_most_and_is_taken_back
     assert four.job.revision == 3
     failed = four.job.past[-1].failed
     assert failed is not None
-    assert failed.text == "replica 0: exit code 3"
+    pin(failed.text)
 
 
 def test_one_that_fails_soon_after_it_was_ready_has_not_taken_over() -> None:
@@ -219,7 +220,7 @@ def test_one_that_fails_soon_after_it_was_ready_has_not_taken_over() -> None:
 
 @pytest.mark.parametrize("exit_code", [3, 0])
 def test_a_replica_of_the_new_revision_that_ends_for_good_does_not_end_the_service(exit_code: int) -> None:
-    """With 0 as well, where the policy takes that for its end: a program that only prints its help ended a service."""
+    """This includes exit code 0, such as from a program that only prints its help."""
     for nodes in (1, 2):
         one = fleet(nodes, v2=Program(crashes_after=0.0, ends_for_good=True, exit_code=exit_code))
         one.update("v2")
@@ -248,7 +249,7 @@ def test_what_may_not_run_twice_goes_on_where_nothing_new_has_a_place() -> None:
 
 
 def test_a_replica_that_finds_no_place_does_not_hold_up_the_others() -> None:
-    """With one replica more than there are nodes no update ever began."""
+    """An update must start even with more replicas than nodes."""
     one = fleet(1)
     one.do(admit("n1", gpu("g1"), gpu("g2")))
     one.do(ScaleJob(job=one.job.id, replicas=2))
@@ -312,7 +313,7 @@ def test_what_serves_nobody_is_replaced_at_once() -> None:
 
 @pytest.mark.parametrize("is_leader_new", [False, True])
 def test_what_a_restarted_daemon_has_not_checked_yet_is_not_taken_for_idle(is_leader_new: bool) -> None:
-    """Replicas that were too busy to accept its first connection were all stopped at once."""
+    """Replicas that are too busy for its first probe must not all be stopped at once."""
     three = fleet(4, replicas=3, v2=Program(loads_for=600.0))
     old = [replica.assignment.id for replica in three.job.replicas if replica.assignment]
     three.update("v2")
@@ -353,7 +354,7 @@ def test_the_only_ready_replica_is_not_stopped_for_one_that_may_hang(busy_after:
 
 
 def test_an_update_without_room_goes_on_when_the_replica_that_was_to_stand_in_fails() -> None:
-    """The first one waited for the second to be ready, the second for a place that the first would have got."""
+    """Otherwise the first would wait for the second to be ready, and the second for the first one's GPU."""
     two = fleet(2, replicas=2)
     two.update("v2")
     two.go(1)
@@ -397,11 +398,11 @@ def test_what_runs_and_never_gets_ready_is_replaced_where_there_is_no_room() -> 
 
 @pytest.mark.parametrize(("away_for", "least"), [(20.0, 1), (90.0, 0)])
 def test_a_spare_gpu_whose_daemon_restarts_is_waited_for_but_not_for_ever(away_for: float, least: int) -> None:
-    """The only replica was stopped after three seconds, and nothing served while the new one loaded."""
+    """The only replica must not be stopped while a spare GPU is just briefly unavailable."""
     two = fleet(2)
     assert two.job.replicas[0].assignment is not None
     nodes, own = two.cluster.state.nodes, two.job.replicas[0].assignment.node
-    two.step(PlaceableChanged(placeable=dict.fromkeys(nodes, "it is unsupervised") | {own: ""}))
+    two.step(PlaceableChanged(placeable=dict.fromkeys(nodes, "unsupervised") | {own: ""}))
     two.update("v2")
     two.go(away_for)
     two.step(PlaceableChanged(placeable=dict.fromkeys(nodes, "")))
@@ -430,9 +431,8 @@ A_COPY = AttemptId(ReplicaId(JobId("j-a"), 0), 2)
 def test_a_run_that_cannot_begin_speaks_against_the_new_revision_and_a_host_that_goes_down_does_not(
     code: str, speaks_against_it: bool
 ) -> None:
-    """A program that was not found was tried for ever, and where no GPU was spare nothing served meanwhile. A host that
-    was started again took back the update of the whole service."""
-    waits = ReplicaStatus(attempt=A_COPY, state="backing_off", reason=Reason(code=code, text="why; restarts in 2 s"))
+    """A missing program must trigger a rollback instead of endless retries, and a reboot must not."""
+    waits = ReplicaStatus(attempt=A_COPY, state="backing_off", reason=Reason(code=code, text="why"))
     assert (why_restarted(waits) == Reason(code=code, text="why")) == speaks_against_it
 
 

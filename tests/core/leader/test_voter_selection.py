@@ -1,4 +1,4 @@
-"""Which nodes are made voters and standbys, when, and why."""
+"""Test the selection of voters and standbys."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ from gpulayer.core.leader.voter_selection import (
 )
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant
+from tests.wording import pin
 
 START = Instant(1000.0)
 LEADER = NodeId("a")
@@ -46,12 +47,12 @@ LEADER = NodeId("a")
 
 @dataclass
 class Led:
-    """A cluster as its leader sees it, and the machine. Every change is committed at once."""
+    """A voter selector with its view of a cluster. Every change commits immediately."""
 
     voters: str = "a"
     learners: str = ""
     others: str = ""
-    """Admitted, and of no configuration."""
+    """Admitted nodes outside the Raft configuration."""
     elected: Instant = START
     now: Instant = START
     has_majority: bool = True
@@ -60,9 +61,9 @@ class Led:
     done: list[ChangeVoters] = field(default_factory=list)
     leader: NodeId = LEADER
     distrusted: str = ""
-    """Voters that have lost their log, and live."""
+    """Live voters that have lost their log."""
     fresh_join_behind: bool = False
-    """A new learner has nothing of the log until the test says so."""
+    """Whether a new learner stays behind until the test catches it up."""
 
     def __post_init__(self) -> None:
         self.config = Config(voters=ids(self.voters), learners=ids(self.learners))
@@ -116,7 +117,7 @@ class Led:
         )
 
     def look(self) -> ChangeVoters | None:
-        """What the machine wants now; not done yet."""
+        """Return the next change without applying it."""
         wanted = self.machine.step(Looked(view=self.view()), self.now)
         self.machine.check()
         return wanted[0] if wanted else None
@@ -130,7 +131,7 @@ class Led:
         self.machine.check()
 
     def go_on(self, seconds: float = 0.0) -> list[ChangeVoters]:
-        """For so long, and what was changed meanwhile."""
+        """Advance time, and return the changes that were made."""
         before, end = len(self.done), self.now + seconds
         while True:
             for _ in range(10):
@@ -161,7 +162,7 @@ def in_zone(zone: str) -> tuple[tuple[str, str], ...]:
     return (("zone", zone),)
 
 
-# --- how many ---------------------------------------------------------------------------------------------------------
+# --- number of voters -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -230,7 +231,7 @@ def test_a_node_that_left_leaves_one_voter_to_two_and_the_leader_is_it() -> None
 
 
 def test_seven_nodes_less_one_have_three_voters_at_once() -> None:
-    """That takes two votes in one step: four voters would be none to rest on."""
+    """Two voters are removed in one step, because four is not a stable number."""
     led = Led(voters="abcde", learners="fg")
     led.go_on()
     led.remove("d")
@@ -247,7 +248,7 @@ def test_fewer_voters_are_those_that_are_up_and_far_apart() -> None:
 
 
 def test_a_node_that_does_not_want_to_vote_any_more_is_counted_for_an_hour() -> None:
-    """Nobody left: three voters do not become one because a third has changed its mind."""
+    """No node has left, so three voters must not become one immediately."""
     led = Led(voters="abc")
     led.go_on()
     led.set("c", wish="no")
@@ -278,7 +279,7 @@ def test_an_even_number_of_voters_is_left_at_once() -> None:
     assert len(led.config.voters) == 3
 
 
-# --- who --------------------------------------------------------------------------------------------------------------
+# --- choice of voters -------------------------------------------------------------------------------------------------
 
 
 def test_voters_are_of_different_zones_where_there_are_some() -> None:
@@ -323,32 +324,33 @@ def test_to_want_a_vote_takes_none_from_anybody() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "why"),
+    "changes",
     [
-        ({"wish": "no"}, "is not to vote (--voter no)"),
-        ({"state": None}, "was not seen yet"),
-        ({"state": "suspect"}, "is suspect"),
-        ({"state": "dead"}, "does not answer"),
-        ({"state": "left"}, "has left"),
-        ({"is_lost": True}, "is lost"),
-        ({"is_draining": True}, "is drained"),
-        ({"conditions": ("sluggish", "disk_low")}, "is disk_low, sluggish"),
-        ({"conditions": ("tcp_impaired",)}, "is tcp_impaired"),
-        ({"conditions": ("impaired",)}, "is impaired"),
+        {"wish": "no"},
+        {"state": None},
+        {"state": "suspect"},
+        {"state": "dead"},
+        {"state": "left"},
+        {"is_lost": True},
+        {"is_draining": True},
+        {"conditions": ("sluggish", "disk_low")},
+        {"conditions": ("tcp_impaired",)},
+        {"conditions": ("impaired",)},
     ],
+    ids=["no", "unseen", "suspect", "dead", "left", "lost", "draining", "two-conditions", "tcp-impaired", "impaired"],
 )
-def test_a_node_with_a_fault_is_not_taken_and_is_told_why(changes: dict[str, Any], why: str) -> None:
+def test_a_node_with_a_fault_is_not_taken_and_is_told_why(changes: dict[str, Any]) -> None:
     led = Led(others="bcd")
     led.set("b", **changes)
     led.go_on(60)
     assert NodeId("b") not in led.config.members
-    assert led.told("b") == why
+    pin(led.told("b"))
 
 
 def test_a_node_that_is_not_needed_is_told_how_many_are() -> None:
     led = Led(voters="abc", learners="de", others="f")
     assert led.told("f") == "3 voters and 2 standbys are enough"
-    assert led.told("e") == "stands by, 3 voters and 2 standbys are enough"
+    pin(led.told("e"))
     assert led.told("a") == ""
 
 
@@ -358,7 +360,7 @@ def test_ties_are_broken_by_the_id() -> None:
     assert led.config == Config(voters=ids("abc"), learners=ids("de"))
 
 
-# --- a voter that is dead ---------------------------------------------------------------------------------------------
+# --- dead voters ------------------------------------------------------------------------------------------------------
 
 
 def test_a_lost_voter_is_swapped_for_a_ready_standby_in_one_step() -> None:
@@ -366,7 +368,8 @@ def test_a_lost_voter_is_swapped_for_a_ready_standby_in_one_step() -> None:
     led.go_on(3)
     led.crash("b")
     (swap,) = led.go_on()
-    assert (swap.kind, swap.voters, swap.why) == ("swap", ids("acd"), "b is lost; d has the log")
+    assert (swap.kind, swap.voters) == ("swap", ids("acd"))
+    pin(swap.why)
 
 
 def test_a_voter_that_gossip_alone_calls_dead_is_none_that_is_lost() -> None:
@@ -376,7 +379,7 @@ def test_a_voter_that_gossip_alone_calls_dead_is_none_that_is_lost() -> None:
 
 
 def test_a_voter_that_lives_and_does_not_answer_is_swapped_after_a_minute() -> None:
-    """Its disk has failed, say: its daemon goes on without its vote."""
+    """For example, its disk has failed and its daemon runs without a Raft server."""
     led = Led(voters="abc", learners="d")
     led.silence("b")
     assert led.go_on(SILENT_FOR - ANSWERS_WITHIN - 1) == []
@@ -422,9 +425,10 @@ def test_a_leader_that_was_removed_leads_until_a_standby_is_ready() -> None:
     assert led.go_on(10) == []
     led.caught_up_since[NodeId("d")] = led.now
     led.now = Instant(led.now + CAUGHT_UP_FOR)
-    assert led.look() == ChangeVoters(
-        kind="swap", voters=ids("bcd"), learners=ids(""), why="a is no node of the cluster any more; d has the log"
-    )
+    change = led.look()
+    assert change is not None
+    assert (change.kind, change.voters, change.learners) == ("swap", ids("bcd"), ids(""))
+    pin(change.why)
 
 
 def test_without_a_ready_standby_nothing_is_promoted_until_one_is() -> None:
@@ -433,7 +437,7 @@ def test_without_a_ready_standby_nothing_is_promoted_until_one_is() -> None:
     led.crash("b")
     assert led.go_on(300) == []
     assert "no standby is ready" in led.told("b")
-    assert led.told("d") == "stands by, lacks 5000 entries of the log yet"
+    pin(led.told("d"))
     led.caught_up_since[NodeId("d")] = led.now
     assert kinds(led.go_on(3)) == ["swap"]
 
@@ -473,25 +477,21 @@ def test_the_standby_that_is_furthest_from_the_others_takes_the_place() -> None:
     assert led.go_on()[0].voters == ids("ace")
 
 
-# --- a voter that lives -----------------------------------------------------------------------------------------------
+# --- live voters ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("changes", "why"),
-    [
-        ({"is_draining": True}, "b is drained; d has the log"),
-        ({"wish": "no"}, "b is not to vote (--voter no); d has the log"),
-        ({"conditions": ("sluggish",)}, "b has been sluggish for 5m; d has the log"),
-    ],
+    "changes",
+    [{"is_draining": True}, {"wish": "no"}, {"conditions": ("sluggish",)}],
+    ids=["draining", "no", "sluggish"],
 )
-def test_a_voter_that_should_be_none_is_replaced_five_minutes_after_the_election(
-    changes: dict[str, Any], why: str
-) -> None:
+def test_a_voter_that_should_be_none_is_replaced_five_minutes_after_the_election(changes: dict[str, Any]) -> None:
     led = Led(voters="abc", learners="d")
     led.set("b", **changes)
     assert led.go_on(REPLACEMENT_INTERVAL - 1) == []
     first = led.go_on(1)[0]
-    assert (first.kind, first.voters, first.why) == ("replace", ids("acd"), why)
+    assert (first.kind, first.voters) == ("replace", ids("acd"))
+    pin(first.why)
 
 
 def test_two_replacements_are_five_minutes_apart() -> None:
@@ -532,9 +532,10 @@ def test_the_one_voter_of_two_nodes_hands_its_vote_to_the_standby() -> None:
     led = Led(voters="a", learners="b", elected=Instant(START - REPLACEMENT_INTERVAL))
     led.go_on(3)
     led.set("a", is_draining=True)
-    assert led.look() == ChangeVoters(
-        kind="replace", voters=ids("b"), learners=ids(""), why="a is drained; b has the log"
-    )
+    change = led.look()
+    assert change is not None
+    assert (change.kind, change.voters, change.learners) == ("replace", ids("b"), ids(""))
+    pin(change.why)
 
 
 def test_no_living_voter_is_replaced_while_another_is_down() -> None:
@@ -568,7 +569,7 @@ def test_a_member_that_was_given_up_is_taken_again_after_all_others_or_ten_minut
     led = Led(voters="abc", learners="d")
     led.silence("b")
     led.go_on(SILENT_FOR)
-    assert led.config == Config(voters=ids("acd"), learners=ids("b"))  # there was no other
+    assert led.config == Config(voters=ids("acd"), learners=ids("b"))  # the only candidate
     led.join("fgh")
     led.set("h", wish="no")
     assert led.go_on()[0].learners == ids("fg")
@@ -585,12 +586,12 @@ def test_a_standby_that_left_or_is_not_to_vote_is_none_any_more() -> None:
     led.set("e", wish="no")
     (change,) = led.go_on()
     assert (change.kind, change.learners) == ("standbys", ids(""))
-    assert change.why == "standbys: d, e shall not any more"
+    pin(change.why)
 
 
 def test_a_better_standby_takes_the_place_of_one_at_a_time_and_only_when_all_is_well() -> None:
     led = Led(voters="abc", learners="de", fresh_join_behind=True)
-    led.set("c", wish="no")  # else there would be seven that may vote, and more voters
+    led.set("c", wish="no")  # seven eligible nodes would mean more voters
     led.go_on(3)
     led.join("f", labels=in_zone("y"))
     led.join("g", labels=in_zone("z"))
@@ -609,7 +610,7 @@ def test_standbys_are_found_while_a_voter_is_down() -> None:
     assert led.go_on()[0].learners == ids("d")
 
 
-# --- when -------------------------------------------------------------------------------------------------------------
+# --- timing -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("what", ["has_majority", "is_changing"])
@@ -658,13 +659,13 @@ def test_it_wants_to_look_at_once_and_then_once_a_second_and_after_a_change() ->
 
 
 def test_a_voter_that_has_lost_its_log_is_given_it_again_where_nobody_else_could_vote() -> None:
-    """It cannot promise anew what it had promised before: first it gives up its vote."""
+    """It cannot honour its earlier acknowledgements, so it is demoted first."""
     led = Led(voters="abc", distrusted="c")
     led.silence("c")
     change = led.look()
     assert change is not None
     assert (change.kind, change.voters, change.learners) == ("shrink", ids("a"), ids("bc"))
-    assert "c has lost its log" in change.why
+    pin(change.why)
     led.commit(change)
     led.hear("c")
     led.distrusted = ""
@@ -688,7 +689,7 @@ def test_a_voter_that_has_lost_its_log_is_given_it_again_also_where_all_standbys
 
 
 def test_a_leader_that_has_given_its_vote_away_goes_on_until_another_leads() -> None:
-    """It is a standby by its own log for a moment, and nobody's follower."""
+    """Its own log briefly lists it as a standby, although it follows no leader."""
     led = Led(voters="b", learners="ac")
     led.is_changing = True
     assert led.look() is None
@@ -698,7 +699,7 @@ def test_a_leader_that_has_given_its_vote_away_goes_on_until_another_leads() -> 
 
 
 def test_who_leaves_one_after_the_other_is_not_waited_for() -> None:
-    """They answer until their vote is another's; what is waited for after a death is to see what comes of it."""
+    """Leaving voters respond until they are replaced, so the removal interval does not apply."""
     led = Led(voters="abc", learners="de", others="fgh")
     for node in "bc":
         led.set(node, state="left")
@@ -709,7 +710,7 @@ def test_who_leaves_one_after_the_other_is_not_waited_for() -> None:
 
 
 def test_who_leaves_gives_up_its_vote_also_where_those_that_could_have_it_are_dead() -> None:
-    """It waited for a dead one to come back, or to be removed, and `gpulayer leave` with it."""
+    """Otherwise `gpulayer leave` would wait for a dead node to return or be removed."""
     led = Led(voters="abc", others="d")
     led.crash("d")
     led.set("c", state="left")
@@ -742,7 +743,7 @@ def test_the_last_one_keeps_its_vote_also_while_it_leaves() -> None:
 
 @pytest.mark.parametrize(("seconds", "kind"), [(2.0, "swap"), (10.0, "shrink")])
 def test_who_leaves_waits_a_moment_for_a_standby_that_is_busy(seconds: float, kind: str) -> None:
-    """For one missed answer three voters became one."""
+    """One missed response must not reduce three voters to one."""
     led = Led(voters="abc", learners="d")
     led.silence("d")
     led.set("c", state="left")
@@ -761,20 +762,20 @@ def test_who_leaves_waits_for_a_standby_that_is_about_to_be_ready() -> None:
     assert kinds(led.go_on(CAUGHT_UP_FOR + 1)) == ["swap"]
 
 
-# --- laws -------------------------------------------------------------------------------------------------------------
+# --- properties -------------------------------------------------------------------------------------------------------
 
 ZONES = ("", "x", "y", "z")
 ACTS = ("join", "crash", "silence", "return", "remove", "leave", "behind", "drain", "wish", "degrade", "move", "wait")
 
 
 class Life:
-    """A cluster to which things happen. What consensus refuses is refused here too."""
+    """A cluster with random events. It rejects the changes that Raft would reject."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
         self.led = Led(others="", shuffle=Random(random.random()))
         self.twin = Voters(NodeId("a"), START)
-        """Is told the same in another order."""
+        """Gets the same input in another order."""
         self.joined = 0
         self.removed_at, self.replaced_at = float("-inf"), START
 
@@ -834,7 +835,7 @@ class Life:
         )
 
     def live(self, seconds: float, step: float = 5.0) -> int:
-        """How many changes there were."""
+        """Advance time, and return the number of changes."""
         led, before, end = self.led, len(self.led.done), self.led.now + seconds
         while led.now < end:
             led.has_majority = self.has_majority()
@@ -852,7 +853,7 @@ class Life:
         return len(led.done) - before
 
     def elect(self) -> None:
-        """The leader has made itself superfluous."""
+        """Elect a successor after the leader has removed itself."""
         led = self.led
         led.leader = min(node for node in led.config.voters if self.is_up(node))
         led.machine, self.twin = Voters(led.leader, led.now), Voters(led.leader, led.now)
@@ -906,7 +907,7 @@ def test_whatever_happens_it_takes_no_majority_away_and_comes_to_rest_as_it_shou
         life.well(node)
         led.set(node, is_draining=False, conditions=())
     if not life.has_majority():
-        return  # voters were removed while they were away: that is an operator's to repair
+        return  # voters were removed while down, which an operator must repair
     changes = life.live(2 * COUNTED_FOR, step=60.0)
     assert changes <= 40
     assert life.twin.explain() == led.machine.explain()

@@ -1,4 +1,4 @@
-"""Whatever links, disks, leaders and daemons do: a node never goes back, and is right as soon as it can know better."""
+"""Test that under any faults a node's orders never regress, and become current as soon as they can."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ LEADERS = (NodeId("n-l1"), NodeId("n-l2"))
 
 @dataclass
 class World:
-    """One node, two nodes that take turns in leading, a link that is slow and breaks, a disk that is slow."""
+    """One node, two alternating leaders, a slow and unreliable link, and a slow disk."""
 
     rng: Random
     cluster: Cluster = field(default_factory=lambda: Cluster(admit("n1", gpu("g0"), gpu("g1"))))
@@ -68,7 +68,7 @@ class World:
         self.tell(self.leading, Led(term=self.term))
         self.hear(Tick())
 
-    # --- the parts --------------------------------------------------------------------------------------------
+    # --- components -------------------------------------------------------------------------------------------
 
     def hear(self, event: FollowerEvent) -> None:
         for effect in self.follower.step(event, Instant(self.now)):
@@ -103,7 +103,7 @@ class World:
         if self.reached == leader:
             self.to_node += [each.message for each in told if each.node == HERE]
 
-    # --- what may happen --------------------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------------------
 
     def commit(self, act: Act) -> None:
         self.cluster.do(act(self.cluster.state))
@@ -111,7 +111,7 @@ class World:
 
     def connect(self) -> None:
         self.cut()
-        # To one that does not lead, too, as long as it is not known.
+        # It may also connect to a non-leader, until it learns better.
         self.reached = self.rng.choice([self.leading, *LEADERS])
         self.hear(LeaderReached(node=self.reached))
 
@@ -139,7 +139,7 @@ class World:
                     back = Reconcile(node=HERE, generation=said.generation, found=())
                     self.commit(lambda _, back=back: back)  # type: ignore[misc]
                 if self.rng.random() < 0.2:
-                    self.hear(FromLeader(node=self.reached, message=said))  # said twice
+                    self.hear(FromLeader(node=self.reached, message=said))  # duplicate
 
     def write(self) -> None:
         if self.writing:
@@ -162,7 +162,7 @@ class World:
             self.restart()
 
     def elect(self) -> None:
-        """The other one leads; the one before does not know it yet, and goes on with what it has."""
+        """Elect the other leader. The old one does not know yet, and continues with its old state."""
         self.term += 1
         self.leading = LEADERS[1 - LEADERS.index(self.leading)]
         self.tell(self.leading, LeadershipLost())

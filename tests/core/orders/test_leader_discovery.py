@@ -1,4 +1,4 @@
-"""Whom a node asks for its orders, while it knows who leads and while it does not."""
+"""Test which node is asked for orders, with and without a known leader."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_whoever_has_the_log_knows_it_from_there() -> None:
 
 
 def test_a_leader_by_the_log_that_cannot_be_reached_is_tried_again_after_a_pause() -> None:
-    """A standby holds no election: it dialled its dead leader 750 times a second."""
+    """A standby holds no election, so without a pause it would dial its dead leader in a tight loop."""
     search = LeaderSearch(None)
     search.agreed(B)
     search.look((B,), START)
@@ -55,7 +55,7 @@ def test_a_voter_that_does_not_lead_names_who_does() -> None:
 
 
 def test_a_node_whose_log_is_lost_does_not_take_itself_for_the_leader_by_anothers_word() -> None:
-    """The one that stood by named who had led last, and `cluster recover` was refused there: somebody led."""
+    """A standby names the last leader. Believing it would make `cluster recover` refuse to run on that node."""
     search = LeaderSearch(None, own=A)
     search.look((B,), START)
     search.denied(B, A)

@@ -1,4 +1,4 @@
-"""What a leader tells nodes: all to who asks, afterwards what changed, and a word each second."""
+"""Test the publisher's full responses, deltas and confirmations."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ TERM = 4
 
 
 class Led_:
-    """A book with its cluster: what is committed is told."""
+    """A publisher that is told of every commit in its cluster."""
 
     def __init__(self, *commands: Any) -> None:
         self.cluster = Cluster(admit("n1", gpu("g1")), admit("n2", gpu("g2")), *commands)
@@ -247,7 +247,7 @@ def test_orders_that_fit_no_message_are_answered_in_parts_and_never_in_a_delta()
     led.ask(N1)
     asked_at = led.stamp
     told = led.plan()
-    # It asks when it hears of a stamp that it was not told of.
+    # The node requests all orders when it sees an unknown stamp.
     assert told == [ToNode(node=N1, message=OrdersConfirmed(stamp=led.stamp))]
     assert led.stamp > asked_at
     answers = [each.message for each in led.ask(N1) if isinstance(each.message, Orders)]

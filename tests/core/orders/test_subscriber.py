@@ -1,4 +1,4 @@
-"""How a node learns what it shall run: nothing before it is durable, nothing from below, nothing new when it is old."""
+"""Test that a node acts only on orders that are durable, current and not older than earlier ones."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Assignment
 from gpulayer.model.units import NEVER, Instant
+from tests.wording import pin
 
 E = TypeVar("E")
 LEADER, OTHER, HERE = NodeId("n-1"), NodeId("n-2"), NodeId("n-3")
@@ -54,7 +55,7 @@ A, B, C = order("a"), order("b"), order("c")
 
 
 class Node:
-    """A follower with its clock and a disk that is done when the test says so."""
+    """A subscriber with a clock, and a disk that completes writes when the test says so."""
 
     def __init__(self, kept: HeardOrders | None = None) -> None:
         self.follower = Follower(kept)
@@ -73,7 +74,7 @@ class Node:
         return self.hear(FromLeader(node=node, message=message))
 
     def wait(self, seconds: float) -> list[FollowerEffect]:
-        """Ticks only when they are due, and everything that they said."""
+        """Run the due ticks, and return their effects."""
         end, told = self.now + seconds, list[FollowerEffect]()
         while self.follower.deadline <= end:
             self.now = max(self.now, self.follower.deadline)
@@ -82,7 +83,7 @@ class Node:
         return told
 
     def write(self) -> list[FollowerEffect]:
-        """The disk does what it was asked last."""
+        """Complete the pending write."""
         [wanted] = self.asked(Persist)
         return self.hear(OrdersPersisted(stamp=wanted.stamp))
 
@@ -91,15 +92,15 @@ class Node:
 
     @property
     def serials(self) -> list[int]:
-        """Of what was just asked."""
+        """The serials of the latest requests."""
         return [e.message.serial for e in self.asked(ToLeader) if isinstance(e.message, OrdersAsked)]
 
     def answer(self, *orders: Order, stamp: OrderStamp, registry: tuple[NodeId, ...] = ()) -> list[FollowerEffect]:
-        """The leader's, to what was just asked; the disk takes its time."""
+        """Answer the latest request, without completing the write."""
         return self.say(Orders(serial=self.serials[-1], stamp=stamp, orders=orders, registry=registry))
 
     def follow(self, *orders: Order, stamp: OrderStamp) -> None:
-        """Reached, answered, durable."""
+        """Connect, answer and persist."""
         self.hear(LeaderReached(node=LEADER))
         self.answer(*orders, stamp=stamp)
         self.write()
@@ -151,18 +152,18 @@ def test_what_was_kept_is_followed_after_a_restart_but_is_not_current() -> None:
     ]
     node.hear(LeaderReached(node=LEADER))
     node.answer(A, stamp=at(7), registry=(LEADER,))
-    # Nothing is new but that it is current, and the disk has it already.
+    # The orders only became current, and are already durable.
     assert node.effects == [FollowOrders(orders=(A,), is_current=True)]
 
 
 @pytest.mark.parametrize("lower", [at(6, term=2), at(99, term=1), OrderStamp(0, 9, 9)])
 def test_orders_from_below_the_highest_stamp_are_refused_also_after_a_restart(lower: OrderStamp) -> None:
-    """A leader that was away, or a voter put back from a backup, must not start anything."""
+    """A stale leader, or a voter restored from a backup, must not start anything."""
     node = Node(HeardOrders(stamp=at(7, term=2), orders=(A,)))
     node.hear(LeaderReached(node=OTHER))
     node.say(Orders(serial=1, stamp=lower, orders=(B,)), node=OTHER)
     assert node.effects == []
-    assert "not followed" in node.follower.refused
+    assert "ignoring" in node.follower.refused
     node.wait(ASK_AGAIN_SECONDS)
     assert node.serials == [1], "somebody who knows what we know may answer yet"
     node.say(Orders(serial=1, stamp=at(8, term=2), orders=(B,)), node=OTHER)
@@ -241,7 +242,7 @@ def test_confirmations_keep_it_current_and_three_seconds_without_one_end_it() ->
     node.wait(CURRENT_SECONDS)
     assert node.told == FollowOrders(orders=(A,), is_current=False)
     assert len(node.serials) == 1
-    # It was on its way for as long: it says nothing about now.
+    # It was delayed for as long, so it proves nothing about the present.
     node.say(OrdersConfirmed(stamp=at(7)))
     assert node.told is None
     node.wait(ASK_AGAIN_SECONDS)
@@ -360,7 +361,7 @@ def test_after_damage_equal_orders_are_written_again() -> None:
 
 
 def test_an_answer_in_parts_is_acted_on_when_all_are_here() -> None:
-    """With a part of them a node would end as leftovers what the rest orders."""
+    """With only some parts, the node would stop the other parts' replicas as leftovers."""
     node = Node()
     node.hear(LeaderReached(node=LEADER))
     parts = [
@@ -391,6 +392,4 @@ def test_it_tells_its_story() -> None:
     node.follow(A, stamp=at(7))
     node.wait(CURRENT_SECONDS)
     story = " | ".join(text for _, text in node.follower.history())
-    assert "the leader n-1 is reached" in story
-    assert "heard term 1 index 7: 1 orders" in story
-    assert "nothing was confirmed for 3 s" in story
+    pin(story)

@@ -1,4 +1,4 @@
-"""What each node has and how much of it is free: the same from the log and from the records that tell the same."""
+"""Test that capacity is the same whether it comes from the log or from matching node records."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def placed() -> ClusterState:
 
 
 def seen(state: ClusterState, node: NodeId, *, as_: NodeState = "alive", is_told: bool = True) -> NodeSeen:
-    """As its record would have it."""
+    """Return the node as its record would show it."""
     known = state.nodes[node]
     replicas = {
         each.id: ReplicaRecord(
@@ -97,7 +97,7 @@ def test_nothing_of_a_node_that_is_not_alive_is_idle(away: NodeState) -> None:
 def test_nothing_of_a_node_that_gets_no_new_work_is_idle(
     conditions: tuple[str, ...], leads: bool, is_open: bool
 ) -> None:
-    """Its GPUs were counted as idle, and jobs that asked for one waited."""
+    """Its GPUs must not be counted as idle while jobs wait for one."""
     state = placed()
     first, second = state.nodes
     unwell = replace(seen(state, second), conditions=conditions)

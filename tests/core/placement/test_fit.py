@@ -1,4 +1,4 @@
-"""Which devices of a node one replica gets, and why not."""
+"""Test the choice of devices for one replica on one node, and the refusals."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from gpulayer.model.job import Requirements
 from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.units import parse_size
 from tests.core.cluster.states import GIB, capabilities, gpu
+from tests.wording import pin
 
 
 def node(*gpus: Accelerator, **more: Any) -> Node:
@@ -77,7 +78,7 @@ def test_gpus_of_one_replica_are_those_that_are_connected_best() -> None:
 
 def test_several_gpus_are_never_of_two_kinds() -> None:
     on = node(gpu("a"), gpu("b", kind="rocm", model="MI300"))
-    assert explain(refused(needs(2), on)) == "1 such GPU on n1, 2 needed"
+    pin(explain(refused(needs(2), on)))
 
 
 def test_a_share_fills_the_fullest_gpu_that_has_room() -> None:
@@ -96,42 +97,40 @@ def test_gpu_memory_of_a_share_is_that_share_of_it() -> None:
     on = node(gpu("a", gib=80))
     assert chosen(needs(0.5, gpu_memory_mib=40 * GIB), on) == [("a", 500)]
     text = explain(refused(needs(0.5, gpu_memory_mib=41 * GIB), on))
-    assert text == "0.5 of the largest GPU on n1 has 40GiB, 41GiB needed"
+    pin(text)
 
 
 def test_models_are_patterns_in_any_case_and_one_of_them_must_match() -> None:
     on = node(gpu("a", model="NVIDIA A100-SXM4-80GB"))
     assert chosen(needs(1, gpu_models=("*h100*", "*a100*")), on) == [("a", 1000)]
     text = explain(refused(needs(1, gpu_models=("*H100*", "L4")), on))
-    assert text == "GPUs on n1 are NVIDIA A100-SXM4-80GB, *H100* or L4 needed"
+    pin(text)
 
 
 @pytest.mark.parametrize(
-    ("wanted", "code", "text"),
+    ("wanted", "code"),
     [
-        (needs(1, accelerator="rocm"), "wrong_accelerator_kind", "GPUs on n1 are 2 x cuda, rocm needed"),
-        (needs(1, vendor="amd"), "wrong_vendor", "GPUs on n1 are nvidia's (2), amd needed"),
-        (
-            needs(1, gpu_memory_mib=100 * GIB),
-            "too_little_gpu_memory",
-            "largest GPU on n1 has 80GiB, 100GiB needed",
-        ),
-        (needs(4), "not_enough_gpus_free", "2 such GPUs on n1, 4 needed"),
-        (needs(cpus_milli=17_000), "too_few_cpus", "16 CPUs on n1, 17 needed"),
-        (needs(memory_mib=65 * GIB), "too_little_memory", "64GiB memory on n1, 65GiB needed"),
-        (needs(disk_mib=101 * GIB), "too_little_disk", "100GiB of disk for jobs on n1, 101GiB needed"),
-        (needs(volumes=("models",)), "missing_volume", "volume models is not on n1"),
-        (needs(labels=(("zone", "east"),)), "missing_label", "label zone is west on n1, east needed"),
-        (needs(labels=(("disk", "ssd"),)), "missing_label", "label disk=ssd is not on n1"),
+        (needs(1, accelerator="rocm"), "wrong_accelerator_kind"),
+        (needs(1, vendor="amd"), "wrong_vendor"),
+        (needs(1, gpu_memory_mib=100 * GIB), "too_little_gpu_memory"),
+        (needs(4), "not_enough_gpus_free"),
+        (needs(cpus_milli=17_000), "too_few_cpus"),
+        (needs(memory_mib=65 * GIB), "too_little_memory"),
+        (needs(disk_mib=101 * GIB), "too_little_disk"),
+        (needs(volumes=("models",)), "missing_volume"),
+        (needs(labels=(("zone", "east"),)), "missing_label"),
+        (needs(labels=(("disk", "ssd"),)), "missing_label"),
     ],
+    ids=["kind", "vendor", "gpu-memory", "gpus", "cpus", "memory", "disk", "volume", "other-label", "no-label"],
 )
-def test_what_the_node_will_never_have_is_refused_for_good(wanted: Requirements, code: str, text: str) -> None:
+def test_what_the_node_will_never_have_is_refused_for_good(wanted: Requirements, code: str) -> None:
     found = refused(wanted, node(gpu("a"), gpu("b"), zone="west", disk_gib=100, volumes=("data",)))
-    assert (code_of(found), explain(found), is_permanent(found)) == (code, text, True)
+    assert (code_of(found), is_permanent(found)) == (code, True)
+    pin(explain(found))
 
 
 def with_drivers() -> Node:
-    """An A100 and an H100 by NVIDIA, and a GPU by AMD."""
+    """Return a node with an NVIDIA A100, an NVIDIA H100 and an AMD GPU."""
     devices = [
         replace(gpu("a"), compute_capability="8.0"),
         replace(gpu("h", model="H100"), compute_capability="9.0"),
@@ -157,21 +156,18 @@ def test_versions_say_which_gpu(wanted: dict[str, str], uuid: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("wanted", "text"),
-    [
-        ({"compute_capability": ">=10"}, "compute capability on n1 is 8.0, 9.0, >=10 needed"),
-        ({"cuda": ">=12.6"}, "CUDA on n1 is 12.4, >=12.6 needed"),
-        ({"driver": ">=560"}, "driver on n1 is 550.54.14, 6.8.5, >=560 needed"),
-        ({"rocm": ">=6", "vendor": "nvidia"}, "ROCm on n1 is not known, >=6 needed"),
-    ],
+    "wanted",
+    [{"compute_capability": ">=10"}, {"cuda": ">=12.6"}, {"driver": ">=560"}, {"rocm": ">=6", "vendor": "nvidia"}],
+    ids=["compute-capability", "cuda", "driver", "rocm"],
 )
-def test_a_version_that_is_not_there_is_said_beside_those_that_are(wanted: dict[str, str], text: str) -> None:
+def test_a_version_that_is_not_there_is_said_beside_those_that_are(wanted: dict[str, str]) -> None:
     found = refused(needs(1, **wanted), with_drivers())
-    assert (code_of(found), explain(found), is_permanent(found)) == ("wrong_version", text, True)
+    assert (code_of(found), is_permanent(found)) == ("wrong_version", True)
+    pin(explain(found))
 
 
 def test_a_driver_that_does_not_answer_has_no_wrong_version() -> None:
-    """A job would have been told that it can never run, until the driver was back."""
+    """Otherwise a job would be reported as never fitting while the driver is down."""
     found = refused(needs(1, cuda=">=12"), node(gpu("a", unhealthy="the driver hangs")))
     assert not is_permanent(found)
     assert "the driver hangs" in explain(found)
@@ -180,7 +176,7 @@ def test_a_driver_that_does_not_answer_has_no_wrong_version() -> None:
 def test_a_node_without_gpus_says_so() -> None:
     """A CPU that is listed as an accelerator is no GPU."""
     found = refused(needs(1), node(gpu("cpu0", kind="cpu", model="EPYC")))
-    assert explain(found) == "no GPU on n1, 1 needed"
+    pin(explain(found))
 
 
 def test_what_is_missing_for_good_is_said_before_what_is_only_busy() -> None:
@@ -193,7 +189,7 @@ def test_an_unhealthy_gpu_is_passed_over_and_named() -> None:
     on = node(gpu("a", unhealthy="xid 79"), gpu("b"))
     assert chosen(needs(1), on) == [("b", 1000)]
     found = refused(needs(2), on)
-    assert explain(found) == "1 of 2 GPUs free on n1, 2 needed (a unhealthy: xid 79)"
+    pin(explain(found))
     assert not is_permanent(found)
 
 
@@ -201,10 +197,10 @@ def test_a_node_that_shrank_under_its_work_still_takes_what_asks_for_nothing() -
     on = node(cpus=1)
     shrunk = replace(all_free(on), cpus_milli=-3000, memory_mib=-1)
     assert isinstance(fit(needs(), on, shrunk), Choice)
-    assert explain(refused(needs(cpus_milli=500), on, shrunk)) == "0 of 1 CPUs free on n1, 0.5 needed"
+    pin(explain(refused(needs(cpus_milli=500), on, shrunk)))
 
 
-# --- held by others -----------------------------------------------------------------------------------------------
+# --- foreign use --------------------------------------------------------------------------------------------------
 
 
 def test_a_gpu_that_others_use_is_passed_over_and_named() -> None:
@@ -212,7 +208,7 @@ def test_a_gpu_that_others_use_is_passed_over_and_named() -> None:
     assert chosen(needs(1), on) == [("b", 1000)]
     found = refused(needs(2), on)
     assert code_of(found) == "devices_in_use"
-    assert explain(found) == "1 of 2 GPUs free on n1, 2 needed (a in use: pid 7 (python of user bob) holds 20GiB)"
+    pin(explain(found))
     assert not is_permanent(found)
 
 
@@ -223,8 +219,8 @@ def test_what_others_leave_of_a_gpu_can_be_shared_and_is_never_given_whole() -> 
     why = "(a in use: held by another gpulayer)"
     assert explain(refused(needs(1), on)) == f"0 of 1 GPU free on n1 {why}"
     assert explain(refused(needs(0.75), on)) == f"0 of 1 GPU free on n1, 0.75 needed {why}"
-    # With 0.5 of it held by ours, it would be too little without the others too.
-    assert explain(refused(needs(0.75), on, a=500)) == "at most 0.2 of one GPU free on n1, 0.75 needed"
+    # With our own 0.5 held, it would not fit even without the foreign use.
+    pin(explain(refused(needs(0.75), on, a=500)))
 
 
 def test_a_share_goes_to_the_fullest_gpu_whoever_filled_it() -> None:
@@ -241,12 +237,12 @@ def test_only_those_that_would_help_are_named_as_in_use() -> None:
 
 def test_a_gpu_that_is_both_unhealthy_and_used_is_unhealthy() -> None:
     found = refused(needs(1), node(gpu("a", unhealthy="hot", foreign_milli=1000)))
-    assert explain(found) == "0 of 1 GPU free on n1 (a unhealthy: hot)"
+    pin(explain(found))
 
 
 @pytest.mark.parametrize(("number", "code"), [(1, "devices_in_use"), (4, "unhealthy_devices")])
 def test_all_that_keeps_gpus_from_being_free_is_said_and_what_is_the_same_once(number: int, code: str) -> None:
-    """Of a foreign process, a shared GPU and two lost ones only the process was named."""
+    """A foreign process, a shared GPU and two lost ones must all be named."""
     first = gpu("GPU-ecdd1234-5678-90ab-cdef-1234567890ab", foreign_milli=1000, index=0)
     lost = [gpu(f"GPU-{uuid}", unhealthy="the GPU is lost", index=index) for index, uuid in ((2, "d"), (3, "c"))]
     found = refused(needs(number), node(first, gpu("GPU-b", index=1), *lost), **{"GPU-b": 500})
@@ -261,37 +257,31 @@ def test_what_others_use_is_named_beside_what_replicas_hold() -> None:
     found = refused(needs(4), node(gpu("a", foreign_milli=1000), gpu("b"), gpu("c"), gpu("d")), b=1000)
     assert explain(found).startswith("2 of 4 GPUs free on n1, 4 needed (a in use: pid 7 ")
     found = refused(needs(0.5), node(gpu("a", unhealthy="hot"), gpu("b")), b=750)
-    assert explain(found) == "at most 0.25 of one GPU free on n1, 0.5 needed (a unhealthy: hot; 1 held)"
+    pin(explain(found))
 
 
-@pytest.mark.parametrize(
-    ("gpus", "text"),
-    [
-        (3, "3 such GPUs on n1 (1 more is excluded by the configuration), 4 needed"),
-        (0, "no GPU on n1 (1 is excluded by the configuration), 4 needed"),
-    ],
-)
-def test_gpus_that_the_configuration_excludes_are_not_silently_gone(gpus: int, text: str) -> None:
+@pytest.mark.parametrize("gpus", [3, 0])
+def test_gpus_that_the_configuration_excludes_are_not_silently_gone(gpus: int) -> None:
     on = node(*(gpu(f"g{number}") for number in range(gpus)))
     on = replace(on, capabilities=replace(on.capabilities, gpus_excluded=1))
-    assert explain(refused(needs(4), on)) == text
+    pin(explain(refused(needs(4), on)))
 
 
 def test_a_gpu_is_never_said_to_have_what_is_asked_of_it_in_vain() -> None:
-    """A GPU of 24564 MiB "has 24.0GiB, 24GiB needed", and the hint said to ask for 24.0GiB."""
+    """A GPU of 24564 MiB must not be shown as having the 24GiB that it lacks."""
     small = replace(gpu("a"), memory_mib=24564)
     text = explain(refused(needs(1, gpu_memory_mib=24 * GIB), node(small)))
-    assert text == "largest GPU on n1 has 23.9GiB, 24GiB needed"
+    pin(text)
     assert chosen(needs(1, gpu_memory_mib=parse_size("23.9GiB")), node(small)) == [("a", 1000)]
     text = explain(refused(needs(1, gpu_memory_mib=24570), node(small)))
-    assert text == "largest GPU on n1 has 24564MiB, 24570MiB needed"
+    pin(text)
 
 
 # --- MIG ----------------------------------------------------------------------------------------------------------
 
 
 def divided(**gib: int) -> Node:
-    """A GPU `p` with its instances, as a node lists them while one of both is still held."""
+    """Return a node that lists GPU `p` and its instances, as it does while either is still held."""
     return node(gpu("p", model="H100"), *(gpu(uuid, gib=size, model="1g", parent="p") for uuid, size in gib.items()))
 
 
@@ -304,12 +294,12 @@ def test_of_a_divided_gpu_only_the_parts_are_given_while_one_of_them_is_held() -
 
 def test_of_a_gpu_that_is_held_no_part_is_given() -> None:
     on = divided(i=10)
-    assert explain(refused(needs(1), on, p=250)) == "0 of 2 GPUs free on n1"
+    pin(explain(refused(needs(1), on, p=250)))
     assert chosen(needs(0.5), on, p=250) == [("p", 500)]
 
 
 def test_a_share_that_a_divided_gpu_could_give_is_not_said_to_be_free() -> None:
-    """It was told that one GPU is free where half of one was needed."""
+    """The refusal must not claim that a whole GPU is free when half of one is needed."""
     found = refused(needs(0.5, gpu_models=("H100",)), divided(i=10), i=250)
     assert explain(found) == "0 of 1 GPU free on n1, 0.5 needed"
 

@@ -1,4 +1,4 @@
-"""Who goes where, in which order, and what the others are told."""
+"""Test placement, queue order, reservations and waiting reasons."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ from tests.core.cluster.states import (
     submit,
     succeeded,
 )
+from tests.wording import pin
 
 
 def where(made: Plan) -> dict[str, str]:
@@ -63,7 +64,7 @@ def test_a_job_whose_gpu_is_taken_waits_and_says_so() -> None:
     made = plan(cluster.state, {})
     assert where(made) == {"j-a.0": "n-n1"}
     assert why_not(made, "j-b") == ["0 of 1 GPU free on n1"]
-    assert summary(made.refusals[JobId("j-b"), 0]) == "1 node: 0 of 1 GPU free on n1"
+    pin(summary(made.refusals[JobId("j-b"), 0]))
 
 
 def test_each_node_gives_its_own_reason() -> None:
@@ -80,9 +81,9 @@ def test_each_node_gives_its_own_reason() -> None:
 
 
 def test_nodes_of_which_the_same_is_said_are_named_together() -> None:
-    """How many GPUs are free there is not told where there are too few in all, and parted them all the same."""
+    """Permanent refusals omit the number of free GPUs, so that number must not split the group."""
     refusals = [NotEnoughGpusFree(node=f"n{free}", needed=3, free=free, all=2) for free in (2, 0, 1)]
-    assert summary(refusals) == "cannot ever run here: 3 nodes: 2 such GPUs on n0, n1, n2, 3 needed"
+    pin(summary(refusals))
 
 
 def test_equal_reasons_of_many_nodes_are_told_together() -> None:
@@ -92,51 +93,38 @@ def test_equal_reasons_of_many_nodes_are_told_together() -> None:
     text = summary(
         [NotEnoughGpusFree(node="n1", needed=1, free=0, all=2), NoAccelerators(node="n4", needed_milli=1000), *small]
     )
-    assert text == (
-        "4 nodes: largest GPU on n2, n3 has 24GiB, 80GiB needed; 0 of 2 GPUs free on n1; no GPU on n4, 1 needed"
-    )
+    pin(text)
 
 
 def test_what_no_node_could_ever_run_is_said_at_once() -> None:
     cluster = Cluster(admit("n1", gpu("g0", gib=24)), submit(service("a", gpus=1, gpu_memory_mib=80 * GIB)))
     reason = waiting_reasons(cluster.state, {})[JobId("j-a"), 0]
     assert reason.code == "never_fits"
-    assert reason.text == "cannot ever run here: 1 node: largest GPU on n1 has 24GiB, 80GiB needed"
-    assert reason.hint.startswith("ask for 24GiB at most; ")
-    assert waiting_reason(()).text == "no node is known yet"
+    pin(reason.text)
+    pin(reason.hint)
+    pin(waiting_reason(()).text)
 
 
 def test_a_job_whose_gpus_are_all_unhealthy_is_not_told_to_wait_for_room() -> None:
-    """The hint was to wait for room, while the driver was down and somebody had to mend it."""
+    """Waiting does not help while the driver needs repair."""
     unwell = [gpu(f"g{number}", unhealthy="the driver does not answer") for number in range(4)]
     cluster = Cluster(admit("n1", *unwell), submit(service("a", gpus=1)))
     reason = waiting_reasons(cluster.state, {})[JobId("j-a"), 0]
-    assert reason.text == "1 node: 0 of 4 GPUs free on n1 (4 unhealthy: the driver does not answer)"
-    assert reason.hint.startswith("its GPUs are not well; `gpulayer resources detect`")
+    pin(reason.text)
+    pin(reason.hint)
 
 
 def test_on_a_single_node_without_a_gpu_nobody_is_told_to_add_one() -> None:
     cluster = Cluster(admit("n1"), submit(service("a", gpus=1)))
     reason = waiting_reasons(cluster.state, {})[JobId("j-a"), 0]
     assert reason.text.endswith("no GPU on n1, 1 needed")
-    assert reason.hint == "leave out --gpus; `gpulayer resources detect` on that node says why there is none"
+    pin(reason.hint)
     cluster.do(admit("n2", gpu("g0")), submit(service("b", gpus=2)))
-    assert "or add a node that has it" in waiting_reasons(cluster.state, {})[JobId("j-b"), 0].hint
+    pin(waiting_reasons(cluster.state, {})[JobId("j-b"), 0].hint)
 
 
-@pytest.mark.parametrize(
-    ("pattern", "hint"),
-    [
-        ("A100", "did you mean --gpu-model 'NVIDIA A100-SXM4-80GB'?"),
-        ("*a100 sxm4*", "did you mean --gpu-model 'NVIDIA A100-SXM4-80GB'?"),
-        ("rtx4090", "did you mean --gpu-model 'NVIDIA GeForce RTX 4090'?"),
-        ("*GeForc RTX*", "ask for one of L4, NVIDIA A100-SXM4-80GB, NVIDIA GeForce RTX 4090, or add a node"),
-        ("L40", "ask for one of L4, "),
-        ("H100", "ask for one of L4, "),
-        ("gefroce", "did you mean --gpu-model 'NVIDIA GeForce RTX 4090'?"),
-    ],
-)
-def test_a_model_that_is_nowhere_is_answered_with_those_that_are(pattern: str, hint: str) -> None:
+@pytest.mark.parametrize("pattern", ["A100", "*a100 sxm4*", "rtx4090", "*GeForc RTX*", "L40", "H100", "gefroce"])
+def test_a_model_that_is_nowhere_is_answered_with_those_that_are(pattern: str) -> None:
     cluster = Cluster(
         admit("n1", gpu("g0", model="NVIDIA A100-SXM4-80GB"), gpu("g1", model="NVIDIA A100-SXM4-80GB")),
         admit("n2", gpu("g2", model="NVIDIA GeForce RTX 4090"), gpu("g3", model="L4")),
@@ -144,17 +132,17 @@ def test_a_model_that_is_nowhere_is_answered_with_those_that_are(pattern: str, h
     )
     reason = waiting_reasons(cluster.state, {})[JobId("j-a"), 0]
     assert reason.code == "never_fits"
-    assert reason.hint.startswith(hint)
+    pin(reason.hint)
 
 
 def test_gpus_that_could_not_be_detected_are_told_as_such() -> None:
-    """Somebody waited for a GPU of a host whose driver did not load, and was told that it has none."""
+    """A host whose driver failed to load must not be reported as having no GPUs."""
     node = admit("n1")
     why = "NVML: driver not loaded"
     blind = replace(node, capabilities=replace(node.capabilities, gpu_detect="error", undetected=(why,)))
     cluster = Cluster(blind, submit(service("a", gpus=1)))
     reason = waiting_reasons(cluster.state, {})[JobId("j-a"), 0]
-    assert reason.text == f"1 node: no GPU was detected on n1 ({why}), 1 needed"
+    pin(reason.text)
     assert "gpulayer resources detect" in reason.hint
 
 
@@ -164,14 +152,14 @@ def test_what_only_a_person_can_change_is_known_when_a_job_is_submitted() -> Non
     assert obstacle(cluster.state, service("a", gpus=1)) is None
     reason = obstacle(cluster.state, few)
     assert reason is not None
-    assert reason.text == "2 replicas need as many nodes (spread=node), and 1 node can run one"
+    pin(reason.text)
     assert "--spread any" in reason.hint
     assert obstacle(cluster.state, replace(few, spread="any")) is None
     never = obstacle(cluster.state, service("a", gpus=2))
     assert never is not None
     assert never.code == "never_fits"
-    assert never.text == "cannot ever run here: 2 nodes: 1 such GPU on n1, 2 needed; no GPU on n2, 2 needed"
-    # Taken now, but not for ever.
+    pin(never.text)
+    # Taken, but only temporarily.
     cluster = Cluster(admit("n1", gpu("g0")), submit(service("b", gpus=1)))
     cluster.plan()
     assert obstacle(cluster.state, service("a", gpus=1)) is None
@@ -198,7 +186,7 @@ def test_small_work_passes_a_job_that_does_not_fit_yet() -> None:
 
 
 def test_a_refusal_has_the_numbers_of_its_place_in_the_queue() -> None:
-    """What was answered to an equal job before something was placed is not said again."""
+    """A cached refusal must not be reused after a placement."""
     cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), submit(service("holder", gpus=1)))
     cluster.plan()
     cluster.do(submit(service("a", gpus=2)), submit(service("small", gpus=1)), submit(service("b", gpus=2)))
@@ -220,20 +208,20 @@ def test_a_job_that_was_passed_over_too_often_gets_a_node_kept_for_it() -> None:
     assert where(made) == {"j-urgent.0": "n-n1"}, "a higher priority is before it in the queue, not behind it"
     cluster.do(StopJob(job=JobId("j-urgent"), reason=CANCELLED))
     made = plan(cluster.state, {})
-    assert why_not(made, "j-late") == ["n1 is kept for job large, which is before it in the queue"]
+    pin("\n".join(why_not(made, "j-late")))
     cluster.do(ended(succeeded(), job="j-holder"))
     assert where(plan(cluster.state, {})) == {"j-large.0": "n-n1"}
 
 
 def test_a_lower_priority_does_not_take_the_gpus_that_a_waiting_job_is_collecting() -> None:
-    """A job of priority 90 for two GPUs saw each one that came free go to a later job of priority 50."""
+    """Otherwise each GPU that is freed for a two-GPU job of priority 90 would go to a later job of priority 50."""
     cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), submit(service("a", gpus=1)), submit(service("b", gpus=1)))
     cluster.plan()
     cluster.do(submit(service("large", gpus=2, priority=90)), submit(batch("small", gpus=1)), submit(batch("cpu")))
     cluster.do(ended(succeeded(), job="j-a"))
     made = plan(cluster.state, {})
     assert where(made) == {"j-cpu.0": "n-n1"}, "what it does not lack is for everybody"
-    assert why_not(made, "j-small") == ["n1 is kept for job large, which is before it in the queue"]
+    pin("\n".join(why_not(made, "j-small")))
     cluster.do(ended(succeeded(), job="j-b"))
     assert where(plan(cluster.state, {}))["j-large.0"] == "n-n1"
 
@@ -252,10 +240,7 @@ def test_replicas_of_one_job_go_to_different_nodes() -> None:
     )
     made = plan(cluster.state, {})
     assert sorted(where(made).values()) == ["n-n1", "n-n2"]
-    assert why_not(made, "j-a", 2) == [
-        "replica 1 of this job is on n1 already (spread=node)",
-        "replica 0 of this job is on n2 already (spread=node)",
-    ]
+    pin("\n".join(why_not(made, "j-a", 2)))
     assert "--spread any" in waiting_reasons(cluster.state, {})[JobId("j-a"), 2].hint
 
 
@@ -287,7 +272,7 @@ def test_a_volume_that_is_nowhere_is_answered_with_what_to_do() -> None:
     reason = waiting_reasons(cluster.state, {})[JobId("j-a"), 0]
     assert (reason.code, reason.hint) == ("never_fits", "did you mean --volume models?")
     cluster.do(submit(service("b", volumes=("scratch",))))
-    assert "below [volumes]" in waiting_reasons(cluster.state, {})[JobId("j-b"), 0].hint
+    pin(waiting_reasons(cluster.state, {})[JobId("j-b"), 0].hint)
 
 
 def test_work_without_a_gpu_goes_where_no_gpu_is_idle() -> None:
@@ -296,7 +281,7 @@ def test_work_without_a_gpu_goes_where_no_gpu_is_idle() -> None:
 
 
 def test_a_declared_cpu_device_is_no_idle_gpu() -> None:
-    """Two nodes without a GPU: what is declared as kind "cpu" counted as one that is free."""
+    """A device of kind "cpu" must not count as a free GPU."""
     cluster = Cluster(admit("n1", gpu("c0", kind="cpu")), admit("n2"), submit(service("api")))
     assert where(plan(cluster.state, {})) == {"j-api.0": "n-n1"}
 
@@ -306,17 +291,17 @@ def test_a_node_that_is_not_placeable_is_passed_over_with_the_reason() -> None:
     made = plan(cluster.state, {NodeId("n-n1"): "not heard of for 5s", NodeId("n-n2"): ""})
     assert where(made) == {"j-a.0": "n-n2"}
     made = plan(cluster.state, {NodeId("n-n1"): "silent", NodeId("n-n2"): "silent"})
-    assert why_not(made, "j-a") == ["nothing is placed on n1: silent", "nothing is placed on n2: silent"]
+    pin("\n".join(why_not(made, "j-a")))
 
 
 def test_a_marked_node_takes_nothing_new() -> None:
     state = Cluster(admit("n1"), submit(service("a"))).state
     marked = replace(state, nodes={id: replace(node, marks=("cordoned",)) for id, node in state.nodes.items()})
-    assert why_not(plan(marked, {}), "j-a") == ["nothing is placed on n1: cordoned"]
+    pin("\n".join(why_not(plan(marked, {}), "j-a")))
 
 
 def test_what_fits_no_node_is_told_so_also_while_one_is_cordoned() -> None:
-    """`submit` said "cannot ever run here", and the waiting job that it starts as soon as there is room."""
+    """`submit` and the waiting job must agree that it never fits."""
     cluster = Cluster(admit("n1", gpu("g1")), admit("n2", gpu("g2")), submit(service("a", gpus=8)))
     cluster.do(CordonNode(node=NodeId("n-n2")))
     (reason,) = waiting_reasons(cluster.state, {NodeId("n-n1"): "it is silent"}).values()
@@ -325,7 +310,7 @@ def test_what_fits_no_node_is_told_so_also_while_one_is_cordoned() -> None:
 
 
 def test_replicas_that_start_together_are_placed_when_all_have_a_place_at_once() -> None:
-    """Half of a model on half of its GPUs would only keep them from others."""
+    """Half of a model would only keep its GPUs from other jobs."""
     cluster = Cluster(admit("n1", gpu("g1")), admit("n2", gpu("g2")), admit("n3", gpu("g3")))
     cluster.do(submit(service("holder", gpus=1)))
     cluster.plan()
@@ -333,7 +318,7 @@ def test_replicas_that_start_together_are_placed_when_all_have_a_place_at_once()
     made = plan(cluster.state, {})
     assert where(made) == {"j-small.0": "n-n2"}, "what it cannot use yet is for others"
     text = summary(made.refusals[JobId("j-wide"), 0])
-    assert "it fits on n2, n3, but its 3 replicas start together, and 2 have a place now" in text
+    pin(text)
     assert "0 of 1 GPU free on n1" in text
     cluster.do(admit("n4", gpu("g4")))
     made = plan(cluster.state, {})
@@ -342,15 +327,15 @@ def test_replicas_that_start_together_are_placed_when_all_have_a_place_at_once()
 
 
 def test_what_leaves_a_drained_node_does_not_wait_for_those_that_start_together() -> None:
-    """A drain and a scale up waited for each other for ever: there was room for one replica, and two were to be placed
-    at once. What moves runs already, and begins with nobody."""
+    """With room for only one replica, a drain and a scale-up must not deadlock. A moving replica is placed by
+    itself."""
     cluster = Cluster(admit("n1", gpu("g1")), admit("n2", gpu("g2")))
     cluster.do(submit(service(gpus=1, on_worker_loss="service")))
     cluster.plan()
     cluster.do(DrainNode(node=NodeId("n-n1")), ScaleJob(job=JobId("j-web"), replicas=2))
     made = plan(cluster.state, {})
     assert where(made) == {"j-web.0": "n-n2"}
-    assert "replica 0 of this job is on n2" in summary(made.refusals[JobId("j-web"), 1])
+    pin(summary(made.refusals[JobId("j-web"), 1]))
 
 
 def test_of_several_that_move_each_goes_as_it_finds_a_place() -> None:
@@ -383,16 +368,13 @@ def test_a_plan_is_bounded_and_the_next_one_goes_on() -> None:
 
 
 def test_what_is_stopped_on_the_last_node_without_the_job_is_in_the_way_for_a_moment_only() -> None:
-    """`job stop web.0` told to add a node."""
+    """After `job stop web.0`, the hint must not suggest adding a node."""
     cluster = Cluster(admit("n1"), admit("n2"), submit(service(replicas=2)))
     cluster.plan()
     cluster.do(StopReplica(job=JobId("j-web"), replica=0))
     made = plan(cluster.state, {})
-    assert why_not(made, "j-web") == [
-        "replica 0 of this job is being stopped on n1",
-        "replica 1 of this job is on n2 already (spread=node)",
-    ]
-    assert waiting_reason(made.refusals[JobId("j-web"), 0]).hint.startswith("it starts by itself")
+    pin("\n".join(why_not(made, "j-web")))
+    pin(waiting_reason(made.refusals[JobId("j-web"), 0]).hint)
 
 
 def test_explain_says_per_node_where_a_replica_is_and_could_be() -> None:
@@ -403,9 +385,9 @@ def test_explain_says_per_node_where_a_replica_is_and_could_be() -> None:
     assert (first.is_placed, first.node) == (True, "n-n1")
     here, there = first.verdicts
     assert here.score is not None
-    assert told(here.score).startswith("costs other jobs 0.315 GPU (")
+    pin(told(here.score))
     assert there.refusal is not None
-    assert explain(there.refusal) == "replica 1 of this job is on n2 already (spread=node)"
+    pin(explain(there.refusal))
     assert (third.is_placed, third.node, len(third.verdicts)) == (False, None, 2)
 
 
@@ -427,8 +409,9 @@ def test_a_job_whose_gpu_others_use_waits_names_them_and_starts_when_they_leave(
     in_use = "0 of 1 GPU free on n1 (g0 in use: pid 7 (python of user bob) holds 20GiB)"
     assert why_not(made, "j-a") == [in_use]
     reason = waiting_reasons(cluster.state, {})[JobId("j-a"), 0]
-    assert (reason.code, reason.text) == ("no_capacity", f"1 node: {in_use}")
-    assert "starts by itself" in reason.hint
+    assert reason.code == "no_capacity"
+    pin(reason.text)
+    pin(reason.hint)
     assert 'foreign_processes = "allow"' in reason.hint
     cluster.do(admit("n1", gpu("g0")))
     assert where(plan(cluster.state, {})) == {"j-a.0": "n-n1"}
@@ -440,18 +423,18 @@ def test_a_gpu_that_others_use_sends_the_job_to_another_node() -> None:
 
 
 def test_a_gpu_that_others_use_does_not_cost_a_waiting_job_what_is_collected_for_it() -> None:
-    """Two of three GPUs would do. That somebody else is on the third let every later job pass."""
+    """Two of three GPUs are enough, so foreign use of the third must not cancel the reservation."""
     cluster = Cluster(admit("n1", gpu("g0"), gpu("g1"), gpu("g2", foreign_milli=1000)), submit(service("a", gpus=1)))
     cluster.plan()
     cluster.do(submit(service("large", gpus=2, priority=90)), submit(batch("small", gpus=1)))
     made = plan(cluster.state, {})
-    assert why_not(made, "j-small") == ["n1 is kept for job large, which is before it in the queue"]
+    pin("\n".join(why_not(made, "j-small")))
     cluster.do(ended(succeeded(), job="j-a"))
     assert where(plan(cluster.state, {})) == {"j-large.0": "n-n1"}
 
 
 def test_nothing_is_kept_for_a_job_that_waits_for_others_to_leave() -> None:
-    """What gpulayer holds would not help it, if all of it were given back."""
+    """Releasing everything that gpulayer holds would not help it."""
     cluster = Cluster(admit("n1", gpu("g0"), gpu("g1", foreign_milli=1000)))
     cluster.do(submit(service("large", gpus=2, priority=90)), submit(batch("small", gpus=1)))
     assert where(plan(cluster.state, {})) == {"j-small.0": "n-n1"}
@@ -469,9 +452,12 @@ def test_shares_fill_what_others_leave_of_a_gpu() -> None:
 def test_a_plan_is_a_function_keeps_every_bound_and_answers_everyone(
     state: ClusterState, seed: int, closed: set[str]
 ) -> None:
-    """P3, P6: apply drops nothing of it when nothing changed, and check() holds; the same answer under any order of the
-    mappings; who waits is placed, or refused once by each node; nothing that waits could still be placed; and what is
-    not well, held by others, or part of a divided GPU is left alone."""
+    """Check P3 and P6 for any state.
+
+    apply() drops no placement, check() holds, and the order of mappings is irrelevant. Each waiting replica is placed
+    or refused once per node, and none that fits is left waiting. Unhealthy, foreign-used and conflicting MIG devices
+    are not used.
+    """
     placeable = {NodeId(node): "closed" for node in closed}
     made = plan(state, placeable)
     assert plan(shuffled(state, seed), dict(sorted(placeable.items(), reverse=True))) == made
@@ -492,7 +478,7 @@ def test_a_plan_is_a_function_keeps_every_bound_and_answers_everyone(
         before = state.assignments(node.id)
         parts = ("cpus_milli", has.cpus_milli), ("memory_mib", has.memory_mib), ("disk_mib", has.disk_usable_mib)
         for part, total in parts:
-            # A node may have shrunk under its work: never over what it has, unless it was over before.
+            # A node may have shrunk below its assignments, so it may be overcommitted only if it already was.
             now, then = (sum(getattr(a, part) for a in some) for some in (held, before))
             assert now <= max(total, then)
         milli = Counter({share.uuid: 0 for a in held for share in a.devices})
@@ -516,7 +502,7 @@ def test_a_thousand_jobs_that_fit_nowhere_are_planned_in_a_moment(are_alike: boo
         cpus = 0 if are_alike else number
         cluster.do(submit(batch("b", gpus=1, cpus_milli=cpus), f"j-{number}", name_is_derived=True))
     best = float("inf")
-    for _ in range(3):  # the machine is shared: the best of a few is what the code costs
+    for _ in range(3):  # the machine is shared, so take the best of several runs
         started = time.process_time()
         made = plan(cluster.state, {})
         best = min(best, time.process_time() - started)

@@ -1,4 +1,4 @@
-"""A plan is a function of the state: whoever makes it, whatever was planned before, and whenever it is made again."""
+"""Test that a plan depends only on the state, not on the planner's history."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_a_plan_does_not_depend_on_the_hash_seed() -> None:
 
 
 def test_a_large_job_starts_however_much_small_work_keeps_coming() -> None:
-    """Every node always has a small job on it, and another one waits for each GPU that comes free."""
+    """Every node always runs a small job, and another small job waits for each GPU that is freed."""
     cluster = Cluster(*(admit(f"n{number}", gpu(f"a{number}"), gpu(f"b{number}")) for number in range(2)))
     running = [f"j-{number}" for number in range(4)]
     cluster.do(*(submit(batch("small", gpus=1), job, name_is_derived=True) for job in running))

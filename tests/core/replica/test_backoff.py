@@ -1,4 +1,4 @@
-"""How long a crashing replica waits."""
+"""Test the restart backoff."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is said of commands that do not do what their writer thinks, and that nothing is said of ordinary ones."""
+"""Test that command lint finds common mistakes, and stays silent on correct commands."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from gpulayer.core.replica.reasons import left_in_background, reason_for_exit, t
 from gpulayer.core.replica.shell_line import read
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Exit
+from tests.wording import pin
 
 
 def job(command: str | list[str], kind: Literal["service", "batch"] = "service", **more: object) -> JobSpec:
-    """`command` as one types it behind the --."""
+    """Return a spec for `command`, as typed after the --."""
     argv = tuple(shlex.split(command) if isinstance(command, str) else command)
     restart = "always" if kind == "service" else "never"
     return JobSpec(kind=kind, name="x", argv=argv, restart=restart, port=kind == "service", **more)  # type: ignore[arg-type]
@@ -73,13 +74,13 @@ ORDINARY = [
     "screen -S my-dev",
     "supervisord -n -c /etc/supervisord.conf",
     "supervisord -nc /etc/supervisord.conf",
-    # Their files mostly say that they stay.
+    # Their config files usually keep them in the foreground.
     "supervisord -c /etc/supervisord.conf",
     "nginx -c /etc/nginx.conf",
     "docker start -ai web",
     "docker run --rm --detach-keys ctrl-x nginx",
     "podman run --detach=false nginx",
-    # The last command is what the run waits for.
+    # The run waits for the last command.
     "sh -c 'ray start --head && exec python serve.py --port $PORT'",
     "sh -c 'systemctl start postgresql; exec python serve.py'",
     "sh -c 'docker run -d --rm redis; exec python serve.py'",
@@ -87,11 +88,11 @@ ORDINARY = [
     "sh -c 'nginx && exec python serve.py'",
     "sh -c 'ssh host cat model > model && exec python serve.py'",
     "ssh -N -L 5432:localhost:5432 host",
-    # Where /etc/profile.d has conda.sh, as in conda's own images, and where conda's bin is in the PATH.
+    # These work if /etc/profile.d has conda.sh, as in conda's images, or if conda's bin is in the PATH.
     "bash -lc 'conda activate x && exec python serve.py'",
     "bash --login -c 'conda activate x && exec python serve.py'",
     "bash -c 'source activate x && exec python serve.py'",
-    # Patterns of their own.
+    # Programs with their own pattern syntax.
     "grep '$HOME' notes.txt",
     "grep '|' table.txt",
     "sed 's/$PORT/1/' notes.txt",
@@ -105,68 +106,66 @@ def test_nothing_is_said_of_an_ordinary_command(command: str) -> None:
     assert command_lint.at_submit(job(command, "batch")) == ()
 
 
-# Command, what is said of it, what to write instead.
 AT_SUBMIT = [
-    ("sh -c 'conda activate x && python serve.py'", "conda init", "conda run --no-capture-output -n x"),
-    ("sh -c 'conda activate; exec python serve.py'", "`conda activate`", "conda run"),
-    ("bash -c 'micromamba activate x; python serve.py'", "`micromamba activate`", "envs/x/bin/python"),
-    ("conda run -n x python serve.py", "until the end", "--no-capture-output"),
-    ("sh -c 'exec conda run -n x python serve.py'", "until the end", "--no-capture-output"),
-    ("sh -c 'python serve.py &'", "the & behind `python`", "exec"),
-    ("sh -c 'nohup python serve.py > log 2>&1 &'", "the & behind `python`", "exec"),
-    ("sh -c 'python serve.py & sleep infinity'", "nobody will notice when `python` ends", "exec"),
-    ("bash -c 'app --x & tail -f /dev/null'", "waits for `tail -f /dev/null`", "exec"),
-    ("python -m http.server '$PORT'", "python gets $PORT as it is written", "sh -c 'exec python -m http.server $PORT'"),
-    ("uvicorn app:app --port '${PORT}'", "gets ${PORT}", "sh -c 'exec uvicorn app:app --port ${PORT}'"),
-    ("app --listen '$HOST:$PORT'", "gets $HOST", "sh -c"),
-    ("python a.py '&&' python b.py", "gets && as an argument", "sh -c 'python a.py && python b.py'"),
-    ("python a.py '>' out.txt", "gets > as an argument", "sh -c"),
-    ("python a.py '2>&1'", "gets 2>&1 as an argument", "sh -c"),
-    ("nohup python serve.py '&'", "gets & as an argument", "leave it out"),
-    ("python serve.py --model=~/models/x", "the ~ of --model=~/models/x", "the whole path"),
-    ("'python serve.py --port 1'", "one word", "without quotes"),
-    ("FOO=1 python serve.py", "FOO=1 is no program", "--env FOO=1"),
-    ("cd /srv", "`cd` is a word of the shell", "--workdir"),
-    ("source /srv/venv/bin/activate", "`source` is a word of the shell", "sh -c"),
-    ("uvicorn app:app --port", "behind --port", "single quotes"),
-    ("uvicorn app:app --port= --host 0.0.0.0", "behind --port=", "single quotes"),
-    ("sh -c 'uvicorn app:app --port  --host 0.0.0.0'", "behind --port", "single quotes"),
-    ("streamlit run app.py --server.port", "behind --server.port", "single quotes"),
-    ("sudo python serve.py", "takes $PORT", "leave it out"),
-    ("sh -c 'exec sudo -u nobody python serve.py'", "takes $PORT", "leave it out"),
-    ("sh -c 'CUDA_VISIBLE_DEVICES=0 exec python serve.py'", "CUDA_VISIBLE_DEVICES=0", "leave it out"),
-    ("env CUDA_VISIBLE_DEVICES=1 python serve.py", "CUDA_VISIBLE_DEVICES=1", "leave it out"),
-    ("docker run -d nginx", "`docker run -d` returns at once", "without -d"),
-    ("docker run --rm --gpus all -p 80:80 -d nginx", "returns at once", "without -d"),
-    ("docker compose up -d", "returns at once", "without -d"),
-    ("systemctl start nginx", "`systemctl start` returns at once", "the program that the unit starts"),
-    ("service nginx start", "returns at once", "the program that the unit starts"),
-    ("tmux new-session -d python serve.py", "returns at once", "gpulayer job logs"),
-    ("screen -dmS web python serve.py", "returns at once", "gpulayer job logs"),
-    ("setsid python serve.py", "`setsid` returns at once", "leave setsid out"),
-    ("nginx", "`nginx` returns at once", "nginx -g 'daemon off;'"),
-    ("sh -c 'nginx -t && nginx'", "`nginx` returns at once", "nginx -g 'daemon off;'"),
-    ("supervisord", "`supervisord` returns at once", "supervisord -n"),
-    ("tmux new -s web -d python serve.py", "returns at once", "gpulayer job logs"),
-    ("sh -c 'cd /srv && exec docker compose up -d'", "returns at once", "without -d"),
-    ("redis-server --daemonize yes", "returns at once", "leave that out"),
-    ("gunicorn -D app:app", "returns at once", "leave that out"),
-    ("ray start --head", "`ray start` returns at once", "--block"),
-    ("ssh host python serve.py", "runs on the other host", "a daemon there"),
+    "sh -c 'conda activate x && python serve.py'",
+    "sh -c 'conda activate; exec python serve.py'",
+    "bash -c 'micromamba activate x; python serve.py'",
+    "conda run -n x python serve.py",
+    "sh -c 'exec conda run -n x python serve.py'",
+    "sh -c 'python serve.py &'",
+    "sh -c 'nohup python serve.py > log 2>&1 &'",
+    "sh -c 'python serve.py & sleep infinity'",
+    "bash -c 'app --x & tail -f /dev/null'",
+    "python -m http.server '$PORT'",
+    "uvicorn app:app --port '${PORT}'",
+    "app --listen '$HOST:$PORT'",
+    "python a.py '&&' python b.py",
+    "python a.py '>' out.txt",
+    "python a.py '2>&1'",
+    "nohup python serve.py '&'",
+    "python serve.py --model=~/models/x",
+    "'python serve.py --port 1'",
+    "FOO=1 python serve.py",
+    "cd /srv",
+    "source /srv/venv/bin/activate",
+    "uvicorn app:app --port",
+    "uvicorn app:app --port= --host 0.0.0.0",
+    "sh -c 'uvicorn app:app --port  --host 0.0.0.0'",
+    "streamlit run app.py --server.port",
+    "sudo python serve.py",
+    "sh -c 'exec sudo -u nobody python serve.py'",
+    "sh -c 'CUDA_VISIBLE_DEVICES=0 exec python serve.py'",
+    "env CUDA_VISIBLE_DEVICES=1 python serve.py",
+    "docker run -d nginx",
+    "docker run --rm --gpus all -p 80:80 -d nginx",
+    "docker compose up -d",
+    "systemctl start nginx",
+    "service nginx start",
+    "tmux new-session -d python serve.py",
+    "screen -dmS web python serve.py",
+    "setsid python serve.py",
+    "nginx",
+    "sh -c 'nginx -t && nginx'",
+    "supervisord",
+    "tmux new -s web -d python serve.py",
+    "sh -c 'cd /srv && exec docker compose up -d'",
+    "redis-server --daemonize yes",
+    "gunicorn -D app:app",
+    "ray start --head",
+    "ssh host python serve.py",
 ]
 
 
-@pytest.mark.parametrize(("command", "what", "instead"), AT_SUBMIT)
-def test_a_trap_is_named_at_submit_with_what_to_write_instead(command: str, what: str, instead: str) -> None:
+@pytest.mark.parametrize("command", AT_SUBMIT)
+def test_a_trap_is_named_at_submit_with_what_to_write_instead(command: str) -> None:
     (trap,) = command_lint.at_submit(job(command))
-    assert what in trap.what
-    assert instead in trap.instead
+    pin(trap)
     assert "\n" not in str(trap)
 
 
 def test_devices_that_the_user_sets_are_pointed_out() -> None:
     (trap,) = command_lint.at_submit(job("python serve.py", env=(("CUDA_VISIBLE_DEVICES", "0"),)))
-    assert trap.what.startswith("CUDA_VISIBLE_DEVICES=0 takes the place of the devices")
+    pin(trap.what)
     assert not command_lint.at_submit(job("python serve.py", env=(("CUDA_VISIBLE_DEVICES", ""),)))
 
 
@@ -184,33 +183,33 @@ def hint(command: str, code: int, kind: Literal["service", "batch"] = "service",
 
 
 @pytest.mark.parametrize(
-    ("command", "code", "words"),
+    ("command", "code"),
     [
-        ("sh -c 'conda activate x && python serve.py'", 127, "conda run --no-capture-output -n x"),
-        ("bash -lc 'conda activate x && python serve.py'", 1, "`conda init`"),
-        ("bash -c 'source activate tf; python serve.py'", 1, "envs/tf/bin/python"),
-        ("nginx -c /etc/nginx.conf", 0, "daemon off"),
-        ("supervisord -c /etc/supervisord.conf", 0, "supervisord -n"),
-        ("sh -c 'source venv/bin/activate && python serve.py'", 127, "`source` is a word of bash"),
-        ("sh run.sh", 127, "Windows line ends"),
-        ("bash -c ./run.sh", 126, "chmod +x"),
-        ("python -m http.server '$PORT'", 2, "sh -c 'exec python -m http.server $PORT'"),
-        ("sudo python serve.py", 1, "leave it out"),
-        ("sh -c 'app & wait'", 0, "`wait` gives 0"),
-        ("sh -c 'app &'", 0, "the & behind `app`"),
-        ("sh -c 'app & exit 0'", 0, "was started with & in the background"),
-        ("docker run -d nginx", 0, "without -d"),
-        ("nginx", 0, "daemon off"),
-        ("ssh host app", 0, "runs on the other host"),
+        ("sh -c 'conda activate x && python serve.py'", 127),
+        ("bash -lc 'conda activate x && python serve.py'", 1),
+        ("bash -c 'source activate tf; python serve.py'", 1),
+        ("nginx -c /etc/nginx.conf", 0),
+        ("supervisord -c /etc/supervisord.conf", 0),
+        ("sh -c 'source venv/bin/activate && python serve.py'", 127),
+        ("sh run.sh", 127),
+        ("bash -c ./run.sh", 126),
+        ("python -m http.server '$PORT'", 2),
+        ("sudo python serve.py", 1),
+        ("sh -c 'app & wait'", 0),
+        ("sh -c 'app &'", 0),
+        ("sh -c 'app & exit 0'", 0),
+        ("docker run -d nginx", 0),
+        ("nginx", 0),
+        ("ssh host app", 0),
     ],
 )
-def test_the_end_of_a_run_is_explained_by_what_its_command_did(command: str, code: int, words: str) -> None:
-    assert words in hint(command, code)
+def test_the_end_of_a_run_is_explained_by_what_its_command_did(command: str, code: int) -> None:
+    pin(hint(command, code))
 
 
 def test_an_end_that_no_trap_explains_keeps_its_own_hint() -> None:
-    see_log = "`gpulayer job logs web --previous` shows what it wrote"
-    assert hint("python serve.py", 1) == see_log
+    see_log = hint("python serve.py", 1)
+    pin(see_log)
     assert hint("sh -c 'source venv/bin/activate && python serve.py'", 1) == see_log
     assert hint("bash -c 'source /venv/bin/activate; exec python serve.py'", 1) == see_log
     assert hint("python serve.py", 0) == ""
@@ -218,7 +217,7 @@ def test_an_end_that_no_trap_explains_keeps_its_own_hint() -> None:
 
 
 def test_of_a_kill_that_nobody_sent_the_memory_is_suspected() -> None:
-    assert "oom-kill in `dmesg`; `gpulayer job logs web" in reason_for_exit(Exit(run=1, signal=9), job("a"), "web").hint
+    pin(reason_for_exit(Exit(run=1, signal=9), job("a"), "web").hint)
     assert "dmesg" not in reason_for_exit(Exit(run=1, signal=15), job("a"), "web").hint
 
 
@@ -233,15 +232,15 @@ def test_what_was_left_in_the_background_is_said_with_what_started_it() -> None:
     spec = job("sh -c 'python3 serve.py & exit 0'", "batch")
     reason = left_in_background(end, spec)
     assert reason is not None
-    assert reason.text == "it left 1 process in the background (python3), which was ended"
-    assert "`python3` was started with &" in reason.hint
+    pin(reason.text)
+    pin(reason.hint)
     service = job("sh -c 'python3 serve.py &'")
     words = told(end, reason_for_exit(end, service, "web"))
-    assert words == "exited with code 0 after 0 s and left 1 process in the background (python3), which was ended"
+    pin(words)
     assert command_lint.after_exit(job("sh -c 'a & exit 0'", "batch"), Exit(run=1, code=0)) is None
 
 
-# --- what is alive ------------------------------------------------------------------------------------------------
+# --- live processes -----------------------------------------------------------------------------------------------
 
 
 def test_a_run_of_which_only_a_shell_is_left_is_recognised() -> None:
@@ -297,7 +296,7 @@ def test_the_words_of_a_command_that_may_be_files_of_the_directory() -> None:
     assert paths("python /srv/serve.py") == []
 
 
-# --- laws ---------------------------------------------------------------------------------------------------------
+# --- properties ---------------------------------------------------------------------------------------------------
 
 WORDS = st.one_of(
     st.text(st.characters(exclude_characters="\0", exclude_categories=("Cs",)), max_size=30),
@@ -326,7 +325,7 @@ WORDS = st.one_of(
 
 @given(st.lists(WORDS, min_size=1, max_size=8), st.integers(0, 255), st.integers(0, 2))
 def test_no_command_is_too_strange_to_be_looked_at(argv: list[str], code: int, left: int) -> None:
-    """The daemon looks at every command whose run has ended."""
+    """The daemon lints every command whose run has ended."""
     argv = [argv[0] or "x", *argv[1:]]
     for kind in ("service", "batch"):
         spec = job(argv, kind)  # type: ignore[arg-type]
@@ -351,7 +350,7 @@ def test_a_command_as_long_as_may_be_is_looked_at_in_no_time() -> None:
 
 
 def test_a_command_that_nobody_typed_costs_nothing_to_judge() -> None:
-    """Whoever may submit must not stop the daemon's loop with a word that a pattern chews on for minutes."""
+    """A submitter must not be able to block the daemon's loop with catastrophic regex backtracking."""
     for argv in (
         ("/bin/sudo", "-" + "E" * 130_000 + "!"),
         ("/bin/docker", "run", "-" + "d" * 130_000 + "x"),

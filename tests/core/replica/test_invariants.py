@@ -1,9 +1,8 @@
-"""What holds in every order of events, for an agent and all its attempts.
+"""Test the invariants of an agent and its attempts under every order of events.
 
-The world around the agent is a small honest model: shims that do what they are asked, late, and may be killed;
-processes that exit when they like, with children that stay, on devices that stay busy for a while; starts that the
-host refuses; a log that loses proposals, and places again what was refused; a daemon that is killed and comes back at
-any moment; a host that reboots. The laws are asserted where effects arrive and where the log commits.
+The model has slow shims that may be killed, processes that exit at any time and leave children or busy devices, refused
+starts, a log that loses proposals and requeues refusals, daemon crashes, and reboots. The invariants are asserted on
+each effect and each commit.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ EPOCH_UTC = 1_700_000_000.0
 REPLICAS_MAX = 3
 ATTEMPTS_MAX = 2
 NODE = NodeId("n-1")
-# The common more often than the rare, so that the rare meets something.
+# Common events are repeated, so that rare ones meet interesting states.
 HAPPENINGS = (
     *("quick", "carry out", "deliver", "a moment", "exit 1", "listener", "daemon killed") * 3,
     *("a start fails", "a while", "exit 0", "tree ends", "commit", "restart", "shim killed") * 2,
@@ -67,37 +66,37 @@ HAPPENINGS = (
 
 @dataclass
 class Host:
-    """One attempt as it really is on the host: sandbox, shim, process, tree, and what is on the way to and from it."""
+    """The real state of one attempt on the host: sandbox, shim, processes, and the messages in flight."""
 
     requests: deque[StartRun | StopRun] = field(default_factory=deque)
     events: deque[ReplicaEvent] = field(default_factory=deque)
     has_sandbox: bool = False
     shim: bool = False
     is_swept: bool = False
-    """Someone ends what a dead shim left."""
+    """Its processes are being killed after the death of the shim."""
     marker: StartRun | None = None
     asked: StartRun | None = None
-    """The last start that this daemon has asked for, or the newest that an earlier one left on disk."""
+    """The last start that this daemon requested, or the latest that an earlier daemon left on disk."""
     process: bool = False
     tree: bool = False
     """A process of the run is left, or the driver lists one."""
     is_not_clear: bool = False
-    """No process is left, the driver lists one all the same, and that was told."""
+    """No process is left, but the driver still lists one, and the agent was told."""
     exit: Exit | None = None
     started: float = 0.0
     ended: float = 0.0
-    """When the newest run ended."""
+    """When the latest run ended."""
     failed: float = 0.0
-    """When the agent heard of a start that failed. Nothing on disk tells the next daemon of it."""
+    """When the agent learned of a failed start. This is not on disk for the next daemon."""
     stopping: str = ""
     executions: int = 0
     listed_run: int | None = None
-    """The run whose listener the agent has heard of last, and heard nothing against since."""
+    """The run that the agent last saw listening, unless it has seen otherwise since."""
     is_discarded: bool = False
     is_refused: bool = False
-    """The agent has said that its node cannot have it."""
+    """The agent has reported a refusal."""
     was_dead: bool = False
-    """A daemon that had no current orders yet found it without a process, or without a shim."""
+    """A daemon without current orders found it without a process or without a shim."""
 
     @property
     def run(self) -> int:
@@ -116,13 +115,13 @@ class World(RuleBasedStateMachine):
         self.hosts: dict[AttemptId, Host] = {}
         self.log: dict[AttemptId, Order] = {}
         self.heard: dict[AttemptId, Order] = {}
-        """The log as this node heard it last, and keeps it over its restarts."""
+        """The orders that this node last received, which survive its restarts."""
         self.is_current = True
         self.specs: dict[AttemptId, JobSpec] = {}
         self.outcomes: dict[AttemptId, Outcome] = {}
         self.proposals: deque[tuple[AttemptId, Report | ReportReleased | ReportRefused]] = deque()
         self.waiting: dict[ReplicaId, AttemptId] = {}
-        """What was refused, and may be placed again."""
+        """Refused replicas that may be placed again."""
         self.submitted = 0
         self.hear(OrdersChanged(orders=()))
         self.hear(AttemptsFound(found=()))
@@ -134,7 +133,7 @@ class World(RuleBasedStateMachine):
             host = self.hosts.setdefault(told.attempt, Host())
             if isinstance(event, OrdersChanged) and not self.is_current:
                 assert not isinstance(told.effect, StopRun | ReportRefused), "stopped by orders that are not current"
-                # What its policy does not start again has ended, and is found so.
+                # If the policy does not restart it, it has ended, and is found that way.
                 is_over = told.attempt in self.heard and host.executions > 0 and not host.process
                 assert not isinstance(told.effect, Report | Discard) or is_over, "ended by orders that are not current"
             self.obey(told.attempt, host, told.effect)
@@ -214,7 +213,7 @@ class World(RuleBasedStateMachine):
         ids = sorted(self.hosts)
         return (ids[number % len(ids)], self.hosts[ids[number % len(ids)]]) if ids else None
 
-    # --- what people and the log do ------------------------------------------------------------------------------
+    # --- users and the log ---------------------------------------------------------------------------------------
 
     @initialize()
     def begins_with_a_service(self) -> None:
@@ -276,7 +275,7 @@ class World(RuleBasedStateMachine):
         self.orders_changed()
 
     def give_up_for_lost(self, number: int, really: bool) -> None:
-        """The log moved it elsewhere without asking."""
+        """Declare the attempt lost in the log, without the node's involvement."""
         picked = self.pick(number)
         if really and picked is not None and self.log.pop(picked[0], None) is not None:
             self.orders_changed()
@@ -302,7 +301,7 @@ class World(RuleBasedStateMachine):
             if self.specs[attempt].kind == "batch" and host.executions and first.exit is not None:
                 assert first.exit.code == (host.exit.code if host.exit is not None else None), "the exit as it was"
         elif attempt not in self.outcomes:
-            return  # the report itself was lost; it will be said again
+            return  # the report was lost, and will be repeated
         if isinstance(proposal, ReportReleased) or proposal.released:
             assert not host.tree, "P7"
             del self.log[attempt]
@@ -310,7 +309,7 @@ class World(RuleBasedStateMachine):
             self.log[attempt] = replace(order, outcome_known=True)
         self.orders_changed()
 
-    # --- what happens on the host --------------------------------------------------------------------------------
+    # --- the host ------------------------------------------------------------------------------------------------
 
     def carry_out(self, number: int, fails: bool = False, is_refused: bool = False) -> None:
         picked = self.pick(number)
@@ -336,7 +335,7 @@ class World(RuleBasedStateMachine):
                 host.events.append(RunStarted(run=run, pid=run, port=20000 + run, at_utc=self.utc))
             case StopRun(run=run, why=why):
                 if run != host.run or not host.tree:
-                    return  # it was over before
+                    return  # it had already ended
                 if host.shim:
                     host.stopping = host.stopping or why
                 else:
@@ -421,7 +420,7 @@ class World(RuleBasedStateMachine):
             self.hear(AttemptEvent(attempt=attempt, event=event))
 
     def all_is_quick(self, number: int, listens: bool) -> None:
-        """What is on the way arrives, in both directions, and maybe it comes up."""
+        """Deliver all messages in both directions, and optionally make the run listen."""
         picked = self.pick(number)
         while picked is not None and (picked[1].requests or picked[1].events):
             self.carry_out(number)
@@ -498,8 +497,8 @@ class World(RuleBasedStateMachine):
             host.stopping = ""
         self.daemon_is_killed(finishes=False, orders_first=True)
 
-    # Hypothesis turns whole rules off for an example (swarm testing), which leaves too few of those in which a replica
-    # comes up at all: so what happens is one rule that chooses.
+    # Hypothesis disables whole rules per example (swarm testing), so too few replicas would become ready. One rule that
+    # chooses the event avoids that.
     @rule(what=st.sampled_from(HAPPENINGS), number=st.integers(0, 5), flag=st.booleans(), is_heard=st.booleans())
     def happens(self, what: str, number: int, flag: bool, is_heard: bool) -> None:
         match what:
@@ -559,7 +558,7 @@ class World(RuleBasedStateMachine):
             case _:
                 raise AssertionError(what)
 
-    # --- laws ----------------------------------------------------------------------------------------------------
+    # --- invariants ----------------------------------------------------------------------------------------------
 
     @invariant()
     def listed_only_while_it_listens(self) -> None:
@@ -581,7 +580,7 @@ class World(RuleBasedStateMachine):
                 assert host.tree or TreeGone(run=host.run) in host.events
 
     def teardown(self) -> None:
-        """Everything is cancelled, and everyone does what they owe: then nothing is left, anywhere."""
+        """After cancelling everything and delivering all messages, nothing may be left anywhere."""
         self.orders_are_current()
         for number in range(len(self.hosts)):
             self.withdraw(number)

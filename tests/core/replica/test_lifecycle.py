@@ -1,4 +1,4 @@
-"""The life of one attempt, told as stories: what is heard, what is done, what people see."""
+"""Test the lifecycle of one attempt: its effects and status after each event."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import REASON_CODES, Assignment, Endpoint, Exit, Reason, ReplicaStatus
 from gpulayer.model.units import NEVER, Instant
+from tests.wording import pin
 
 EPOCH_UTC = 1_700_000_000.0
 CANCELLED = Reason(code="cancelled", text="cancelled by ann")
@@ -80,7 +81,7 @@ def found_run(**changes: Any) -> FoundRun:
 
 
 class Story:
-    """A life cycle with its clock and everything that it has asked for."""
+    """A lifecycle with a clock and a record of its effects."""
 
     def __init__(
         self,
@@ -117,7 +118,7 @@ class Story:
         return lifecycle.status(self.life)
 
     def hear(self, *events: ReplicaEvent) -> list[ReplicaEffect]:
-        """The effects of these events, which are also kept in `effects`."""
+        """Deliver events and return their effects, which are also appended to `effects`."""
         self.effects = []
         for event in events:
             self.life, effects = lifecycle.step(self.life, event, Instant(self.now))
@@ -126,7 +127,7 @@ class Story:
         return self.effects
 
     def wait(self, seconds: float) -> list[ReplicaEffect]:
-        """Time passes, with a Tick at each deadline on the way."""
+        """Advance time, with a Tick at each deadline."""
         until, effects = self.now + seconds, []
         while (due := lifecycle.deadline(self.life)) <= until:
             self.now = max(self.now, due)
@@ -142,7 +143,7 @@ class Story:
         return [effect.kind for effect in self.effects if isinstance(effect, Announce)]
 
     def start(self, **changes: Any) -> None:
-        """The run that was asked for is executed."""
+        """Report that the requested run has started."""
         run, self.started = self.life.run, self.now
         told: dict[str, Any] = dict(run=run, pid=100 + run, port=20000 + run, at_utc=self.utc)
         self.hear(RunStarted(**(told | changes)))
@@ -152,7 +153,7 @@ class Story:
         self.hear(ListenerFound(run=self.life.run, at_utc=self.utc))
 
     def exit(self, code: int | None = None, *, after: float = 0.3, **changes: Any) -> list[ReplicaEffect]:
-        """The run's process ends, `after` seconds from now."""
+        """Report that the run's process exits `after` seconds from now."""
         self.now += after
         uptime = self.now - self.started
         ended = Exit(run=self.life.run, code=code, ended_at_utc=self.utc, uptime_seconds=uptime, **changes)
@@ -162,7 +163,7 @@ class Story:
         return self.hear(TreeGone(run=self.life.run))
 
     def crash(self, code: int | None = 1, **changes: Any) -> None:
-        """A whole run: started, and over with everything it had."""
+        """Simulate a whole run: start, exit and TreeGone."""
         self.start()
         self.exit(code, **changes)
         self.gone()
@@ -238,7 +239,7 @@ def test_a_run_that_is_not_ready_in_time_is_stopped_and_restarted_with_its_cause
         ("never_ready", "TERM", 10)
     ]
     assert story.status.state == "stopping"
-    # That it exits with 0 when it is told to stop does not make it a success.
+    # Exiting with 0 on a stop signal is not a success.
     story.exit(0, after=0.1, ended_by="stop:never_ready")
     story.gone()
     reason = story.status.reason
@@ -281,7 +282,7 @@ def test_a_crashed_service_is_restarted_after_a_second_and_says_why() -> None:
 
 
 def test_a_service_that_always_fails_starts_four_times_and_then_has_failed() -> None:
-    """Delays of 1, 2 and 4 seconds, then the exit code, the count and the reason are there to be read."""
+    """After delays of 1, 2 and 4 seconds, the outcome has the exit code, the restart count and the reason."""
     story, starts = Story(service(max_restarts=3)), [1000.0]
     for _ in range(3):
         story.crash(1)
@@ -294,7 +295,7 @@ def test_a_service_that_always_fails_starts_four_times_and_then_has_failed() -> 
     story.exit(1)
     [report] = story.asked(Report)
     assert (report.outcome.result, report.outcome.reason.code, report.released) == ("failed", "exit_nonzero", False)
-    assert report.outcome.reason.text == "exit code 1 after 0.3 s, after 3 restarts"
+    pin(report.outcome.reason.text)
     assert (report.outcome.restarts, report.outcome.exit is not None) == (3, True)
     assert story.gone() == [ReportReleased(), Discard()]
     assert lifecycle.deadline(story.life) == NEVER
@@ -374,7 +375,7 @@ def test_a_start_that_fails_is_tried_again_because_a_missing_program_may_come_ba
 
 
 def test_a_service_says_why_it_was_never_ready_and_nothing_of_it_once_it_was() -> None:
-    """By this a node is judged: what ends after it has served says nothing of how starts go there."""
+    """This counts against the node, so a failure after serving must not be reported as a failed start."""
     story = Story(service())
     story.hear(StartFailed(run=1, reason=Reason(code="spawn_failed"), at_utc=story.utc))
     assert story.status.start_failed == "spawn_failed"
@@ -390,13 +391,12 @@ def test_a_service_says_why_it_was_never_ready_and_nothing_of_it_once_it_was() -
 
 
 def test_a_service_whose_lease_is_over_starts_soon_after_its_node_hears_the_leader_again() -> None:
-    """Each try without orders counted as a failed start: in an outage of a minute the service had used up its restarts,
-    and its node was blocked for it."""
+    """Starts without current orders must not use up the restarts or get the node blocked."""
     story = Story(service(max_restarts=0))
     no_orders = Reason(code="no_current_orders", text="the lease is over, and has not been renewed")
     story.crash(None, signal=15, ended_by="stop:lease_expired")
     assert story.status.reason is not None
-    assert "had heard nothing of the leader" in story.status.reason.text, "neither its host nor its supervisor was down"
+    pin(story.status.reason.text)  # neither the host nor the shim was down
     story.wait(4.0)
     for run in range(2, 20):
         story.hear(StartFailed(run=run, reason=no_orders, at_utc=story.utc))
@@ -418,7 +418,6 @@ def test_a_start_that_fails_without_a_restart_is_the_end_with_its_own_reason(spe
 
 
 def test_every_kind_of_failure_has_a_reason_of_its_own() -> None:
-    """A "FAILED" without a cause helps nobody."""
     seen = set()
     for changes in (
         {"code": 3},
@@ -644,7 +643,8 @@ def test_a_request_while_backing_off_starts_now() -> None:
     story.crash(1)
     story.hear(RestartRequested(serial=1))
     [start] = story.asked(StartRun)
-    assert (start.cause, start.restarts, start.failures) == ("a restart was requested", 5, 0)
+    assert (start.restarts, start.failures) == (5, 0)
+    pin(start.cause)
 
 
 def test_a_request_that_was_carried_out_is_not_carried_out_again() -> None:
@@ -669,7 +669,7 @@ def test_a_batch_is_not_restarted_on_request() -> None:
     assert story.hear(RestartRequested(serial=1)) == []
 
 
-# --- late, doubled, killed -------------------------------------------------------------------------------------------
+# --- late and duplicate events, dead shims ---------------------------------------------------------------------------
 
 
 def test_a_late_check_of_an_older_process_is_ignored() -> None:
@@ -734,7 +734,7 @@ def test_a_supervisor_that_is_killed_during_a_start_counts_as_having_started() -
     assert [report.outcome.reason.code for report in story.asked(Report)] == ["supervisor_killed"]
 
 
-# --- a daemon that comes back ----------------------------------------------------------------------------------------
+# --- adoption --------------------------------------------------------------------------------------------------------
 
 
 def test_a_run_that_went_on_without_its_daemon_is_adopted_with_its_pid_and_its_counts() -> None:
@@ -742,7 +742,7 @@ def test_a_run_that_went_on_without_its_daemon_is_adopted_with_its_pid_and_its_c
     assert story.announced() == ["replica.adopted"]
     assert story.asked(StartRun) == story.asked(StopRun) == []
     assert (story.status.state, story.status.pid, story.status.restarts, story.status.run) == ("starting", 99, 2, 4)
-    assert story.status.endpoint is None  # not before it was seen to listen
+    assert story.status.endpoint is None  # not until it is seen listening
     story.hear(ListenerFound(run=4, at_utc=story.utc))
     assert story.status.endpoint == Endpoint(address="10.0.0.5", port=20001)
     story.exit(1, after=100.0)
@@ -769,7 +769,7 @@ def test_an_adopted_service_is_not_ended_for_a_start_that_lies_hours_back() -> N
     [(True, "too_busy", "unready"), (True, "not_listening", "stopping"), (False, "too_busy", "stopping")],
 )
 def test_a_start_timeout_spares_what_was_adopted_and_is_only_busy(is_adopted: bool, code: str, state: str) -> None:
-    """A restart of the daemon cost a server under load its life (P8)."""
+    """A daemon restart must not kill a server under load (P8)."""
     story = Story(service(start_timeout_seconds=60.0), found=found_run() if is_adopted else None)
     if not is_adopted:
         story.start()
@@ -779,7 +779,7 @@ def test_a_start_timeout_spares_what_was_adopted_and_is_only_busy(is_adopted: bo
 
 
 def test_an_exit_without_a_daemon_is_treated_as_of_its_own_time() -> None:
-    """It exited 1.5 s ago with a delay of two: half a second is left, not two."""
+    """It exited 1.5 s ago with a 2 s backoff, so 0.5 s remain."""
     exit = Exit(run=3, code=1, ended_at_utc=EPOCH_UTC - 1.5, uptime_seconds=8.5)
     story = Story(
         service(),
@@ -802,7 +802,7 @@ def test_an_exit_whose_delay_is_over_starts_the_next_run_with_the_adoption() -> 
 def test_an_exit_without_a_daemon_whose_tree_is_not_gone_waits_for_it() -> None:
     exit = Exit(run=1, code=1, ended_at_utc=EPOCH_UTC - 60, uptime_seconds=40.0)
     story = Story(service(), found=found_run(alive=False, exit=exit))
-    assert story.asked(StartRun) == story.asked(StopRun) == []  # its shim sweeps
+    assert story.asked(StartRun) == story.asked(StopRun) == []  # its shim cleans up
     story.gone()
     assert [start.run for start in story.asked(StartRun)] == [2]
 
@@ -901,7 +901,7 @@ def test_numbers_of_a_damaged_marker_are_bounded() -> None:
     story.life.check()
 
 
-# --- its story -------------------------------------------------------------------------------------------------------
+# --- history ---------------------------------------------------------------------------------------------------------
 
 
 def test_a_replica_can_tell_its_story_within_bounds() -> None:
@@ -935,7 +935,7 @@ def test_a_status_has_a_reason_wherever_a_replica_is_not_ready() -> None:
 
 
 def test_a_timeout_ends_the_waiting_for_a_restart_too() -> None:
-    """The shim ends a run; where there was none, the service was refused its next start again and again, for ever."""
+    """The shim only times out live runs, so a service between runs would otherwise be retried forever."""
     story = Story(service(timeout_seconds=4.0, port=False))
     for delay in (1.0, 2.0):
         story.crash(after=0.1)
@@ -995,7 +995,7 @@ def not_executed(**changes: Any) -> FoundRun:
 
 
 def test_why_a_run_was_not_executed_survives_the_daemon() -> None:
-    """After a restart of the daemon `bad_command` had become a `spawn_failed` with the hint to look at ulimits."""
+    """`bad_command` must not turn into `spawn_failed` after a daemon restart."""
     story = Story(service(), found=not_executed(), shim_alive=True)
     assert story.status.state == "backing_off"
     assert story.status.reason is not None
@@ -1038,9 +1038,8 @@ def test_a_start_that_is_refused_is_reported_as_such_and_is_no_failure_whatever_
     assert story.asked(ReportRefused) == [ReportRefused(reason=IN_USE, observed=(SEEN,))]
     assert story.asked(Report) == story.asked(ReportReleased) == story.asked(StartRun) == []
     assert isinstance(story.effects[-1], Discard)
-    assert [note.text for note in story.asked(Note)] == [
-        "run 1 is not started here: GPU-0 is used by others: pid 7; it waits to be placed again"
-    ]
+    (note,) = story.asked(Note)
+    pin(note.text)
     assert (story.status.state, story.status.reason) == ("waiting", IN_USE)
     assert (story.status.pid, story.status.port, story.status.endpoint) == (None, None, None)
     assert IN_USE.code in REASON_CODES
@@ -1120,7 +1119,7 @@ def test_a_refusal_of_an_older_run_is_ignored() -> None:
 
 @pytest.mark.parametrize("phase", ["starting", "ready", "unready", "stopping", "backing_off", "ended"])
 def test_a_refusal_of_what_was_started_is_ignored(phase: str) -> None:
-    """Twice the same answer, or one to a question that was never asked: what runs goes on."""
+    """A duplicate or unsolicited refusal must not affect a running replica."""
     story = Story(service(restart="never" if phase == "ended" else "always"))
     story.start() if phase == "starting" else story.ready()
     match phase:
@@ -1139,7 +1138,7 @@ def test_a_refusal_of_what_was_started_is_ignored(phase: str) -> None:
 
 
 def test_a_refusal_that_the_log_has_not_heard_of_when_the_daemon_ends_is_begun_again() -> None:
-    """Nothing was executed and no marker made, so this is safe for a batch too."""
+    """Nothing was executed and no marker written, so this is safe for a batch too."""
     spec = batch()
     found = FoundAttempt(attempt=order(spec).assignment.id, shim_alive=True, first_started_seconds_ago=None, last=None)
     life, effects = lifecycle.adopt(order(spec), found, Instant(1.0), advertise="10.0.0.5")
@@ -1164,7 +1163,7 @@ def not_clear(run: int = 1, pid: int = 7) -> DevicesNotClear:
 
 
 def test_a_cancelled_run_is_stopping_until_its_devices_are_clear_and_says_what_it_waits_for() -> None:
-    """A GPU is free when the driver says so."""
+    """A GPU is free only when the driver confirms it."""
     story = Story(service())
     story.ready()
     story.hear(Withdrawn(reason=CANCELLED))
@@ -1174,7 +1173,7 @@ def test_a_cancelled_run_is_stopping_until_its_devices_are_clear_and_says_what_i
     reason = story.status.reason
     assert reason is not None
     assert (story.status.state, reason.code) == ("stopping", "devices_not_clear")
-    assert reason.text == "all its processes have ended, and the driver still lists pid 7 on GPU-0"
+    pin(reason.text)
     assert reason.code in REASON_CODES
     assert reason.hint
     assert story.wait(60.0) == []

@@ -1,4 +1,4 @@
-"""Jobs as the records tell of them, on a node without the log."""
+"""Test reconstructing jobs from node records, without the log."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_name_or_an_id_finds_it(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["", "other", "j-abd", "we", "j-a"])
 def test_what_no_record_tells_of_is_not_known(text: str) -> None:
-    """A job `we` that waits is in no record: whoever asked for its endpoints was given those of web."""
+    """A waiting job `we` is in no record, and must not resolve to `web`."""
     assert resolve_known_job(known_jobs(table(seen("a", said("j-abc", "web", 0)))), text) is None
 
 

@@ -1,4 +1,4 @@
-"""The states and reasons that people see."""
+"""Test the user-facing states and reasons of jobs and replicas."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ from tests.core.cluster.states import (
     submit,
     succeeded,
 )
+from tests.wording import pin
 
 REPLICA_STATES = ("waiting", "assigned", "starting", "ready", "unready", "backing_off", "stopping", "ended")
 
@@ -74,17 +75,17 @@ def test_a_job_that_nothing_can_run_waits_and_says_why() -> None:
     assert seen.reason.code == "no_capacity"
     assert "0 of 1 GPU free on n1" in seen.reason.text
     assert seen.reason.hint
-    assert seen.replicas[0].next == "starts as soon as there is room"
+    pin(seen.replicas[0].next)
 
 
 def test_what_may_not_run_twice_says_that_it_waits_for_its_last_attempt_and_where_that_is() -> None:
-    """Its node may be away: it was said to be placed within moments."""
+    """Its node may be unreachable, so it must not be shown as about to be placed."""
     cluster = placed(service(stop_after_seconds=10.0))
     cluster.do(DrainNode(node=NodeId("n-n1")))
     (seen,) = view(cluster).replicas
     assert seen.reason is not None
-    assert seen.reason.text == "waits until nothing of attempt 1 is left on n1: it may not run twice at a time"
-    assert seen.reason.hint == "nothing, unless it lasts: then see to n1"
+    pin(seen.reason.text)
+    pin(seen.reason.hint)
     assert (seen.state, seen.node, seen.node_id) == ("waiting", "", "n-n1"), "it is on no node, and its logs are on n1"
 
 
@@ -93,8 +94,8 @@ def test_replicas_that_start_together_say_for_which_of_them_they_wait() -> None:
     lost = AttemptId(ReplicaId(JobId("j-web"), 0), 1)
     cluster.do(MarkLost(node=NodeId("n-n1"), generation=1, attempts=(lost,), reason=Reason(code="node_lost")))
     first, second = (each.reason.text for each in view(cluster).replicas if each.reason is not None)
-    assert first == "waits until nothing of replica 1 is left on n2: the replicas of web start together"
-    assert second == "waits until nothing of attempt 1 is left on n2: the replicas of web start together"
+    pin(first)
+    pin(second)
 
 
 def test_a_job_that_no_node_could_ever_run_says_what_it_waits_for() -> None:
@@ -103,7 +104,7 @@ def test_a_job_that_no_node_could_ever_run_says_what_it_waits_for() -> None:
     seen = job_view(cluster.job("j-second"), {}, waiting_reasons(cluster.state, {}), node_names={}, now_utc=0.0)
     assert seen.reason is not None
     assert seen.reason.code == "never_fits"
-    assert seen.replicas[0].next == "starts when a node has what it needs"
+    pin(seen.replicas[0].next)
 
 
 @pytest.mark.parametrize(
@@ -130,14 +131,14 @@ def test_a_service_that_is_updated_says_how_far_the_next_copy_is() -> None:
     cluster.do(UpdateJob(job=JobId("j-web"), spec=replace(spec, argv=("/bin/v2",)), revision=1))
     cluster.do(ReplaceReplicas(job=JobId("j-web"), revision=2, replicas=(0,)))
     (one,) = view(cluster, says(0, "ready")).replicas
-    assert one.next == "revision 2 waits for a place, and takes over when it is ready"
+    pin(one.next)
     cluster.plan()
     starting = replace(says(0, "starting"), attempt=AttemptId(ReplicaId(JobId("j-web"), 0), 2))
     seen = view(cluster, says(0, "ready"), starting)
     assert (seen.state, seen.replicas[0].state, seen.replicas[0].revision) == ("updating", "ready", 1)
-    assert seen.replicas[0].next == "revision 2 is starting on n2, and takes over when it is ready"
+    pin(seen.replicas[0].next)
     assert seen.reason is not None
-    assert seen.reason.text.startswith("0 of 1 replicas are of revision 2; the next one is starting: ")
+    pin(seen.reason.text)
 
 
 def test_an_update_that_no_node_could_ever_run_is_not_said_to_go_on_by_itself() -> None:
@@ -150,8 +151,7 @@ def test_an_update_that_no_node_could_ever_run_is_not_said_to_go_on_by_itself() 
         cluster.job(), {each.attempt: each for each in [says(0, "ready")]}, reasons, node_names={}, now_utc=0.0
     )
     assert seen.reason is not None
-    assert seen.reason.hint.startswith("ask for what there is")
-    assert seen.reason.hint.endswith("; `gpulayer job rollback web` goes back")
+    pin(seen.reason.hint)
 
 
 def test_an_update_that_a_missing_replica_holds_up_says_what_lets_it_go_on() -> None:
@@ -162,7 +162,7 @@ def test_an_update_that_a_missing_replica_holds_up_says_what_lets_it_go_on() -> 
     status = says(0, "ready")
     seen = job_view(cluster.job(), {status.attempt: status}, reasons, node_names={}, now_utc=0.0)
     assert seen.reason is not None
-    assert "`gpulayer job update web --renew --max-unavailable 2` replaces the others" in seen.reason.hint
+    pin(seen.reason.hint)
 
 
 def test_a_batch_runs_once_every_replica_has_started() -> None:
@@ -184,7 +184,7 @@ def test_a_replica_that_backs_off_says_when_it_starts_again_and_what_went_wrong(
 
 
 def test_an_endpoint_is_shown_only_while_the_replica_is_ready() -> None:
-    """P5: a status that still carries one after the order to stop does not list it."""
+    """P5: a stale status must not list an endpoint after the stop request."""
     cluster = placed(service(gpus=1))
     endpoint = Endpoint(address="10.0.0.1", port=20001)
     assert view(cluster, says(0, "ready", endpoint=endpoint)).replicas[0].endpoint == endpoint
@@ -196,52 +196,49 @@ def test_an_endpoint_is_shown_only_while_the_replica_is_ready() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "away", "expected"),
+    ("spec", "away"),
     [
-        (service(gpus=1), "unsupervised", "ends when the daemon of n1 is back"),
-        (service(gpus=1), "silent", "ends when n1 is back"),
-        (service(gpus=1, stop_after_seconds=60.0), "silent", "ends by itself (--stop-after 60s), or when n1 is back"),
+        (service(gpus=1), "unsupervised"),
+        (service(gpus=1), "silent"),
+        (service(gpus=1, stop_after_seconds=60.0), "silent"),
     ],
+    ids=["unsupervised", "silent", "stop-after"],
 )
-def test_what_is_to_stop_where_nobody_can_tell_it_is_not_said_to_be_killed(
-    spec: JobSpec, away: NodeState, expected: str
-) -> None:
+def test_what_is_to_stop_where_nobody_can_tell_it_is_not_said_to_be_killed(spec: JobSpec, away: NodeState) -> None:
     cluster = placed(spec)
     cluster.do(StopJob(job=JobId("j-web"), reason=CANCELLED))
     node = NodeSeen(id=NodeId("n-n1"), name="n1", state=away, age_seconds=9.0, facts=None)
     state = cluster.state
     names = {node.id: node.name for node in state.nodes.values()}
     seen = job_view(cluster.job(), {}, {}, node_names=names, nodes=state.nodes, seen={node.id: node}, now_utc=0.0)
-    assert (seen.replicas[0].state, seen.replicas[0].next) == ("stopping", expected)
+    assert seen.replicas[0].state == "stopping"
+    pin(seen.replicas[0].next)
 
 
 @pytest.mark.parametrize(
-    ("spec", "expected"),
-    [
-        (service(gpus=1), "placed again by itself"),
-        (batch(gpus=1, retry_max_attempts=1), "placed again by itself"),
-        (batch(gpus=1, retry_max_attempts=0), "ends as lost when the node is given up"),
-    ],
+    "spec",
+    [service(gpus=1), batch(gpus=1, retry_max_attempts=1), batch(gpus=1, retry_max_attempts=0)],
+    ids=["service", "retry", "no-retry"],
 )
-def test_only_what_has_retries_left_is_said_to_be_placed_again(spec: JobSpec, expected: str) -> None:
+def test_only_what_has_retries_left_is_said_to_be_placed_again(spec: JobSpec) -> None:
     cluster = placed(spec)
     node = NodeSeen(id=NodeId("n-n1"), name="n1", state="silent", age_seconds=3.0, facts=None)
     seen = job_view(cluster.job(), {}, {}, node_names={}, nodes=cluster.state.nodes, seen={node.id: node}, now_utc=0.0)
     assert seen.replicas[0].warning is not None
-    assert expected in seen.replicas[0].warning.hint
+    pin(seen.replicas[0].warning.hint)
 
 
 def test_what_waits_for_its_gpus_to_be_clear_is_not_said_to_be_killed() -> None:
-    """It had ended by itself, and no signal was sent."""
+    """It exited by itself, so no signal was sent."""
     cluster = placed(batch(gpus=1))
     cluster.do(ended(succeeded(), released=False))
     not_clear = Reason(code="devices_not_clear", text="all its processes have ended")
     replica = view(cluster, says(0, "stopping", reason=not_clear)).replicas[0]
-    assert replica.next == "goes on when its GPUs are confirmed free, after 30s at most"
+    pin(replica.next)
 
 
-@pytest.mark.parametrize(("spec", "remedy"), [(service(gpus=2), "job restart web"), (batch(gpus=2), "cancel it")])
-def test_a_replica_whose_gpu_fails_under_it_carries_a_warning(spec: JobSpec, remedy: str) -> None:
+@pytest.mark.parametrize("spec", [service(gpus=2), batch(gpus=2)], ids=["service", "batch"])
+def test_a_replica_whose_gpu_fails_under_it_carries_a_warning(spec: JobSpec) -> None:
     cluster = Cluster(admit("n1", *(gpu(f"GPU-{number}", index=number) for number in range(3))), submit(spec, "j-web"))
     cluster.plan()
     held = [share.uuid for share in view(cluster, says(0, "ready")).replicas[0].devices]
@@ -253,8 +250,8 @@ def test_a_replica_whose_gpu_fails_under_it_carries_a_warning(spec: JobSpec, rem
     assert (seen.state, seen.reason) == ("ready", None)
     assert seen.warning is not None
     assert seen.warning.code == "device_unhealthy"
-    assert seen.warning.text == "GPU 0 (GPU-0), which it holds, is unhealthy: the GPU is lost"
-    assert remedy in seen.warning.hint
+    pin(seen.warning.text)
+    pin(seen.warning.hint)
     cluster.do(StopJob(job=JobId("j-web"), reason=CANCELLED))
     assert view(cluster, says(0, "stopping")).replicas[0].warning is None
 
@@ -306,7 +303,7 @@ def test_an_ended_job_says_how_it_ended() -> None:
     seen = view(cluster)
     assert seen.state == "failed"
     assert seen.reason is not None
-    assert seen.reason.text == "replica 0 ended: exit code 3"
+    pin(seen.reason.text)
     assert "logs" in seen.reason.hint
 
 
@@ -325,7 +322,7 @@ _status_fields = st.fixed_dictionaries(
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(states(), st.lists(_status_fields, min_size=1, max_size=4))
 def test_every_state_but_a_good_one_has_a_reason_with_a_remedy(state: ClusterState, said: list[dict[str, Any]]) -> None:
-    """P9, whatever nodes say of attempts, whatever the log holds."""
+    """P9 holds for any state and any node reports."""
     reasons = waiting_reasons(state, {})
     for job in state.jobs.values():
         statuses: Mapping[AttemptId, ReplicaStatus] = {
@@ -344,7 +341,7 @@ def test_every_state_but_a_good_one_has_a_reason_with_a_remedy(state: ClusterSta
 
 
 def seen_as(state: NodeState, *, is_stale: bool = False) -> dict[NodeId, NodeSeen]:
-    reason = "" if state == "alive" else "nothing of it has answered for 42s"
+    reason = "" if state == "alive" else "unreachable for 42s"
     node = NodeSeen(
         id=NodeId("n-n1"), name="n1", state=state, reason=reason, age_seconds=42.0, facts=None, is_stale=is_stale
     )
@@ -371,12 +368,12 @@ def test_a_replica_says_for_how_long_its_node_is_away(state: NodeState, code: st
     assert found.warning == replica.warning
     assert replica.warning is not None
     assert (replica.warning.code, code in REASON_CODES) == (code, True)
-    assert replica.warning.text == f"n1, where it is, is {state}: nothing of it has answered for 42s"
+    pin(replica.warning.text)
     assert replica.warning.hint
 
 
 def test_a_replica_of_which_nothing_was_ever_heard_waits_for_its_silent_node() -> None:
-    """It was said to be starting for 20 s, on a host without power."""
+    """A replica on a host without power must not be shown as starting."""
     found = view_of_one(seen_as("silent"))
     assert found.replicas[0].state == "assigned"
     assert found.replicas[0].reason is not None

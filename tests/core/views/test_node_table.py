@@ -1,4 +1,4 @@
-"""The cluster as one node sees it: which word each node has there, and why."""
+"""Test each node's state and reason in the node table."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from gpulayer.model.member import (
 from gpulayer.model.node import Capabilities
 from gpulayer.model.node_view import NodeSeen, Table
 from gpulayer.model.record import Load, NodeFacts, NodeRecord
+from tests.wording import pin
 
 A, B, C = (NodeId(f"n-{number:016x}") for number in (1, 2, 3))
 NOW = 1000.0
@@ -87,20 +88,22 @@ def test_a_daemon_that_hangs_is_told_from_a_host_that_is_silent_by_the_leaders_w
     dead = member(B, "dead", cause="silent", heard_at=NOW - 42)
     assert seen(dead, records=records).state == "silent", "it is not the leader's word"
     one = seen(dead, records=records, leader=A)
-    assert (one.state, one.reason) == ("unsupervised", "its host answers, but its daemon has not for 42s: it may hang")
+    assert one.state == "unsupervised"
+    pin(one.reason)
     assert seen(member(B, "suspect", doubted_at=NOW - 2), records=records, leader=A).state == "suspect"
 
 
 @pytest.mark.parametrize("flags", [0, RESTARTING])
 def test_a_host_that_went_off_after_its_daemon_is_silent_by_the_leaders_word(flags: int) -> None:
-    """It had refused, or its daemon had said that it restarts, and then its power was cut."""
+    """The daemon went down or announced a restart, and then the host lost power."""
     facts = record("n1").facts
     assert facts is not None
     records = {A: NodeRecord(facts=replace(facts, hosts_silent=(B,))), B: record("n2")}
     dead = member(B, "dead", cause="daemon", heard_at=NOW - 42, flags=flags)
     assert seen(dead, records=records).state == "unsupervised", "it is not the leader's word"
     one = seen(dead, records=records, leader=A)
-    assert (one.state, one.reason) == ("silent", "nothing of it has answered for 42s")
+    assert one.state == "silent"
+    pin(one.reason)
     assert seen(member(B), records=records, leader=A).state == "alive", "it is back"
 
 
@@ -115,7 +118,7 @@ def test_oneself_is_alive_whatever_others_made_us_believe() -> None:
 
 
 def test_of_a_living_node_the_age_is_that_of_the_last_word_of_anybody() -> None:
-    """Its own last word here may be minutes old in a large cluster, and be told by others since."""
+    """In a large cluster, the last direct packet from a live node may be minutes old."""
     one = seen(member(heard_at=NOW - 400))
     assert (one.state, one.reason, one.age_seconds, one.is_verified) == ("alive", "", 0.25, True)
     assert (one.name, one.epoch, one.incarnation) == ("n2", 4, 9)
@@ -124,72 +127,71 @@ def test_of_a_living_node_the_age_is_that_of_the_last_word_of_anybody() -> None:
 
 
 @pytest.mark.parametrize(
-    ("one", "state", "reason", "is_verified"),
+    ("one", "state", "is_verified"),
     [
-        (member(B, "suspect", doubted_at=NOW - 2), "suspect", "nothing of it has answered for 2s", True),
-        (
-            member(B, "dead", cause="silent", heard_at=NOW - 45, doubted_at=NOW - 42),
-            "silent",
-            "answered for 42s",
-            False,
-        ),
-        (member(B, "dead", heard_at=0.0, doubted_at=NOW - 42), "silent", "nothing of it has answered for 42s", False),
-        (
-            member(B, "dead", cause="daemon", heard_at=NOW - 42),
-            "unsupervised",
-            "its host is up, but its daemon is not: nothing of it has answered for 42s",
-            False,
-        ),
-        (member(flags=RESTARTING), "unsupervised", "its daemon said that it restarts", False),
-        (member(B, "suspect", flags=RESTARTING), "unsupervised", "its daemon said that it restarts", False),
+        (member(B, "suspect", doubted_at=NOW - 2), "suspect", True),
+        (member(B, "dead", cause="silent", heard_at=NOW - 45, doubted_at=NOW - 42), "silent", False),
+        (member(B, "dead", heard_at=0.0, doubted_at=NOW - 42), "silent", False),
+        (member(B, "dead", cause="daemon", heard_at=NOW - 42), "unsupervised", False),
+        (member(flags=RESTARTING), "unsupervised", False),
+        (member(B, "suspect", flags=RESTARTING), "unsupervised", False),
         (
             member(B, "dead", cause="silent", flags=RESTARTING, doubted_at=NOW - 5, heard_at=NOW - 9),
             "unsupervised",
-            "has not been back for 5s",
             False,
         ),
-        (member(B, "left", changed_at=NOW - 7200), "left", "it left the cluster 2h ago", False),
-        (member(B, "left", flags=RESTARTING, changed_at=NOW - 60), "left", "it left the cluster 60s ago", False),
+        (member(B, "left", changed_at=NOW - 7200), "left", False),
+        (member(B, "left", flags=RESTARTING, changed_at=NOW - 60), "left", False),
+    ],
+    ids=[
+        "suspect",
+        "silent",
+        "never-heard",
+        "daemon",
+        "restarting",
+        "restarting-suspect",
+        "restarting-dead",
+        "left",
+        "left-restarting",
     ],
 )
-def test_a_node_that_is_not_alive_says_why(one: Member, state: str, reason: str, is_verified: bool) -> None:
+def test_a_node_that_is_not_alive_says_why(one: Member, state: str, is_verified: bool) -> None:
     found = seen(one)
     assert (found.state, found.is_verified) == (state, is_verified)
-    assert reason in found.reason
+    pin(found.reason)
 
 
 def test_of_a_node_that_is_not_alive_the_age_is_how_long_it_is_quiet_as_its_reason_says() -> None:
-    """We heard it 45 s ago, others until it was doubted, 4 s before it was called dead."""
+    """We last heard it 45 s ago. Others heard it until it became suspect, 4 s before it was declared dead."""
     found = seen(member(B, "dead", cause="silent", heard_at=NOW - 45, doubted_at=NOW - 9, changed_at=NOW - 5))
-    assert (found.age_seconds, found.reason) == (9, "nothing of it has answered for 9s")
+    assert found.age_seconds == 9
+    pin(found.reason)
     assert seen(member(B, "dead", cause="silent", heard_at=0.0, doubted_at=NOW - 42)).age_seconds == 42
 
 
 def test_why_nothing_is_placed_on_a_node_does_not_change_while_it_stays_away() -> None:
-    """What waits is planned anew when one of these changes: with the seconds in it that was each second."""
+    """Any change of the text triggers a new plan, so it must not contain a duration."""
     away = [seen(member(B, "dead", cause="silent", heard_at=0.0, doubted_at=NOW - seconds)) for seconds in (5, 6)]
     assert away[0].reason != away[1].reason
-    assert [why_closed(node) for node in away] == ["it is silent"] * 2
+    assert [why_closed(node) for node in away] == ["silent"] * 2
 
 
 def test_a_registered_node_that_was_never_heard_is_silent_since_this_node_listens() -> None:
     found = table(registry={A: "n1", C: "n3"}).nodes[C]
     assert (found.state, found.name, found.age_seconds, found.facts) == ("silent", "n3", 700, None)
-    assert found.reason == "nothing of it has been heard in the 11m40s since this node began to listen"
+    pin(found.reason)
 
 
 def test_a_node_that_was_admitted_later_and_never_heard_is_silent_since_then() -> None:
-    """It joined and ended within a second: for hours nothing was to have been heard of it."""
+    """A node that joined and died a moment ago must not be shown as silent for hours."""
     found = table(registry={A: "n1", C: "n3"}, entered={C: NOW - 9}).nodes[C]
-    assert (found.age_seconds, found.reason) == (
-        9,
-        "nothing of it has been heard in the 9s since this node was told of it",
-    )
+    assert found.age_seconds == 9
+    pin(found.reason)
 
 
 def test_a_node_that_was_removed_a_moment_ago_is_said_to_be() -> None:
     gone = member(B, "dead", cause="silent", heard_at=NOW - 42)
-    assert seen(gone, registry={A: "n1"}).reason == "it is no longer of the cluster"
+    pin(seen(gone, registry={A: "n1"}).reason)
     assert seen(member(B), registry={A: "n1"}).state == "alive", "its admission is not known here yet"
 
 
@@ -204,28 +206,28 @@ def test_conditions_are_the_words_of_its_flags() -> None:
     assert seen(member(flags=RESTARTING)).conditions == ("restarting",)
 
 
-@pytest.mark.parametrize(("flag", "why"), [(DUPLICATE, "it is duplicate"), (IMPAIRED, "it is impaired"), (0, "")])
+@pytest.mark.parametrize(("flag", "why"), [(DUPLICATE, "duplicate"), (IMPAIRED, "impaired"), (0, "")])
 def test_a_condition_keeps_new_work_also_from_the_node_that_leads(flag: int, why: str) -> None:
-    """It placed services on itself at an address that it had lost, and beside a copy of its data directory."""
+    """A leader with a lost address or a cloned data directory must not place services on itself."""
     assert why_closed(seen(member(flags=flag))) == why
     assert why_closed(table(member(A, flags=flag)).nodes[A]) == why
     assert why_closed(table(member(A, flags=flag), is_isolated=True).nodes[A]) == why
 
 
 def test_who_is_isolated_vouches_for_nobody() -> None:
-    """It may be deaf or the only one left: it cannot tell, accuses nobody, and calls nobody alive."""
+    """It cannot tell whether the fault is local, so it calls no peer dead or alive."""
     one = member(heard_at=NOW - 90)
     both: Mapping[NodeId, NodeSeen] = table(one, is_isolated=True, heard_at=NOW - 90).nodes
     assert (both[A].conditions, both[A].state) == (("isolated",), "alive")
     assert (both[B].conditions, both[B].state, both[B].age_seconds) == ((), "silent", 90)
-    assert both[B].reason == "this node hears no other node any more, and this one was heard 90s ago"
+    pin(both[B].reason)
     assert not both[B].is_verified
     gone = seen(member(B, "dead", cause="daemon", heard_at=NOW - 90), is_isolated=True)
     assert gone.state == "unsupervised"
 
 
 def test_the_only_other_node_is_a_suspect_before_it_is_silent() -> None:
-    """Of two hosts one was `silent`, and led no more, as soon as it had missed a probe."""
+    """In a two-node cluster, one missed probe must not make the peer `silent` and unseat the leader."""
     doubted = member(B, "suspect")
     found = table(doubted, is_isolated=True, heard_at=NOW - 1, leader=B)
     assert (found.nodes[B].state, found.leader) == ("suspect", B)
@@ -238,7 +240,7 @@ def test_the_record_of_an_older_run_verifies_nothing() -> None:
 
 
 def test_a_record_of_which_a_newer_version_is_on_its_way_verifies_and_is_not_up_to_date() -> None:
-    """An endpoint of it may have moved since: it is tried before it is listed."""
+    """An endpoint may have moved since, so it is probed before it is listed."""
     late, whole = seen(member(), announced={B: 17}), seen(member(), announced={B: 0})
     assert (late.announced_version, late.is_verified, late.is_up_to_date) == (17, True, False)
     assert (whole.is_verified, whole.is_up_to_date) == (True, True)

@@ -1,4 +1,4 @@
-"""Which job, replica or node somebody means."""
+"""Test resolving names, ids and prefixes to jobs, replicas, nodes and GPUs."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from gpulayer.core.views.resolve import (
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.ids import JobId, NodeId
 from tests.core.cluster.states import CANCELLED, Cluster, admit, gpu, service, submit
+from tests.wording import pin
 
 
 def cluster() -> Cluster:
@@ -60,7 +61,7 @@ def test_an_ambiguous_prefix_names_the_candidates() -> None:
 
 
 def test_what_is_numbered_otherwise_is_another_one() -> None:
-    """A second `job cancel train` would have cancelled train-2, a second `node remove gpu1` removed gpu10."""
+    """A repeated `job cancel train` must not cancel train-2, nor `node remove gpu1` remove gpu10."""
     made = Cluster()
     made.do(submit(service("train-2"), "j-bcc1"), submit(service("serve10"), "j-bdd1"))
     for text, meant in (("train", "train-2"), ("serve1", "serve10")):
@@ -96,21 +97,22 @@ def test_a_replica_is_a_job_and_an_index() -> None:
             resolve_replica(state, text)
     with pytest.raises(NotFound, match="no replica 3") as caught:
         resolve_replica(state, "web.3")
-    assert caught.value.hint == "it has replicas 0 to 2"
+    pin(caught.value.hint)
 
 
 def test_a_replica_that_was_scaled_away_is_none_and_the_others_keep_their_index() -> None:
-    """The first of three that was left was answered with the last, and the last with nothing but an error."""
+    """Replicas are addressed by index, not by position among those that remain."""
     made = cluster()
     made.do(StopReplica(job=JobId("j-bbb1"), replica=0, shrinks=True))
     assert resolve_replica(made.state, "web.2")[1] == 2
-    with pytest.raises(NotFound, match=r"job web has no replica 0 any more: it was scaled away") as caught:
+    with pytest.raises(NotFound) as caught:
         resolve_replica(made.state, "web.0")
-    assert caught.value.hint == "it has replicas 1 to 2"
+    pin(caught.value.message)
+    pin(caught.value.hint)
     made.do(ScaleJob(job=JobId("j-bbb1"), replicas=9), StopReplica(job=JobId("j-bbb1"), replica=3, shrinks=True))
     with pytest.raises(NotFound) as caught:
         resolve_replica(made.state, "web.3")
-    assert caught.value.hint == "it has replicas 0, 1, 2, 4, 5 and 3 more"
+    pin(caught.value.hint)
     # Its logs are kept.
     assert resolve_job_or_replica(made.state, "web.3", also_past=True)[1] == 3
 
@@ -124,7 +126,7 @@ def test_a_nodes_name_beats_an_id_beats_a_prefix(text: str, node: str) -> None:
 
 
 def test_an_ambiguous_node_names_the_candidates() -> None:
-    with pytest.raises(InvalidRequest, match=r"'gpu' may be 2 nodes: gpu1 \(n-a1\), gpu2 \(n-a2\)"):
+    with pytest.raises(InvalidRequest, match=r"'gpu' .*: gpu1 \(n-a1\), gpu2 \(n-a2\)"):
         resolve_node(NODES, "gpu")
 
 
@@ -152,7 +154,7 @@ UUID = "GPU-ecdd1234-5a5a-4b4b-8c8c-001122334455"
     ],
 )
 def test_a_gpu_is_known_by_each_name_that_is_shown_for_it(text: str, uuid: str) -> None:
-    """`gpulayer status` said cuda-h100-1-0, and `node block --gpu cuda-h100-1-0` that there was none."""
+    """Every name that `gpulayer status` shows must work with `node block --gpu`."""
     made = Cluster(
         admit(
             "n3",
@@ -165,9 +167,9 @@ def test_a_gpu_is_known_by_each_name_that_is_shown_for_it(text: str, uuid: str) 
     node = made.state.nodes[NodeId("n-n3")]
     assert resolve_gpu(node, text) == uuid
     for several in ("cuda-h100", "cuda-h…"):
-        with pytest.raises(NotFound, match=f"'{several}' may be 2 GPUs of node n3"):
+        with pytest.raises(NotFound, match=f"'{several}' .*2 GPUs"):
             resolve_gpu(node, several)
     for none in ("1", "", "…", "h100"):
         with pytest.raises(NotFound) as caught:
             resolve_gpu(node, none)
-    assert caught.value.hint.startswith("it has cuda-h100-1-0, cuda-h100-1-1, GPU 0 (GPU-ecdd1234), ")
+    assert "cuda-h100-1-0, cuda-h100-1-1, GPU 0 (GPU-ecdd1234), " in caught.value.hint
