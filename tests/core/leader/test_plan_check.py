@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.apply import apply
-from gpulayer.core.cluster.commands import Command, CommitPlan, LogEntry, StopJob
+from gpulayer.core.cluster.commands import BlockNode, Command, CommitPlan, LogEntry, StopJob
 from gpulayer.core.consensus.log import Entry
 from gpulayer.core.leader.core import Leader, PlaceableChanged, StateAdvanced
 from gpulayer.core.leader.plan_check import can_be_checked, difference, when_placed
@@ -123,3 +123,15 @@ def test_what_each_node_said_when_a_replica_was_placed_is_made_again_from_the_lo
         assert said("j-b", bases) == [full, closed]
     assert said("j-b", [cluster.state]) is None, "no state from before it is left"
     assert said("j-b", [middle], attempt=2) is None, "it was not placed"
+
+
+def test_the_digest_does_not_depend_on_the_wording_of_a_block() -> None:
+    """apply() writes the reason of an automatic block, so it differs between nodes that ran different versions."""
+
+    def digest(*commands: Command) -> str:
+        planner = Planner()
+        planner.index.follow(Cluster(admit("n1", gpu("g1")), *commands).state)
+        return planner.index.digest()
+
+    old, new = (BlockNode(node=NodeId("n-n1"), until_utc=100.0, reason=text) for text in ("old", "new"))
+    assert digest(old) == digest(new) != digest()

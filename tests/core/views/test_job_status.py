@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import DrainNode, MarkLost, ReplaceReplicas, StopJob, UpdateJob
 from gpulayer.core.placement.plan import waiting_reasons
-from gpulayer.core.views.hints import HINTS, beside_explanation, hint_for, with_hint
+from gpulayer.core.views.hints import HINTS, hint_for, with_hint
 from gpulayer.core.views.job_status import JOB_STATES, JobView, job_view
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -280,7 +280,6 @@ def test_a_hint_names_the_job_that_it_is_about() -> None:
     seen = job_view(cluster.job("j-second"), {}, waiting_reasons(cluster.state, {}), node_names={}, now_utc=0.0)
     assert seen.reason is not None
     assert "`gpulayer job explain second`" in seen.reason.hint
-    assert "`gpulayer status`" in beside_explanation(seen.reason.hint)
     for code in HINTS:
         assert "JOB" not in with_hint(Reason(code=code), "first").hint
 
@@ -394,3 +393,43 @@ def test_a_replica_that_waits_is_on_no_node_that_could_be_away() -> None:
     cluster.do(submit(service(), "j-web"))
     found = job_view(cluster.job(), {}, {}, node_names={}, seen=seen_as("silent"), now_utc=1.0)
     assert found.replicas[0].warning is None
+
+
+def updating(nodes: int) -> Cluster:
+    """Return a cluster in which the only replica of a service is due to be replaced."""
+    cluster = placed(service(gpus=1), nodes=nodes)
+    cluster.do(UpdateJob(job=JobId("j-web"), spec=replace(cluster.job().spec, argv=("/bin/v2",)), revision=1))
+    cluster.do(ReplaceReplicas(job=JobId("j-web"), revision=2, replicas=(0,)))
+    return cluster
+
+
+def test_an_update_without_a_spare_gpu_says_that_the_old_instance_keeps_running() -> None:
+    reason = view(updating(nodes=1), says(0, "ready")).reason
+    assert reason is not None
+    assert reason.code == "updating"
+    pin(reason.text)
+
+
+def test_an_update_that_waits_for_min_healthy_names_the_option() -> None:
+    cluster = updating(nodes=2)
+    cluster.plan()
+    new = replace(says(0, "ready"), attempt=AttemptId(ReplicaId(JobId("j-web"), 0), 2))
+    reason = view(cluster, says(0, "ready"), new).reason
+    assert reason is not None
+    assert "--min-healthy" in reason.text
+    pin(reason.text)
+
+
+@pytest.mark.parametrize("suggest_explain", [True, False])
+def test_a_placement_hint_points_to_job_explain_only_if_asked(suggest_explain: bool) -> None:
+    cluster = placed(service(gpus=4))
+    reasons = waiting_reasons(cluster.state, {})
+    seen = job_view(cluster.job(), {}, reasons, node_names={}, now_utc=0.0, suggest_explain=suggest_explain)
+    for reason in (seen.reason, seen.replicas[0].reason):
+        assert reason is not None
+        assert reason.hint.count("job explain web") == suggest_explain
+
+
+def test_the_next_step_of_a_crashed_replica_counts_its_restarts() -> None:
+    status = says(0, "backing_off", reason=Reason(code="exit_nonzero"), restarts=1, next_start_at_utc=102.0)
+    pin(view(placed(service(gpus=1, max_restarts=3)), status).replicas[0].next)
