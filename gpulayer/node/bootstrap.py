@@ -18,7 +18,7 @@ from gpulayer.core.cluster.feature_levels import members_of
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.node.config import Config
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.runtime.pki import x509
 from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME
@@ -27,7 +27,7 @@ log = structlog.get_logger()
 
 
 async def bootstrap(
-    voter: Voter,
+    voter: RaftServer,
     config: Config,
     data_dir: Path,
     own_record: OwnRecord,
@@ -35,15 +35,15 @@ async def bootstrap(
     with_peers: bool,
     detect_devices: Callable[[], Awaitable[None]],
 ) -> None:
-    """What the log begins with: the cluster, its authority and first key, this node."""
+    """Commit the first entries: the cluster, its CA and first gossip key, and this node."""
     await voter.standing.wait_for(lambda standing: standing.is_settled or standing.role == "failed")
     if voter.failed is not None:
         raise voter.failed
     known = voter.state.value.nodes.get(voter.own)
-    if known is None:  # nothing runs here that would wait for it
+    if known is None:  # no replicas can be waiting for supervision yet
         await detect_devices()
     if not voter.state.value.cluster_id:
-        # What another cluster had ordered is nobody's word here.
+        # Assignments from an earlier cluster are void.
         (data_dir / ORDERS_NAME).unlink(missing_ok=True)
         await own_record.pin(SUPPORTED_LEVEL)
         await voter.propose(CreateCluster(cluster_id="c-" + secrets.token_hex(8), feature_level=SUPPORTED_LEVEL))
@@ -61,7 +61,7 @@ async def bootstrap(
         await voter.propose(wanted)
 
 
-async def raise_level_if_only_member(voter: Voter, own_record: OwnRecord) -> None:
+async def raise_level_if_only_member(voter: RaftServer, own_record: OwnRecord) -> None:
     """Raise the feature level of an upgraded single-node cluster before its first request is served."""
     if voter.state.value.feature_level >= SUPPORTED_LEVEL or members_of(voter.state.value) != {voter.own}:
         return

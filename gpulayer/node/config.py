@@ -1,6 +1,6 @@
-"""What `gpulayer up` is told: flags over environment over file, checked once, frozen.
+"""Load and validate the configuration of `gpulayer up`. Flags override the environment, which overrides the file.
 
-An unknown key is an error that names the nearest known one; nothing is started with half a configuration.
+An unknown key is an error that suggests the nearest known key.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ LOG_FORMATS = ("auto", "json", "text")
 # Outside the range from which Linux takes ephemeral ports by default (32768-60999, ip(7)), so that an outgoing
 # connection never holds a port that a replica is about to be given.
 SERVICE_PORTS = (20000, 29999)
-# More than this are not tried, each with every address that its name has.
+# Each seed is tried at every address that its name resolves to.
 SEEDS_MAX = 16
 _TOKEN_BYTES_MAX = 4096
 
 
 class UpOptions(WithSecrets, frozen=True, kw_only=True):
-    """The flags of `gpulayer up`, as typed; None where a flag was left out."""
+    """The flags of `gpulayer up` as typed; None if a flag was omitted."""
 
     secrets: ClassVar = ("join_token",)
 
@@ -60,14 +60,14 @@ class UpOptions(WithSecrets, frozen=True, kw_only=True):
 
 
 class DeviceOwner(Struct, frozen=True, kw_only=True):
-    """Another node of the same configuration: declared devices are the same ones for both."""
+    """Another node with the same configuration, whose declared devices this node shares."""
 
     data_dir: Path
     node_id: NodeId
 
 
 class Seed(Struct, frozen=True, order=True):
-    """A node that is asked to be let in by. `host` is an IP address or a name, looked up anew at each try."""
+    """A node to join through. `host` is an IP address, or a name that is resolved at each attempt."""
 
     host: str
     port: int
@@ -80,23 +80,23 @@ class Config(Struct, frozen=True, kw_only=True):
     data_dir: Path
     bind: str = "127.0.0.1"
     advertise: str = "127.0.0.1"
-    """Empty: one that the way to others shows (node/membership/advertise.py)."""
+    """Empty: detect it from the route to other nodes (node/membership/advertise.py)."""
     api_port: int | None = API_PORT
     """None: only the unix socket."""
     peer_port: int | None = PEER_PORT
-    """Of datagrams and links from other nodes, on `bind`; 0: any that is free; None: no other node is spoken to."""
+    """The UDP and TCP port for other nodes, on `bind`. 0: any free port. None: no peers."""
     seeds: tuple[Seed, ...] = ()
     join_token: JoinTokenText | None = None
     join_token_file: str = ""
-    """Where it is to be, if it is not there any more."""
+    """The configured path, for the error message if the file is missing."""
     name: str
     name_is_derived: bool = False
-    """From the host's: where it is in use, the cluster adds a number."""
+    """The name comes from the hostname, so the cluster may add a number to make it unique."""
     labels: tuple[tuple[str, str], ...] = ()
     volumes: tuple[tuple[str, str], ...] = ()
-    """Directories by the names that jobs ask for."""
+    """Volume names and their directories."""
     voter: str = "auto"
-    """Whether this node should vote on the log: yes (before others), no, or as it suits the cluster."""
+    """Whether this node should be a Raft voter: yes (preferred), no or auto."""
     accelerators: tuple[Mapping[str, Any], ...] = ()
     devices_excluded: tuple[str, ...] = ()
     """UUIDs, PCI bus ids, models, or patterns of them (runtime/accelerators/exclude.py)."""
@@ -104,10 +104,10 @@ class Config(Struct, frozen=True, kw_only=True):
     gpu_ids: GpuIds = "auto"
     """How CUDA_VISIBLE_DEVICES names the GPUs of jobs that do not set --gpu-ids."""
     cpus_milli: int | None = None
-    """None: what this process may use."""
+    """None: all that this process may use."""
     memory_mib: int | None = None
     disk_mib: int | None = None
-    """None: what is free."""
+    """None: the free space."""
     log_max_bytes: int = 10 * 2**20
     log_keep: int = 3
     cgroups: Literal["auto", "off"] = "auto"
@@ -119,17 +119,16 @@ class Config(Struct, frozen=True, kw_only=True):
     abandon_state: bool = False
     shares_devices_with: DeviceOwner | None = None
     tethered: bool = False
-    """Replicas end when this process does, however it ends (private.py)."""
+    """Replicas end when this process ends, even if it is killed (private.py)."""
     first_look_seconds: float = 1.5
-    """So long the first answer of the driver is waited for. It takes a tenth of a second; one that hangs must not keep
-    the daemon from answering itself."""
+    """How long start-up waits for the GPU driver. It normally answers in 0.1 s; a hung one must not block the API."""
     observed_seconds: float = 10.0
-    """At least so long lies between two changes of what the node has that are committed: each is a log entry."""
+    """The minimum interval between commits of changed capabilities, each of which is a log entry."""
     warnings: tuple[str, ...] = ()
 
 
 VOTER_WISHES = ("yes", "no", "auto")
-# Key -> what it must be. A nested table is a mapping.
+# The type of each key. A nested table is a mapping.
 _KNOWN: Mapping[str, Any] = {
     "data_dir": str,
     "bind": str,
@@ -162,12 +161,12 @@ _ENVIRONMENT = (
     "log_format",
     "voter",
 )
-# Read elsewhere: by the client, by the tests' failpoints, or set by a replica's own supervisor.
+# Variables that are read elsewhere, such as by the client or by failpoints.
 _OTHER_ENVIRONMENT = ("config", "url", "token", "ca_file", "failpoints", "join", "join_token")
 
 
 def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> Config:
-    """Merge and check. Raises InvalidRequest naming the key, the value and where it came from."""
+    """Merge and validate the settings. Raise InvalidRequest with the key, the value and its source."""
     path = options.config or environ.get("GPULAYER_CONFIG") or (CONFIG_PATH if os.path.exists(CONFIG_PATH) else "")
     table = _read_file(path) if path else {}
     warnings = list(_unknown_environment(environ))
@@ -185,28 +184,28 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
     advertise = _advertise(bind, merged.get("advertise"))
     log_format = str(merged.get("log_format", "auto"))
     if log_format not in LOG_FORMATS:
-        raise InvalidRequest(f"log_format: {log_format!r} is unknown", hint="use one of " + ", ".join(LOG_FORMATS))
+        raise InvalidRequest(f"log_format: unknown value {log_format!r}", hint="use one of " + ", ".join(LOG_FORMATS))
     voter = str(merged.get("voter", "auto"))
     if voter not in VOTER_WISHES:
-        raise InvalidRequest(f"voter: {voter!r} is unknown", hint="use one of " + ", ".join(VOTER_WISHES))
+        raise InvalidRequest(f"voter: unknown value {voter!r}", hint="use one of " + ", ".join(VOTER_WISHES))
     labels = _checked_labels({**table.get("labels", {}), **dict(options.labels)})
     resources, logs = table.get("resources", {}), table.get("logs", {})
     supervision, storage = table.get("supervision", {}), table.get("storage", {})
     cgroups = supervision.get("cgroups", "auto")
     if cgroups not in ("auto", "off"):
-        raise InvalidRequest(f"supervision.cgroups: {cgroups!r} is unknown", hint="use auto or off")
+        raise InvalidRequest(f"supervision.cgroups: unknown value {cgroups!r}", hint="use auto or off")
     accelerators = tuple(table.get("accelerators", ()))
     devices = table.get("devices", {})
     foreign_processes = devices.get("foreign_processes", "skip")
     if foreign_processes not in ("skip", "allow"):
         raise InvalidRequest(
-            f"{path}: devices.foreign_processes: {foreign_processes!r} is unknown", hint="use skip or allow"
+            f"{path}: devices.foreign_processes: unknown value {foreign_processes!r}", hint="use skip or allow"
         )
     gpu_ids = devices.get("gpu_ids", "auto")
     if gpu_ids not in GPU_IDS:
-        raise InvalidRequest(f"{path}: devices.gpu_ids: {gpu_ids!r} is unknown", hint="use auto, uuid or index")
+        raise InvalidRequest(f"{path}: devices.gpu_ids: unknown value {gpu_ids!r}", hint="use auto, uuid or index")
     try:
-        # Only to be told here, with the file's name, what is wrong with them: the node's id is not known yet.
+        # Validate only, so that errors name the file. The node id is not known yet.
         declared_accelerators(accelerators, node_id=NodeId("n-0"))
         declared_drivers(accelerators)
         devices_excluded = checked_exclusions(devices.get("exclude", []))
@@ -251,10 +250,10 @@ def _read_file(path: str) -> dict[str, Any]:
             table = tomllib.load(file)
     except OSError as error:
         raise InvalidRequest(
-            f"cannot read the configuration {path}: {error.strerror}", hint="name a readable file with --config"
+            f"cannot read the configuration {path}: {error.strerror}", hint="pass a readable file with --config"
         ) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise InvalidRequest(f"the configuration {path} is not TOML: {error}", hint="mend that line") from error
+        raise InvalidRequest(f"the configuration {path} is not valid TOML: {error}", hint="fix that line") from error
     _check_keys(table, _KNOWN, path, "")
     return table
 
@@ -300,7 +299,7 @@ def _nearest(key: str, known: Iterable[str], prefix: str = "") -> str:
 
 
 def _unknown_environment(environ: Mapping[str, str]) -> Iterable[str]:
-    """A misspelt variable would silently do nothing, so it is told; a replica's own variables are known."""
+    """Yield a warning for each unknown GPULAYER_ variable, because a misspelt one would be silently ignored."""
     known = {f"GPULAYER_{key.upper()}" for key in (*_ENVIRONMENT, *_OTHER_ENVIRONMENT)}
     inherited = re.compile(r"GPULAYER_(JOB_ID|JOB_NAME|REPLICA|REPLICAS|RUN_ID|NODE|SANDBOX|VOLUME_.*|TEST_.*|KILLS)")
     if "GPULAYER_RUN_ID" in environ:
@@ -308,14 +307,16 @@ def _unknown_environment(environ: Mapping[str, str]) -> Iterable[str]:
         known |= {f"GPULAYER_{name}" for name in ("HOST", "PORT", "PORTS", "GPU_UUIDS", "GPU_INDICES", "GPU_SHARE")}
     for name in sorted(environ):
         if name.startswith("GPULAYER_") and name not in known and not inherited.fullmatch(name):
-            yield f"the environment variable {name} is not a setting of gpulayer: {_nearest(name, known)}"
+            yield f"the environment variable {name} is not a gpulayer setting: {_nearest(name, known)}"
 
 
 def _checked_data_dir(text: str) -> Path:
     path = os.path.abspath(os.path.expanduser(text))
-    # It stands in reasons, which are text: they go into the log, and to people as JSON.
+    # The path appears in messages, which are stored in the log and sent as JSON.
     if not path.isprintable():
-        raise InvalidRequest(f"data_dir: {text!r} is not printable text", hint="choose another one with --data-dir")
+        raise InvalidRequest(
+            f"data_dir: {text!r} is not printable text", hint="choose another directory with --data-dir"
+        )
     return Path(path)
 
 
@@ -323,35 +324,38 @@ def _checked_labels(labels: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
     for key, value in labels.items():
         if not re.fullmatch(r"[A-Za-z0-9._/-]{1,63}", key):
             raise InvalidRequest(
-                f"label: {key!r} is not a label's name", hint="use 1 to 63 of A-Z, a-z, 0-9, . _ / and -"
+                f"label: {key!r} is not a valid label name",
+                hint="use 1 to 63 characters from A-Z, a-z, 0-9, . _ / and -",
             )
         if not str(value).isprintable():
-            raise InvalidRequest(f"label {key}: {value!r:.80} is not printable text", hint="write it like zone=a")
+            raise InvalidRequest(f"label {key}: {value!r:.80} is not printable text", hint="use a value such as zone=a")
     return sorted_pairs({key: str(value) for key, value in labels.items()})
 
 
 def _checked_volumes(volumes: Mapping[str, Any], path: str) -> tuple[tuple[str, str], ...]:
-    """Whether they are there is looked at again and again (node/worker/node_record.py): a file system may be mounted
-    later."""
+    """Validate the volumes. They need not exist yet: worker/node_record.py polls for file systems mounted later."""
     for name, directory in volumes.items():
         checked_name(name, f"{path}: volumes")
         if not isinstance(directory, str) or not directory.startswith("/") or not directory.isprintable():
             raise InvalidRequest(
                 f"{path}: volumes.{name} = {directory!r:.80} is not an absolute path",
-                hint=f'write it like {name} = "/srv/{name}"',
+                hint=f'use an absolute path, such as {name} = "/srv/{name}"',
             )
     return sorted_pairs(volumes)
 
 
 def _seeds(options: UpOptions, environ: Mapping[str, str], table: Mapping[str, Any]) -> tuple[Seed, ...]:
-    """Those of the flags, else of $GPULAYER_JOIN (with commas between), else of the file."""
+    """Return the seeds from the flags, else from $GPULAYER_JOIN (comma-separated), else from the file."""
     texts = list(options.join) or [text for text in environ.get("GPULAYER_JOIN", "").split(",") if text.strip()]
     texts = texts or table.get("join", [])
     if len(texts) > SEEDS_MAX:
-        raise InvalidRequest(f"join: {len(texts)} addresses, {SEEDS_MAX} at most", hint="a few are enough to find all")
+        raise InvalidRequest(
+            f"join: {len(texts)} addresses given; the limit is {SEEDS_MAX}",
+            hint="list only a few nodes; the rest are discovered",
+        )
     for text in texts:
         if not isinstance(text, str):
-            raise InvalidRequest(f"join: {text!r} is not HOST:PORT", hint='write it like join = ["10.0.0.5:7451"]')
+            raise InvalidRequest(f"join: {text!r} is not HOST:PORT", hint='use a list such as join = ["10.0.0.5:7451"]')
     return tuple(dict.fromkeys(_seed(text.strip()) for text in texts))
 
 
@@ -360,25 +364,28 @@ def _seed(text: str) -> Seed:
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
-        # A trailing dot is the root of names; a name of digits and dots only is a mistyped address.
+        # A trailing dot is valid in a name. A name of only digits and dots is a mistyped address.
         if re.fullmatch(r"[0-9.]+", host) or not re.fullmatch(r"[A-Za-z0-9._-]+", host):
-            raise InvalidRequest(f"join: {host!r} is no address and no name", hint="write it like n1:7451") from None
+            raise InvalidRequest(
+                f"join: {host!r} is not an IP address or a host name", hint="use HOST:PORT, such as n1:7451"
+            ) from None
         return Seed(host, port)
     if address.is_unspecified or address.is_multicast:
-        raise InvalidRequest(f"join: {host} is not the address of a node", hint="write it like 10.0.0.5:7451")
+        raise InvalidRequest(
+            f"join: {host} is not the address of a node", hint="use a node's address, such as 10.0.0.5:7451"
+        )
     return Seed(str(address), port)
 
 
 def _join_token(options: UpOptions, environ: Mapping[str, str], file: object) -> JoinTokenText | None:
-    """Of the flags, else of $GPULAYER_JOIN_TOKEN, else of the file that a flag, the environment or the configuration
-    names. What it is stands in no error."""
+    """Return the token from the flags, else $GPULAYER_JOIN_TOKEN, else the token file. Errors never include it."""
     if options.join_token is not None and options.join_token_file is not None:
-        raise InvalidRequest("--token and --token-file are both given", hint="leave out one of them")
+        raise InvalidRequest("--token and --token-file cannot be used together", hint="pass only one of them")
     text = options.join_token
     if text is None and options.join_token_file is None:
         text = environ.get("GPULAYER_JOIN_TOKEN") or None
     if text is None and file:
-        # One that the configuration names is taken away once the node has joined; way_in() asks for it if it is needed.
+        # A configured token file may be deleted after the join. way_in() reports it missing if it is needed.
         text = _read_token_file(str(file), may_lack=options.join_token_file is None)
     return parse_join_token(text.strip()) if text is not None else None
 
@@ -391,32 +398,32 @@ def _read_token_file(path: str, *, may_lack: bool) -> str | None:
         if may_lack and isinstance(error, FileNotFoundError):
             return None
         raise InvalidRequest(
-            f"cannot read the join token in {path}: {error.strerror}", hint="name a readable file with --token-file"
+            f"cannot read the join token in {path}: {error.strerror}", hint="pass a readable file with --token-file"
         ) from error
 
 
 def _advertise(bind: str, asked: object) -> str:
-    """The address that others are told. Empty: the way to them is to show it."""
+    """Return the address to advertise, or an empty string if it must be detected."""
     is_loopback = ipaddress.ip_address(bind).is_loopback
     if asked:
         advertise = _checked_address("advertise", str(asked))
         if not is_loopback and not Address(advertise, 1).is_usable_elsewhere:
             raise InvalidRequest(
-                f"advertise: no other host can reach {advertise}, and this node listens on {bind}",
-                hint="name an address that others reach this host at; a cluster on one host needs no --bind",
+                f"advertise: other hosts cannot reach {advertise}, but this node listens on {bind}",
+                hint="advertise an address that other hosts can reach, or omit --bind for a single-host cluster",
             )
         if not shares_family(bind, advertise):
             raise InvalidRequest(
-                f"advertise: whoever connects to {advertise} does not reach this node, which listens on {bind}",
-                hint="--bind :: listens on all addresses, of IPv4 and of IPv6",
+                f"advertise: connections to {advertise} cannot reach this node, which listens on {bind}",
+                hint="use --bind :: to listen on all IPv4 and IPv6 addresses",
             )
         return advertise
     if ipaddress.ip_address(bind).is_unspecified:
         return ""
     if not is_loopback and not Address(bind, 1).is_usable_elsewhere:
         raise InvalidRequest(
-            f"bind: {bind} is link-local, which other hosts cannot be told",
-            hint="name another one with --advertise",
+            f"bind: {bind} is link-local and cannot be advertised to other hosts",
+            hint="set another address with --advertise",
         )
     return bind
 
@@ -424,21 +431,21 @@ def _advertise(bind: str, asked: object) -> str:
 def _checked_address(what: str, text: str) -> str:
     if text == "localhost":
         return "127.0.0.1"
-    hint = "name one of this host like 10.0.0.5, without a port (ip address shows them)"
+    hint = "use an address of this host without a port, such as 10.0.0.5 (`ip address` lists them)"
     try:
         address = ipaddress.ip_address(text.strip("[]"))
     except ValueError:
         raise InvalidRequest(f"{what}: {text!r} is not an IP address", hint=hint) from None
     if address.is_multicast or "%" in str(address) or str(address) == "255.255.255.255":
-        raise InvalidRequest(f"{what}: {text!r} is multicast, broadcast or has a scope", hint=hint)
-    # ::ffff:10.0.0.5 is 10.0.0.5, and would be taken for another node's.
+        raise InvalidRequest(f"{what}: {text!r} is a multicast, broadcast or scoped address", hint=hint)
+    # Normalise ::ffff:10.0.0.5 to 10.0.0.5, or it would count as a different address.
     return str(getattr(address, "ipv4_mapped", None) or address)
 
 
 def _checked_cpus(value: float) -> int:
     if not 0 < value <= 100_000:
         raise InvalidRequest(
-            f"resources.cpus: {value} is not between 0 and 100000", hint="leave it out to use what there is"
+            f"resources.cpus: {value} is not between 0 and 100000", hint="omit it to use all available CPUs"
         )
     return round(value * MILLI)
 
@@ -447,7 +454,9 @@ def _checked_bytes(value: int | str) -> int:
     number = parse_size(value, "logs.max_bytes") * 2**20 if isinstance(value, str) else value
     # A segment must hold one whole chunk as it is read from the pipe.
     if not 64 * 1024 <= number <= 2**40:
-        raise InvalidRequest(f"logs.max_bytes: {value} is not between 64 KiB and 1 TiB", hint='write it like "10MiB"')
+        raise InvalidRequest(
+            f"logs.max_bytes: {value} is not between 64 KiB and 1 TiB", hint='use a size such as "10MiB"'
+        )
     return number
 
 
@@ -456,7 +465,7 @@ def _checked_ports(text: str) -> tuple[int, int]:
     low, high = (int(match[1]), int(match[2])) if match else (0, 0)
     if not 1024 <= low <= high <= 65535:
         raise InvalidRequest(
-            f"supervision.service_ports: {text!r} is not a range of ports", hint='write it like "20000-29999"'
+            f"supervision.service_ports: {text!r} is not a valid port range", hint='use a range such as "20000-29999"'
         )
     return low, high
 

@@ -1,8 +1,8 @@
-"""The composition root: which effect of which core becomes which event of which other. The only place that knows all.
+"""Build a node's components, connect them, and start and stop them in order.
 
-Start: this node's place in its cluster, its peers, what its sandboxes hold, then serve. Stop: tell the peers, answer
-nobody any more, leave the replicas running. A crash of any part ends the daemon loudly; the shims, and so the replicas,
-go on. startup.py makes one; what handlers see of it is api_backend.py.
+Start: open the log and the peer links, adopt the running replicas, then serve. Stop: notify the peers, stop serving,
+and leave the replicas running. A crash in any task ends the daemon; the shims and their replicas survive it.
+startup.py creates the daemon, and api_backend.py is the API's view of it.
 """
 
 from __future__ import annotations
@@ -58,16 +58,16 @@ from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.membership.membership_file import MembershipFile
 from gpulayer.node.membership.mesh import Mesh
 from gpulayer.node.node_context import Place
-from gpulayer.node.raft.peers import LogLinks, cluster_lives
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.peers import RaftPeers, cluster_lives
+from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
 from gpulayer.node.rpc.peer_router import PeerRouter
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.node.worker.agent_loop import AgentLoop
 from gpulayer.node.worker.event_relay import EventRelay
 from gpulayer.node.worker.health_flags import watch_disk, watch_supervision
-from gpulayer.node.worker.leader_session import Following, Ways
-from gpulayer.node.worker.node_events import OwnEvents
+from gpulayer.node.worker.leader_session import LeaderSession, SessionTransport
+from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.node.worker.orders import SentReport
 from gpulayer.runtime.accelerators.declared import declared_accelerators
@@ -90,19 +90,19 @@ from gpulayer.runtime.watch import Watch
 
 log = structlog.get_logger()
 
-# How long the last answers may take once the daemon was told to stop; systemd waits much longer (TimeoutStopSec).
+# Time for in-flight requests at shutdown. systemd waits much longer (TimeoutStopSec).
 SHUTDOWN_SECONDS = 3.0
-# A node that is the only voter leads within milliseconds of its start, unless its log is long or its disk slow.
+# A sole voter becomes leader within milliseconds, unless its log is long or its disk is slow.
 ALONE_SECONDS = 30.0
 
 
 class Daemon:
-    """One node, running: made, then `run` once."""
+    """One node. Call `run` once."""
 
     def __init__(
-        self, config: Config, data: DataDir, voter: Voter, events: EventStore, nofile: tuple[int, int]
+        self, config: Config, data: DataDir, voter: RaftServer, events: EventStore, nofile: tuple[int, int]
     ) -> None:
-        """`voter`: with its log open, if one lies here. `nofile`: what its runs get as their limits of open files."""
+        """The Raft log must be open if the node has one. `nofile` is the open-files limit for replicas."""
         self._config, self._data, self._events = config, data, events
         self._node: NodeId = data.node_id
         self._run = Run(node=data.node_id, epoch=data.epoch, run_id=secrets.randbits(63))
@@ -112,10 +112,10 @@ class Daemon:
 
         self._place = Place(data.node_id, voter, to_self=lambda frame: self._router.route_frame(self._run, frame))
         self._placeable = Placeable(self._node, self._place, table=lambda: self.facade.table())
-        self._planning = Planning(voter, tell=lambda text: self._own_events.tell_of_plan(text))
-        voter.outside = replace(
-            voter.outside,
-            on_plan=self._planning.look_over,
+        self._planning = Planning(voter, tell=lambda text: self._own_events.report_plan_difference(text))
+        voter.callbacks = replace(
+            voter.callbacks,
+            on_plan=self._planning.audit,
             send=self._send_to_member,
             send_snapshot=self._send_snapshot,
             on_members=self._members_changed,
@@ -175,7 +175,7 @@ class Daemon:
             place=self._place,
             on_said=self._bump,
         )
-        self._own_events = OwnEvents(events, node=self._node, name=config.name, epoch=data.epoch)
+        self._own_events = NodeEvents(events, node=self._node, name=config.name, epoch=data.epoch)
         self.facade = Facade(
             config=config,
             data=data,
@@ -205,21 +205,23 @@ class Daemon:
         )
         self._router: PeerRouter
 
-    # --- life ---------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------
 
     async def run(self, sockets: BoundSockets, peers: PeerSockets | None, notifier: ServiceNotifier) -> None:
-        """Until the facade's `stop_requested`. Replicas are adopted before anyone is served, so that the first answer
-        is true. `peers`: None for a node that is alone for good."""
+        """Run until the facade's `stop_requested` is set. `peers` is None for a private node.
+
+        Replicas are adopted before the API is served, so that the first response is accurate.
+        """
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self._router = PeerRouter(self._place, self._leadership, self._certificates, self._events, nursery)
             if sockets.port is not None:
                 self._own_record.api_address = Address(self._config.advertise, sockets.port)
             await nursery.start(self._devices.run)
-            await self._own_record.look_at_volumes()
-            await self._take_its_place(nursery, peers)
+            await self._own_record.check_volumes()
+            await self._start_cluster_services(nursery, peers)
             if self._is_alone and self._place.voter.missing:
-                self._own_events.tell_of_log(self._place.voter.missing)
+                self._own_events.report_lost_entries(self._place.voter.missing)
             mesh = self._place.mesh
             await nursery.start(self._supervisor.run)
             found = await self._supervisor.find_attempts()
@@ -227,8 +229,8 @@ class Daemon:
             self._agent_loop.put_nowait(AttemptsFound(found=found))
             self._supervisor.start_events()
             nursery.start_soon(self._agent_loop.run)
-            # What runs is looked after by now. Whoever asks what there is should not hear of half a host.
-            await self._look_at_devices()
+            # Replicas are supervised by now. Wait for the devices, so that the first response lists them.
+            await self._wait_for_devices()
             shutdown = trio.Event()
             if mesh is not None:
                 self._router.start_serving(PeerApi(make_peer_app(self.facade), shutdown))
@@ -243,7 +245,7 @@ class Daemon:
             nursery.start_soon(self._placeable.run)
             await nursery.start(self._leadership.run)
             if self._is_alone:
-                # Nobody else can answer in its place.
+                # No other node could serve writes, so wait until this one can.
                 with trio.move_on_after(ALONE_SECONDS):
                     while (
                         not (self._place.leads and self._place.session.is_current) and self._place.voter.failed is None
@@ -282,8 +284,8 @@ class Daemon:
                 await served.wait()
             nursery.cancel_scope.cancel()
 
-    async def _take_its_place(self, nursery: trio.Nursery, peers: PeerSockets | None) -> None:
-        """Its copy of the log, its orders, and the circle of those that this node talks to."""
+    async def _start_cluster_services(self, nursery: trio.Nursery, peers: PeerSockets | None) -> None:
+        """Start Raft, the session with the leader and the peer links."""
         voter = self._place.voter
         if (noted := membership(self._data.path)) is not None and noted.is_needless:
             raise cluster_lives()
@@ -296,12 +298,12 @@ class Daemon:
         for text in recovered.warnings:
             log.warning("orders.recovered", text=text)
         heard = recovered.heard
-        self._place.following = Following(
+        self._place.following = LeaderSession(
             store,
             heard,
             own=self._node,
             first=first,
-            ways=Ways(
+            transport=SessionTransport(
                 send=self._place.send,
                 reach=self._place.reach,
                 voters=self._place.voters,
@@ -313,13 +315,15 @@ class Daemon:
             on_lease=self._supervisor.renew_leases,
         )
         if peers is not None:
-            assert member is not None, "founded or joined before"
+            assert member is not None, "the node has bootstrapped or joined a cluster"
             if heard is not None and heard.registry:
                 self._leadership.registry_learned(RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp))
-            await self._meet(nursery, peers, member, first)
+            await self._start_mesh(nursery, peers, member, first)
         await nursery.start(self._place.session.run)
 
-    async def _meet(self, nursery: trio.Nursery, peers: PeerSockets, member: Membership, first: NodeId | None) -> None:
+    async def _start_mesh(
+        self, nursery: trio.Nursery, peers: PeerSockets, member: Membership, first: NodeId | None
+    ) -> None:
         self._place.relay = EventRelay(self._events, self._node, self._router.send_events)
         nursery.start_soon(self._place.relay.run)
         mesh = Mesh(
@@ -332,7 +336,7 @@ class Daemon:
             ring=self._trust.read(self._node).key_ring,
             cache=PeerCache(self._data.path / "peers.json"),
             seeds=self._config.seeds,
-            # Who leads turns away whom its registry lacks; that of one who has only led last may be old.
+            # A leader refuses nodes that its registry lacks, and a former leader's registry may be stale.
             leader=first if first != self._node or self._is_alone else None,
             entropy=secrets.token_bytes(64),
             profile=gossip_profile(),
@@ -349,7 +353,7 @@ class Daemon:
         mesh.keys.set_ring(self._place.state.key_ring)
         self._place.mesh, self._place.bulk = mesh, BulkRequests(mesh.open_stream)
         self._leadership.sync_registry()
-        self._place.log_links = LogLinks(
+        self._place.raft_peers = RaftPeers(
             self._place.voter,
             path=self._data.path / "voters.json",
             open_stream=partial(mesh.open_stream, use="raft"),
@@ -361,20 +365,20 @@ class Daemon:
         )
         nursery.start_soon(self._place.bulk.run)
         await nursery.start(mesh.listen)
-        # Before anything that runs here is looked after: what it has to do is done there.
+        # A clone must exit before it supervises the original's replicas.
         await mesh.clones.check_at_start()
-        await nursery.start(self._place.log_links.run)
+        await nursery.start(self._place.raft_peers.run)
 
     @property
     def _is_alone(self) -> bool:
-        """Whether it can agree with itself, and nobody else is needed."""
+        """Whether this node is the only voter."""
         agreement = self._place.voter.agreement
         return agreement is not None and agreement.consensus.config.voters == {self._node}
 
     async def _bootstrap(self, *, with_peers: bool) -> None:
         async def detect_devices() -> None:
             self._attempts_found.set()
-            await self._look_at_devices()
+            await self._wait_for_devices()
 
         voter, record = self._place.voter, self._own_record
         await bootstrap(
@@ -407,8 +411,7 @@ class Daemon:
             served.set()
 
     def _write_address(self, port: int | None) -> None:
-        """Where the API is, for whoever looks into the data directory. A full disk must not keep the daemon from its
-        replicas for that (P10); what an earlier daemon wrote would be wrong."""
+        """Write the API's address to api.json. On a full disk, delete the stale file and carry on (P10)."""
         path = self._data.path / "api.json"
         if port is None:
             return
@@ -419,34 +422,34 @@ class Daemon:
             with suppress(OSError):
                 path.unlink(missing_ok=True)
 
-    async def _look_at_devices(self) -> None:
+    async def _wait_for_devices(self) -> None:
         with trio.move_on_after(self._config.first_look_seconds):
             await self._devices.first_look()
 
     def _bump(self) -> None:
         self._view.set(self._view.value + 1)
 
-    # --- the log ----------------------------------------------------------------------------------------------------
+    # --- Raft callbacks ---------------------------------------------------------------------------------------------
 
     def _send_to_member(self, node: NodeId, message: Message) -> None:
-        if self._place.log_links is not None:
-            self._place.log_links.links.send(node, message)
+        if self._place.raft_peers is not None:
+            self._place.raft_peers.links.send(node, message)
 
     async def _send_snapshot(self, wanted: SendSnapshot, blob: bytes) -> bool:
-        return self._place.log_links is not None and await self._place.log_links.send_snapshot(wanted, blob)
+        return self._place.raft_peers is not None and await self._place.raft_peers.send_snapshot(wanted, blob)
 
     def _members_changed(self, config: LogConfig, has_log: bool) -> None:
-        if self._place.log_links is not None:
-            self._place.log_links.members_changed(config, has_log)
+        if self._place.raft_peers is not None:
+            self._place.raft_peers.members_changed(config, has_log)
         self._own_record.say()
 
-    # --- orders and what becomes of them ----------------------------------------------------------------------------
+    # --- assignments and reports ------------------------------------------------------------------------------------
 
     def _follow_orders(self, told: FollowOrders) -> None:
         self._agent_loop.put_nowait(OrdersChanged(orders=told.orders, is_current=told.is_current))
 
     def _assigned_devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
-        """What of this node's devices is held by orders. Asked every second, so it is made once for all of them."""
+        """Return the devices that each assignment holds. The result is cached, because it is polled every second."""
         orders = self._place.orders
         if self._assigned is None or self._assigned[0] is not orders:
             found = {id: order.assignment.devices for id, order in orders.items() if order.assignment.devices}
@@ -458,14 +461,14 @@ class Daemon:
         if report is not None:
             self._report(report)
         elif isinstance(done, Announce):
-            # The end of what was ordered is told by the log, among the other things that are agreed.
+            # The replicated log reports the end of an assigned replica.
             is_told = done.kind in ("replica.ended", "replica.refused") and effect.order is not None
             self._own_events.announce(effect.attempt, done, to_feed=not is_told)
         else:
             self._supervisor.perform(effect)
 
     def _report(self, command: LogReport) -> None:
-        """In the order of the effects: a release that overtakes its end would be refused."""
+        """Send a report at once, to keep the order: a release that overtook its replica's end would be refused."""
         assert self._nursery is not None
         self._nursery.start_soon(self._report_answered, command, self._place.session.report_nowait(command))
 
@@ -473,12 +476,12 @@ class Daemon:
         try:
             await sent.wait()
         except GpulayerError as error:
-            # The agent says it again while the log does not show it.
+            # The agent repeats the report until it is committed.
             log.warning("report.not_committed", report=repr(command)[:200], reason=error.message)
 
 
 def _lock_directory() -> Path:
-    """Where there is none, no GPU can be locked, which each says for itself; everything else works."""
+    """Return the directory for GPU locks. If there is none, each GPU reports that and everything else works."""
     try:
         return shared_directory()
     except GpulayerError as error:
@@ -487,7 +490,7 @@ def _lock_directory() -> Path:
 
 
 async def _feed_watchdog(notifier: ServiceNotifier) -> None:
-    """Said from the event loop that does everything else: a daemon whose loop hangs is restarted, its replicas stay."""
+    """Notify systemd from the main event loop, so that a hung loop gets the daemon restarted."""
     assert notifier.watchdog_interval_seconds is not None
     while True:
         notifier.send("WATCHDOG=1")

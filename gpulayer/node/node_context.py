@@ -1,6 +1,6 @@
-"""This node's place in its cluster: its copy of the log, whom it follows, what it does while it leads, and its peers.
+"""Give a node's components shared access to its Raft server, leader session, leader loop and mesh.
 
-node/daemon.py fills it while it starts. Who asks before gets the answers of a node that is alone and knows nothing.
+daemon.py fills the context during start-up. Until then it behaves like an isolated node without any state.
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.record import NodeRecord
-from gpulayer.node.leader.leader_loop import Leading
+from gpulayer.node.leader.leader_loop import LeaderLoop
 from gpulayer.node.membership.mesh import Mesh
-from gpulayer.node.raft.peers import LogLinks
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.peers import RaftPeers
+from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests
 from gpulayer.node.worker.event_relay import EventRelay
-from gpulayer.node.worker.leader_session import Following
+from gpulayer.node.worker.leader_session import LeaderSession
 from gpulayer.runtime.net.tcp_probe import is_anybody_there
 from gpulayer.wire.peer.messages import PeerFrame
 
-# Of a host that is doubted: long for a network, short beside the seconds in which it is judged.
+# The probe timeout for a suspect host: long for a network, but short compared with the failover delay.
 TRY_SECONDS = 0.5
 ENDPOINTS_TRIED = 16
 
 
 class Place:
-    """Whoever reads it later finds what is there by then."""
+    """References to the parts of a running node."""
 
-    def __init__(self, own: NodeId, voter: Voter, to_self: Callable[[PeerFrame], None]) -> None:
-        """`to_self`: takes what this node says to itself, for a leader gets its own orders, too."""
+    def __init__(self, own: NodeId, voter: RaftServer, to_self: Callable[[PeerFrame], None]) -> None:
+        """`to_self` receives the frames that this node sends to itself, such as a leader's own assignments."""
         self.own = own
         self.voter = voter
-        self.following: Following | None = None
-        self.leading: Leading | None = None
-        """While this node leads, and all that was agreed before is applied."""
+        self.following: LeaderSession | None = None
+        self.leading: LeaderLoop | None = None
+        """Set while this node is the leader and has applied all earlier entries."""
         self.mesh: Mesh | None = None
-        """None for good on a node that is alone."""
+        """Always None on a private node."""
         self.bulk: BulkRequests | None = None
-        self.log_links: LogLinks | None = None
+        self.raft_peers: RaftPeers | None = None
         self.relay: EventRelay | None = None
         self._to_self = to_self
 
-    # --- the log --------------------------------------------------------------------------------------------------
+    # --- Raft -----------------------------------------------------------------------------------------------------
 
     @property
     def has_log(self) -> bool:
@@ -57,27 +57,27 @@ class Place:
 
     @property
     def leader(self) -> NodeId | None:
-        """Who leads, as far as it is known here."""
+        """The last known leader."""
         if self.leading is not None:
             return self.own
         return self.following.leader if self.following is not None else None
 
     @property
     def state(self) -> ClusterState:
-        """As of this node's copy of the log; empty where it has none."""
+        """The state of the local log; empty if the node has none."""
         return self.voter.state.value
 
-    # --- orders ---------------------------------------------------------------------------------------------------
+    # --- assignments ----------------------------------------------------------------------------------------------
 
     @property
-    def session(self) -> Following:
+    def session(self) -> LeaderSession:
         """The session with the leader, for callers that run after start-up has created it."""
         assert self.following is not None
         return self.following
 
     @property
     def orders(self) -> Mapping[AttemptId, Order]:
-        """This node's own."""
+        """This node's assignments."""
         return self.following.orders if self.following is not None else {}
 
     def is_withdrawn(self, attempt: AttemptId) -> bool:
@@ -86,7 +86,7 @@ class Place:
     # --- peers ----------------------------------------------------------------------------------------------------
 
     def record(self, node: NodeId) -> NodeRecord:
-        """What another node says of itself."""
+        """Return a node's gossiped record."""
         return self.mesh.peers.record(node) if self.mesh is not None else NodeRecord()
 
     def send(self, node: NodeId, frame: PeerFrame) -> None:
@@ -95,18 +95,18 @@ class Place:
         elif self.mesh is not None:
             self.mesh.send(node, frame)
 
-    def tell_all(self, frame: PeerFrame) -> None:
+    def broadcast(self, frame: PeerFrame) -> None:
         if self.mesh is not None:
             self.mesh.broadcast(frame)
 
     def reach(self, node: NodeId) -> bool:
-        """Whether a link to it stands. One is opened if not."""
+        """Return whether a link to the node is open. If not, start opening one."""
         if node == self.own:
             return True
         return self.mesh is not None and self.mesh.reach(node)
 
     def voters(self) -> Collection[NodeId]:
-        """Those that may be there, by their own word."""
+        """Return the other nodes that may be alive and whose records say that they vote."""
         if self.mesh is None:
             return ()
         return [
@@ -116,12 +116,12 @@ class Place:
         ]
 
     async def answers(self, node: NodeId) -> bool:
-        """Whether a run of that node is alive now. Gossip is asked, which asks it every half a second."""
+        """Return whether gossip, which probes every half second, considers the node alive or suspect."""
         member = self.mesh.gossip.member(node) if self.mesh is not None else None
         return member is not None and member.state in ("alive", "suspect")
 
     async def host_answers(self, node: NodeId) -> bool:
-        """Whether anything on its host does, when it is tried from here: its daemon, or a service that it lists."""
+        """Probe whether the node's daemon, or any service that it lists, responds."""
         if self.mesh is None:
             return False
         places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
@@ -130,21 +130,23 @@ class Place:
         return await is_anybody_there(places, TRY_SECONDS)
 
     async def daemon_answers(self, node: NodeId) -> bool:
-        """Whether somebody listens for peers there when it is tried from here. That it was heard half a second ago does
-        not count: a host that goes before it gets its order, and one that runs it and is cut off, look the same, so
-        that the attempt is used up. What is left for that to happen is the time of a commit."""
+        """Probe whether the node's peer port accepts a connection.
+
+        Recent gossip is not enough. A host that dies before it gets an assignment looks like one that is partitioned
+        while running it, so the attempt would be used up. The probe shrinks that window to one commit.
+        """
         if node == self.own or self.mesh is None:
             return node == self.own
         places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
         return await is_anybody_there(places, TRY_SECONDS, refusals_count=False)
 
     def sights(self) -> Mapping[NodeId, Sight]:
-        """The other members, as the leader judges them by gossip."""
+        """Return the leader's view of each other member, from gossip."""
         members = self.mesh.gossip.members() if self.mesh is not None else {}
         return {id: sight_of(member, self.record(id)) for id, member in members.items() if id != self.own}
 
     def peers(self) -> tuple[tuple[NodeId, Address], ...]:
-        """Where members are reached, this node first."""
+        """Return each member's address, this node's first."""
         if self.mesh is None:
             return ()
         own = self.mesh.gossip.own.id
@@ -154,7 +156,7 @@ class Place:
         )
 
     def keys_held(self) -> Mapping[NodeId, tuple[int, ...]]:
-        """Of each member that is not dead or gone: the gossip keys that it can open."""
+        """Return the gossip key ids of each live member."""
         if self.mesh is None:
             return {}
         members = self.mesh.gossip.members()

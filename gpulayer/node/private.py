@@ -1,15 +1,14 @@
-"""A node of its own for one `gpulayer submit --target local`: a child of that command, and gone with it.
+"""Run a private node for one `gpulayer submit --target local`, as a child process that ends with that command.
 
     python -P -m gpulayer.node.private [DATA_DIR]
 
-The same composition as `gpulayer up`, by the same configuration and with the same device locks, in a directory of its
-own (runtime/storage/local_run_dirs.py) and on its unix socket alone. What it is to do it is asked for by HTTP, as any
-node.
+It uses the same daemon, configuration and device locks as `gpulayer up`, but a temporary data directory
+(runtime/storage/local_run_dirs.py), and serves HTTP on its unix socket only.
 
-stdin is a pipe: at its end, or after SIGTERM or SIGINT, everything is stopped as its job says, nothing is left, and the
-process ends. On stdout it tells, a JSON document a line: `{"directory": …}`, the data directory that it has made;
-`{"ready": true}`; or `{"error": {"kind", "code", "message", "hint"}}` before it ends with 1. On stderr it logs what is
-wrong. If it is killed, its replicas end with it: they are tethered (shim/shim.py).
+- stdin is a pipe. On EOF, SIGTERM or SIGINT the node stops every job, removes its directory and exits.
+- stdout has one JSON object per line: `{"directory": …}`, then `{"ready": true}`; or `{"error": {"kind", "code",
+  "message", "hint"}}` before exit code 1. Warnings go to stderr.
+- Replicas are tethered (shim/shim.py): they end if the node is killed.
 """
 
 from __future__ import annotations
@@ -45,20 +44,20 @@ from gpulayer.runtime.observe.logging_setup import configure_logs
 from gpulayer.runtime.storage.data_dir import known_node_id, open_data_dir
 from gpulayer.runtime.storage.local_run_dirs import end_runs, open_private_dir, remove, remove_leftovers
 
-# A driver that hangs is given up by then (runtime/accelerators/nvml.py): a job for a GPU is refused for the reason.
+# Longer than the driver timeout (runtime/accelerators/nvml.py), so that a GPU job is refused with the real reason.
 FIRST_LOOK_SECONDS = 4.0
-# After everything was stopped, until the command has shown the end of its output.
-LAST_WORDS_SECONDS_MAX = 2.0
-# To make a data directory takes as long as a few files take to be synced.
+# Time for the parent command to print the last output after all jobs have stopped.
+LAST_OUTPUT_SECONDS_MAX = 2.0
+# Time for another process to create the data directory, which syncs a few files.
 NEIGHBOUR_SECONDS_MAX = 10.0
-# Its log is nobody else's and is gone with it, so a device that others come and go on may fill it.
+# The log is temporary, so frequent device changes may fill it.
 OBSERVED_SECONDS = 0.5
 
-_STOPPED = Reason(code="cancelled", text="the command that it ran for has ended")
+_STOPPED = Reason(code="cancelled", text="the submitting command has exited")
 
 
 def main(words: Sequence[str]) -> int:
-    """The life of a private node; its exit code."""
+    """Run a private node and return its exit code."""
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     os.umask(0o077)
     try:
@@ -86,7 +85,7 @@ def _serve(config: Config) -> None:
             private = replace(
                 config,
                 data_dir=data.path,
-                # Nobody else is told of it, so it needs no network.
+                # No other host uses this address, so no network is needed.
                 advertise=config.advertise or default_source(config.bind) or "127.0.0.1",
                 api_port=None,
                 peer_port=None,
@@ -99,13 +98,13 @@ def _serve(config: Config) -> None:
             with bind_sockets(unix_path=data.path / SOCKET_NAME, host=config.bind, port=None) as sockets:
                 trio.run(partial(run_node, private, data, sockets, None, ServiceNotifier({}), beside=beside))
         finally:
-            # Mostly there is none: but a log that cannot be written any more has kept nothing from running.
+            # Normally none is left, but an unwritable log cannot stop replicas.
             end_runs(data.path)
             remove(data.path)
 
 
 def _device_owner(config: Config) -> DeviceOwner | None:
-    """The node of whoever runs `gpulayer up` by this configuration, now or later. Declared devices are its."""
+    """Return the node that `gpulayer up` runs with this configuration, which owns the declared devices."""
     if not config.accelerators:
         return None
     deadline = time.monotonic() + NEIGHBOUR_SECONDS_MAX
@@ -114,7 +113,7 @@ def _device_owner(config: Config) -> DeviceOwner | None:
             with open_data_dir(config.data_dir) as data:
                 node_id = data.node_id
         except Refused as error:
-            # Somebody else makes it just now.
+            # Another process is creating it.
             if error.code != "data_dir_in_use" or time.monotonic() >= deadline:
                 raise
             time.sleep(0.02)
@@ -130,12 +129,12 @@ async def _until_the_end(node: Facade, *, data_dir: Path) -> None:
         await asked.wait()
         try:
             await _stop_all(node)
-            # Who reads what the job wrote last is not to find nobody.
-            with trio.move_on_after(LAST_WORDS_SECONDS_MAX):
+            # Keep serving while the parent reads the job's last output.
+            with trio.move_on_after(LAST_OUTPUT_SECONDS_MAX):
                 await parent_gone.wait()
             await node.leave()
         except GpulayerError:
-            # What cannot be written down is done by the shims.
+            # If the log is unwritable, the shims stop the replicas.
             node.stop_requested.set()
         nursery.cancel_scope.cancel()
 
@@ -160,12 +159,12 @@ async def _tell_ready(node: Facade, data_dir: Path) -> None:
     while node.not_ready:
         seen = await node.wait_for_change(seen)
     _tell({"ready": True})
-    # Beside the job, which shall not wait for the traces of others.
+    # In the background, so that the job does not wait for the cleanup of earlier runs.
     await trio.to_thread.run_sync(remove_leftovers, data_dir, abandon_on_cancel=True)
 
 
 async def _stop_all(node: Facade) -> None:
-    """Until nothing lives, also of what is submitted meanwhile."""
+    """Stop all jobs, including any that are submitted meanwhile."""
     while live := [job for job in node.state.jobs.values() if job.is_live]:
         seen = node.version_of_view
         for job in live:
@@ -176,12 +175,12 @@ async def _stop_all(node: Facade) -> None:
 
 
 def _tell(document: object) -> None:
-    with suppress(BrokenPipeError):  # whoever wanted to know is gone, and stdin says so, too
+    with suppress(BrokenPipeError):  # the parent has exited, which stdin reports too
         os.write(sys.stdout.fileno(), json.dumps(document).encode() + b"\n")
 
 
 if __name__ == "__main__":
     code = main(sys.argv[1:])
     sys.stderr.flush()
-    # All that was held is given back by the kernel; taking down the interpreter first would be waited for.
+    # Skip interpreter shutdown, which the parent would wait for. The kernel releases everything.
     os._exit(code)

@@ -1,4 +1,4 @@
-"""Telling systemd how the daemon is (sd_notify(3)): READY, STATUS, WATCHDOG, STOPPING. Silent where nobody listens."""
+"""Report the daemon's state to systemd (sd_notify(3)): READY, STATUS, WATCHDOG and STOPPING."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 
 class ServiceNotifier:
-    """Sends datagrams to $NOTIFY_SOCKET. Never raises and never blocks: a deaf supervisor is not our fault."""
+    """Sends datagrams to $NOTIFY_SOCKET, if it is set. Never raises and never blocks."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         address = environ.get("NOTIFY_SOCKET", "")
@@ -16,11 +16,11 @@ class ServiceNotifier:
         microseconds = environ.get("WATCHDOG_USEC", "")
         pid = environ.get("WATCHDOG_PID", "")
         wanted = microseconds.isdigit() and (not pid or pid == str(os.getpid()))
-        # sd_watchdog_enabled(3): notify every half of the time.
+        # sd_watchdog_enabled(3) recommends half of the timeout.
         self.watchdog_interval_seconds: float | None = int(microseconds) / 2e6 if wanted and self._address else None
 
     def send(self, *assignments: str) -> None:
-        """`READY=1`, `STATUS=…`: one datagram with a line each."""
+        """Send assignments such as `READY=1` in one datagram."""
         if not self._address:
             return
         try:

@@ -1,8 +1,4 @@
-"""`gpulayer up`, from the configuration to a daemon that runs, and from its end to an exit code.
-
-What can be refused is refused first; then this node's place is found (a new cluster, the one it is of, or one that it
-asks to be let into), and what a daemon works on is opened, and closed after it.
-"""
+"""Run `gpulayer up`: validate the configuration, bootstrap or join a cluster, open the stores and run the daemon."""
 
 from __future__ import annotations
 
@@ -34,7 +30,7 @@ from gpulayer.node.daemon import SHUTDOWN_SECONDS, Daemon
 from gpulayer.node.membership.advertise import note_own_address, own_address
 from gpulayer.node.membership.join import Applicant, join, keep, way_in
 from gpulayer.node.membership.wipe import forget_cluster_if_left
-from gpulayer.node.raft.raft_server import Outside, Voter
+from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from gpulayer.node.raft.snapshots import TRAILING_ENTRIES
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
@@ -63,11 +59,11 @@ log = structlog.get_logger()
 
 
 def run(options: UpOptions) -> int:
-    """`gpulayer up`: returns the exit code, or raises a GpulayerError that says why it could not start."""
-    # A signal that the caller blocked would never end us.
+    """Run the daemon and return its exit code. Raise a GpulayerError if it cannot start."""
+    # A signal that the parent blocked could never stop the daemon.
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     config = load_config(options, os.environ, uid=os.getuid())
-    # Whatever the caller's is: nobody else may write where the data directory lies, and we ourselves always may.
+    # Override the parent's umask: the owner must have full access, and other users none.
     os.umask(0o077)
     configure_logs(config.log_format)
     notifier = ServiceNotifier(os.environ)
@@ -75,7 +71,7 @@ def run(options: UpOptions) -> int:
 
 
 async def _main(config: Config, notifier: ServiceNotifier) -> int:
-    # What can be refused without touching anything comes first: no half start.
+    # Validate before touching the disk.
     declared_accelerators(config.accelerators, node_id=NodeId("n-0"))
     with (
         open_data_dir(config.data_dir, abandon_state=config.abandon_state) as data,
@@ -88,7 +84,7 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
             await trio.to_thread.run_sync(_end_what_was_abandoned, data.path)
         forget_cluster_if_left(data.path)
         if peers is not None and way_in(config, data) == "join":
-            notifier.send("STATUS=asking to be let into the cluster")
+            notifier.send("STATUS=joining the cluster")
             config = await _join(config, data, peers.port)
         if config.advertise:
             note_own_address(config.advertise, data.path)
@@ -98,7 +94,7 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
 
 
 def _end_what_was_abandoned(data_dir: Path) -> None:
-    """Nobody would look after it any more, and its GPUs would stay taken."""
+    """Stop the replicas of an abandoned state, which would otherwise hold their GPUs unsupervised."""
     for path in sorted(data_dir.glob(f"{ABANDONED}*")):
         if ended := end_shims(path):
             log.warning("data_dir.runs_ended", path=str(path), replicas=ended)
@@ -106,12 +102,12 @@ def _end_what_was_abandoned(data_dir: Path) -> None:
 
 @contextmanager
 def _peer_sockets(config: Config, data: DataDir) -> Iterator[PeerSockets | None]:
-    """Where any port will do it is the one of the last start, if that is free: there the others look for this node, and
-    when all of them were killed nobody else could tell them where it is."""
+    """Bind the peer port. Port 0 reuses the previous run's port if it is free, so that peers can still find this node
+    after all nodes were restarted."""
     if config.peer_port is None:
         yield None
         return
-    # Of a wildcard both families, where there are both.
+    # "::" means both address families.
     hosts = ("0.0.0.0", "::") if config.bind == "::" else (config.bind,)
     path = data.path / "peer-port"
     last = _port_in(path)
@@ -121,19 +117,19 @@ def _peer_sockets(config: Config, data: DataDir) -> Iterator[PeerSockets | None]
             try:
                 bound = stack.enter_context(bind_peer_sockets(hosts, last))
             except GpulayerError as error:
-                text = f"{error.message}, where the other nodes know this one; it takes another port"
-                log.warning("peer_port.changed", text=text, hint="a fixed --peer-port keeps it")
+                text = f"{error.message}; using another port, although the other nodes know this node by the old one"
+                log.warning("peer_port.changed", text=text, hint="set a fixed --peer-port")
         bound = bound or stack.enter_context(bind_peer_sockets(hosts, config.peer_port))
         if bound.port != last:
             try:
                 atomic_write(path, b"%d\n" % bound.port)
-            except OSError as error:  # on a full disk too replicas are looked after (P10)
+            except OSError as error:  # a full disk must not stop supervision (P10)
                 log.warning("peer_port.not_written", path=str(path), reason=error.strerror)
         yield bound
 
 
 def _port_in(path: Path) -> int:
-    """0: none that can be used."""
+    """Return the stored port, or 0 if there is no valid one."""
     try:
         port = int(path.read_bytes()[:8])
     except (OSError, ValueError):
@@ -161,7 +157,7 @@ async def _join(config: Config, data: DataDir, peer_port: int) -> Config:
 
 
 def _surveyed(config: Config, data_dir: Path) -> Capabilities:
-    """What this host has, for the request to be let in. Its daemon looks again."""
+    """Detect the host's capabilities for the join request. The daemon detects them again."""
     found = survey(
         DriverAsked(),
         data_dir=data_dir,
@@ -188,16 +184,16 @@ def _surveyed(config: Config, data_dir: Path) -> Capabilities:
 
 
 def _named(config: Config, data: DataDir) -> Config:
-    """With the name that the cluster knows this node by."""
+    """Return the configuration with the name under which the cluster knows this node."""
     member = membership(data.path)
-    # Who has the log alone agrees to its new name itself.
+    # A node with the only copy of the log can commit its own rename.
     may_rename = member is not None and member.is_voter and not member.copies and not config.name_is_derived
     if member is not None and member.name and member.name != config.name and not may_rename:
         if not config.name_is_derived:
             text = (
-                f"its configuration (`name`, or --name) calls this node {config.name}; its cluster knows it as "
-                f"{member.name}, and so it stays. Say {member.name} there, or nothing; for another name "
-                "gpulayer leave, and join again with it"
+                f"this node is configured as {config.name} (`name` or --name), but keeps the name {member.name} "
+                f"that it has in the cluster. Set the name to {member.name} or omit it; to rename the node, run "
+                "gpulayer leave and join again"
             )
             log.warning("name.not_taken", text=text)
             config = replace(config, warnings=(*config.warnings, text))
@@ -214,17 +210,17 @@ async def run_node(
     *,
     beside: Callable[[Facade], Awaitable[None]],
 ) -> int:
-    """A node, from its log to its end. `beside` runs as long as it does, and says when it is to stop. `peers`: None for
-    a node that is alone for good."""
-    assert config.advertise, "found by now"
+    """Open the stores and run a node. `beside` runs alongside and requests the stop. `peers` is None for a private
+    node."""
+    assert config.advertise, "the address is chosen by now"
     member = membership(data.path)
     events = await open_event_store(data.path / "events.db")
-    voter = Voter(
+    voter = RaftServer(
         data.path / "log.db",
         own=data.node_id,
         epoch=data.epoch,
         cluster_id=member.cluster_id if member is not None else "",
-        outside=Outside(now_utc=time.time, on_events=events.add, before_snapshot=events.flush),
+        callbacks=RaftCallbacks(now_utc=time.time, on_events=events.add, before_snapshot=events.flush),
         snapshot_every=config.snapshot_every,
         disk_free_min_mib=config.disk_free_min_mib,
         profile=consensus_profile(Profile(trailing=TRAILING_ENTRIES)),
@@ -233,11 +229,11 @@ async def run_node(
         if member is None or member.is_voter:
             await _open_log(voter, data, member)
         if voter.has_log and voter.missing:
-            then = "the other voters give it again"
+            then = "the other voters will resend them"
             if voter.is_alone:
-                then = "it goes on without: look whether what was asked for last is there"
+                then = "the node continues without them, so check that your latest changes took effect"
                 config = replace(config, warnings=(*config.warnings, f"{voter.missing}; {then}"))
-            hint = f"{then}; look at the disk and at the kernel's log (dmesg)"
+            hint = f"{then}; check the disk and the kernel log (dmesg)"
             log.error("voter.log_shortened", reason=voter.missing, hint=hint)
         daemon = Daemon(config, data, voter, events, _raise_open_files_limit())
         await _run_daemon(daemon, sockets, peers, notifier, beside)
@@ -249,13 +245,13 @@ async def run_node(
     return 0
 
 
-async def _open_log(voter: Voter, data: DataDir, member: Membership | None) -> None:
+async def _open_log(voter: RaftServer, data: DataDir, member: Membership | None) -> None:
     """Open the existing log or create a new cluster's. Give up a lost or damaged log that other nodes can replace."""
     has_others = member is not None and member.copies > 0
     found: Literal["ours", "missing", "foreign", "unreadable"] = "ours"
     damage: LogDamaged | None = None
     try:
-        await voter.open(founds=not has_others)
+        await voter.open(may_bootstrap=not has_others)
         if member is not None and voter.cluster_id != member.cluster_id:
             found = "foreign" if voter.cluster_id else "missing"
     except LogDamaged as error:
@@ -273,9 +269,11 @@ async def _open_log(voter: Voter, data: DataDir, member: Membership | None) -> N
     log.error(
         "voter.log_lost",
         path=str(data.path / "log.db"),
-        reason=reason if action == "set_aside" else "it is not there",
-        hint="this node votes no more until the others have put another in its place; its replicas go on. Where it was "
-        "the only one that voted: gpulayer cluster recover, on a node that stands by",
+        reason=reason if action == "set_aside" else "the file is missing",
+        hint=(
+            "this node cannot vote until the others have replaced it; its replicas keep running. If it was the only "
+            "voter, run gpulayer cluster recover on a standby"
+        ),
     )
     await voter.discard(is_lost=True, keeps_copy=action == "set_aside")
 
@@ -294,7 +292,7 @@ async def _run_daemon(
             await daemon.run(sockets, peers, notifier)
             nursery.cancel_scope.cancel()
     except* GpulayerError as group:
-        # Words for a person, such as a full disk that the node cannot be entered on; not a crash.
+        # An error for the user, such as a full disk, rather than a crash.
         refused = _leaves(group)
     if refused:
         raise refused[0]
@@ -313,7 +311,7 @@ async def _closed(close: Callable[[], Awaitable[None]]) -> None:
 
 
 async def _stop_on_signal(node: Facade) -> None:
-    """SIGHUP too, which is the end of the terminal that it was started in; unless nohup has said to ignore it."""
+    """Stop on SIGTERM, SIGINT or SIGHUP, unless nohup has set SIGHUP to be ignored."""
     wanted = [signal.SIGTERM, signal.SIGINT]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         wanted.append(signal.SIGHUP)
@@ -324,7 +322,7 @@ async def _stop_on_signal(node: Facade) -> None:
 
 
 def _raise_open_files_limit() -> tuple[int, int]:
-    """Three descriptors a replica. Returns the limits there were, which the runs get back."""
+    """Raise the soft limit, as each replica needs three descriptors. Return the old limits, which replicas get."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -26,8 +26,8 @@ from gpulayer.model.address import Address
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Capabilities
-from gpulayer.node.raft.peers import LogLinks
-from gpulayer.node.raft.raft_server import Outside, Voter
+from gpulayer.node.raft.peers import RaftPeers
+from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from gpulayer.runtime.net.frame_stream import FrameStream
 from tests.own_ports import free_port
 from tests.runtime.net.test_peer_links import contexts_of, end
@@ -47,13 +47,13 @@ def command(size: int, number: int) -> AdmitNode:
 
 
 async def member(node: NodeId, directory: Path, ports: dict[NodeId, int], given: argparse.Namespace) -> None:
-    """One process, until its parent ends it; the first founds the log, lets the others in, and measures."""
-    voter = Voter(
+    """One process, until its parent ends it; the first may_bootstrap the log, lets the others in, and measures."""
+    voter = RaftServer(
         directory / node / "log.db",
         own=node,
         epoch=1,
         cluster_id="c-1",
-        outside=Outside(now_utc=time.time, on_events=lambda events: None, before_snapshot=nothing),
+        callbacks=RaftCallbacks(now_utc=time.time, on_events=lambda events: None, before_snapshot=nothing),
         snapshot_every=100_000,
         disk_free_min_mib=0,
     )
@@ -61,19 +61,19 @@ async def member(node: NodeId, directory: Path, ports: dict[NodeId, int], given:
     async def open_stream(other: NodeId) -> FrameStream:
         return await here.links.open_stream(other, (Address("127.0.0.1", ports[other]),), use="raft")
 
-    links = LogLinks(
+    links = RaftPeers(
         voter,
         path=directory / node / "voters.json",
         open_stream=open_stream,
         note=lambda has_log, copies: None,
         has_leader=lambda: True,
     )
-    voter.outside = replace(
-        voter.outside, send=links.links.send, send_snapshot=links.send_snapshot, on_members=links.members_changed
+    voter.callbacks = replace(
+        voter.callbacks, send=links.links.send, send_snapshot=links.send_snapshot, on_members=links.members_changed
     )
     contexts = contexts_of(directory / node, node)
     if node == NODES[0]:
-        await voter.open(founds=True)
+        await voter.open(may_bootstrap=True)
     async with (
         end(directory, node, port=ports[node], contexts=contexts, on_bulk=links.links.serve) as here,
         trio.open_nursery() as nursery,
@@ -86,7 +86,7 @@ async def member(node: NodeId, directory: Path, ports: dict[NodeId, int], given:
         nursery.cancel_scope.cancel()
 
 
-async def measured(voter: Voter, given: argparse.Namespace) -> dict[str, object]:
+async def measured(voter: RaftServer, given: argparse.Namespace) -> dict[str, object]:
     await voter.standing.wait_for(lambda standing: standing.is_settled)
     await voter.propose(CreateCluster(cluster_id="c-1"))
     await voter.propose(command(given.bytes, 0))

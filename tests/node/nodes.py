@@ -1,5 +1,4 @@
-"""Nodes that pass requests on, without the rest of a daemon: real logs, links, certificates and HTTP servers, two or
-three of them in one trio run. What is assigned where a test says."""
+"""Run two or three API nodes in one trio run, with real logs, links, certificates and HTTP servers but no daemon."""
 
 from __future__ import annotations
 
@@ -38,7 +37,7 @@ from gpulayer.model.member import Run
 from gpulayer.model.node import Capabilities
 from gpulayer.model.node_view import NodeSeen, NodeState, Table
 from gpulayer.model.replica import ReplicaStatus
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
 from gpulayer.runtime.net.frame_stream import FrameStream, Limits
 from gpulayer.runtime.pki.keystore import TrustFiles
@@ -54,14 +53,14 @@ ANSWER_SECONDS_MAX = 40.0
 
 @dataclass
 class Node:
-    """Fulfils api.facade.NodeFacade."""
+    """Implements NodeFacade."""
 
     name: str
     directory: Path
-    voter: Voter | None = None
+    voter: RaftServer | None = None
     peers: dict[NodeId, Node] = field(default_factory=dict)
     states: dict[NodeId, NodeState] = field(default_factory=dict)
-    """How it sees the others; alive where nothing stands here."""
+    """This node's view of the others; alive by default."""
     view: Watch[int] = field(default_factory=lambda: Watch(0))
     observed: dict[AttemptId, ReplicaStatus] = field(default_factory=dict)
     histories: dict[AttemptId, tuple[tuple[float, str], ...]] = field(default_factory=dict)
@@ -70,7 +69,7 @@ class Node:
     sockets: BoundSockets | None = None
     writers: dict[AttemptId, LogWriter] = field(default_factory=dict)
     asked: list[str] = field(default_factory=list)
-    """Paths that it answered for other nodes."""
+    """The paths that it served for other nodes."""
     audit_report: AuditReport = field(
         default_factory=lambda: AuditReport(
             checked_at_utc=time.time(), differences=(), replicas_checked=1, processes_seen=2
@@ -84,11 +83,11 @@ class Node:
     disowned: str = ""
     running_here: int = 0
     hosts_up: set[NodeId] = field(default_factory=set)
-    """Of nodes that are away."""
+    """Unreachable nodes whose hosts respond."""
     stale: set[NodeId] = field(default_factory=set)
-    """Whose record is not here yet."""
+    """Nodes whose record has not arrived yet."""
     looks: int = 0
-    """At its table: a request that waits for something looks again and again."""
+    """How often its table was read. A waiting request polls it."""
 
     @property
     def node_id(self) -> NodeId:
@@ -249,16 +248,16 @@ class Node:
     async def leave(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    # --- what tests do ----------------------------------------------------------------------------------------------
+    # --- test actions -----------------------------------------------------------------------------------------------
 
     async def token(self, role: Role) -> str:
-        """Made in the log; the secret."""
+        """Commit a token and return its secret."""
         token_id, secret, digest = self.new_token()
         await self.propose(CreateToken(token=TokenId(token_id), role=role, digest=digest))
         return secret
 
     async def place(self, name: str, *nodes: Node, kind: Any = "service") -> JobId:
-        """A job with one replica on each of the nodes."""
+        """Create a job with one replica on each of the nodes."""
         job = self.new_job_id()
         spec = JobSpec(kind=kind, name=name, argv=("true",), replicas=len(nodes), spread="any")
         await self.propose(SubmitJob(job=job, spec=spec))
@@ -270,7 +269,7 @@ class Node:
         return job
 
     def write(self, job: JobId, replica: int, text: str, *, attempt: int = 1) -> None:
-        """As the shim of that replica on this node would."""
+        """Write replica output, as its shim would."""
         each = AttemptId(ReplicaId(job, replica), attempt)
         if each not in self.writers:
             self.log_dir(each).mkdir(parents=True)
@@ -284,7 +283,7 @@ class Node:
         return self.sockets.port
 
     def http(self, role_token: str | None = None) -> httpx.AsyncClient:
-        """At its unix socket; with a token at its TCP port."""
+        """Return a client for the unix socket, or for the TCP port if a token is given."""
         if role_token is None:
             uds = str(self.directory / "gpulayer.sock")
             return httpx.AsyncClient(
@@ -302,7 +301,7 @@ class Node:
 async def running(
     directory: Path, names: str, *, bind: str = "127.0.0.1", limits: Limits | None = None
 ) -> AsyncIterator[list[Node]]:
-    """`names`: of one letter each; the first one is the voter."""
+    """Run one node for each letter in `names`. The first is the voter."""
     async with AsyncExitStack() as stack:
         nodes = [Node(name, directory / name) for name in names]
         voter = await stack.enter_async_context(sole_voter(directory / "log.db", nodes[0].node_id))
@@ -358,7 +357,7 @@ async def _served(node: Node, bind: str, limits: Limits | None) -> AsyncIterator
 
 
 async def lines_of(response: httpx.Response, count: int) -> list[Any]:
-    """The next so many documents of a stream."""
+    """Return the next `count` JSON lines of a stream."""
     found: list[Any] = []
     with trio.fail_after(ANSWER_SECONDS_MAX):
         async for line in response.aiter_lines():

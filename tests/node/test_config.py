@@ -1,4 +1,4 @@
-"""What `gpulayer up` is told: file, environment, flags; and what is refused, with words."""
+"""The configuration of `gpulayer up`: file, environment, flags, and their errors."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.node.config import Seed, UpOptions, load_config
 from gpulayer.wire.peer.join_token import JoinTokenText
+from tests.wording import pin
 
 
 def write(tmp_path: Path, text: str) -> str:
@@ -27,35 +28,37 @@ def test_flags_win_over_environment_over_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("api_prot = 1", "api_port"),
-        ("[logs]\nmax_byte = 1", "logs.max_bytes"),
-        ("api_port = 'x'", "not a whole number"),
-        ("api_port = 70000", "65535"),
-        ("logs = 3", "not a table"),
-        ("bind = '10.0.0.1'\nadvertise = '127.0.0.1'", "no other host can reach"),
-        ("bind = 'fe80::1'", "link-local"),
-        ("bind = '224.0.0.1'", "multicast"),
-        ("peer_port = 70000", "65535"),
-        ("join = 'n1'", "a list"),
-        ("join = [1]", "HOST:PORT"),
-        ("join = ['http://n1']", "HOST:PORT"),
-        ("join = ['n1:0']", "65535"),
-        ("join = ['10.0.1']", "no address and no name"),
-        ("join = ['0.0.0.0']", "not the address of a node"),
-        ("join_token_file = '/'", "--token-file"),
-        ("bind = 'example'", "IP address"),
-        ("[supervision]\ncgroups = 'on'", "auto or off"),
-        ("[supervision]\nservice_ports = '9-2'", "range of ports"),
-        (f"[supervision]\nservice_ports = '1024-{'9' * 5000}'", "range of ports"),
-        ('labels = {zone = "a\\u0007"}', "zone"),
-        ("[resources]\nmemory = '12'", "not a size"),
-        ("[resources]\ncpus = -1", "cpus"),
-        ("[volumes]\nmodels = 'srv'", "not an absolute path"),
-        ("[volumes]\nMODELS = '/srv'", "not a name"),
-        ("accelerators = 3", "[[accelerators]]"),
-        ("name = 'UPPER'", "not a name"),
-        ("x = ", "not TOML"),
-        ("log_format = 'xml'", "log_format"),
+        pytest.param("api_prot = 1", "api_port", id="unknown-key"),
+        pytest.param("[logs]\nmax_byte = 1", "logs.max_bytes", id="unknown-nested-key"),
+        pytest.param("api_port = 'x'", "api_port", id="wrong-type"),
+        pytest.param("api_port = 70000", "65535", id="api-port"),
+        pytest.param("logs = 3", "logs", id="not-a-table"),
+        pytest.param("bind = '10.0.0.1'\nadvertise = '127.0.0.1'", "127.0.0.1", id="loopback-advertised"),
+        pytest.param("bind = 'fe80::1'", "fe80::1", id="link-local"),
+        pytest.param("bind = '224.0.0.1'", "224.0.0.1", id="multicast"),
+        pytest.param("peer_port = 70000", "65535", id="peer-port"),
+        pytest.param("join = 'n1'", "join", id="join-text"),
+        pytest.param("join = [1]", "HOST:PORT", id="join-number"),
+        pytest.param("join = ['http://n1']", "HOST:PORT", id="join-url"),
+        pytest.param("join = ['n1:0']", "65535", id="join-port"),
+        pytest.param("join = ['10.0.1']", "10.0.1", id="join-typo"),
+        pytest.param("join = ['0.0.0.0']", "0.0.0.0", id="join-wildcard"),
+        pytest.param("join_token_file = '/'", "--token-file", id="token-file"),
+        pytest.param("bind = 'example'", "example", id="bind-name"),
+        pytest.param("[supervision]\ncgroups = 'on'", "supervision.cgroups", id="cgroups"),
+        pytest.param("[supervision]\nservice_ports = '9-2'", "9-2", id="ports-reversed"),
+        pytest.param(
+            f"[supervision]\nservice_ports = '1024-{'9' * 5000}'", "supervision.service_ports", id="ports-huge"
+        ),
+        pytest.param('labels = {zone = "a\\u0007"}', "zone", id="label"),
+        pytest.param("[resources]\nmemory = '12'", "resources.memory", id="memory"),
+        pytest.param("[resources]\ncpus = -1", "cpus", id="cpus"),
+        pytest.param("[volumes]\nmodels = 'srv'", "volumes.models", id="volume-path"),
+        pytest.param("[volumes]\nMODELS = '/srv'", "MODELS", id="volume-name"),
+        pytest.param("accelerators = 3", "[[accelerators]]", id="accelerators"),
+        pytest.param("name = 'UPPER'", "UPPER", id="name"),
+        pytest.param("x = ", "TOML", id="syntax"),
+        pytest.param("log_format = 'xml'", "log_format", id="log-format"),
     ],
 )
 def test_what_is_wrong_is_named_with_what_to_do(tmp_path: Path, text: str, words: str) -> None:
@@ -63,11 +66,14 @@ def test_what_is_wrong_is_named_with_what_to_do(tmp_path: Path, text: str, words
         load_config(UpOptions(config=write(tmp_path, text)), {}, uid=0)
     assert words in str(caught.value)
     assert caught.value.hint
+    # The text of a syntax error comes from Python.
+    pin(str(caught.value).replace("9" * 5000, "9..."), caught.value.__cause__ or "9...")
 
 
 def test_a_missing_file_is_an_error_only_when_it_was_named(tmp_path: Path) -> None:
-    with pytest.raises(InvalidRequest, match="cannot read"):
+    with pytest.raises(InvalidRequest, match=r"none\.toml") as caught:
         load_config(UpOptions(config=str(tmp_path / "none.toml")), {}, uid=0)
+    pin(caught.value)
 
 
 def test_a_misspelt_variable_is_told(tmp_path: Path) -> None:
@@ -87,7 +93,7 @@ def test_the_data_directory_of_a_user_is_theirs(tmp_path: Path) -> None:
 
 
 def test_what_is_not_text_is_refused_before_it_can_reach_the_log() -> None:
-    """Bytes of the command line that are no UTF-8: the log's entries are text, and the daemon ended at the first."""
+    """Regression: non-UTF-8 arguments crashed the daemon at its first log entry."""
     with pytest.raises(InvalidRequest, match="label zone"):
         load_config(UpOptions(labels=(("zone", "\udcff"),)), {}, uid=0)
     with pytest.raises(InvalidRequest, match="data_dir"):
@@ -121,7 +127,7 @@ def test_all_addresses_leave_it_to_the_way_to_others(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("advertise", ["127.0.0.1", "::1", "fe80::7", "0.0.0.0", "169.254.3.4"])
 def test_what_no_other_host_can_reach_is_not_advertised_beyond_loopback(tmp_path: Path, advertise: str) -> None:
-    with pytest.raises(InvalidRequest, match=r"no other host can reach"):
+    with pytest.raises(InvalidRequest, match=f"advertise: .*{advertise}"):
         load_config(UpOptions(config=write(tmp_path, ""), bind="::", advertise=advertise), {}, uid=0)
 
 
@@ -135,7 +141,7 @@ def test_an_address_of_the_family_that_is_not_listened_to_is_not_advertised(
 
 
 def test_an_address_is_written_in_one_way(tmp_path: Path) -> None:
-    """The others would take it for that of another node."""
+    """Peers would take another spelling for a different address."""
     options = UpOptions(config=write(tmp_path, ""), bind="0.0.0.0", advertise="::ffff:10.0.0.5")
     assert load_config(options, {}, uid=0).advertise == "10.0.0.5"
 
@@ -160,7 +166,7 @@ def test_seeds_are_taken_from_flags_else_the_environment_else_the_file(tmp_path:
 def test_a_port_behind_a_bare_v6_address_is_not_taken_for_the_end_of_it(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest) as caught:
         load_config(UpOptions(config=write(tmp_path, ""), join=("fd00::5:7451",), join_token=TOKEN.text), {}, uid=0)
-    assert caught.value.hint == "write it like [fd00::5]:7451"
+    assert "[fd00::5]:7451" in caught.value.hint
 
 
 def test_a_token_comes_from_a_flag_a_variable_or_a_file(tmp_path: Path) -> None:
@@ -177,8 +183,9 @@ def test_a_token_comes_from_a_flag_a_variable_or_a_file(tmp_path: Path) -> None:
         assert config.join_token == TOKEN
         assert not config.warnings
         assert TOKEN.text not in repr(config) + repr(options)
-    with pytest.raises(InvalidRequest, match="both given"):
+    with pytest.raises(InvalidRequest, match="--token-file") as caught:
         load_config(UpOptions(config=path, join_token="x", join_token_file="y"), {}, uid=0)
+    pin(caught.value)
 
 
 def test_a_token_file_that_was_taken_away_is_missed_only_by_who_is_told_of_it_now(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Logs on real disks, without the rest of a daemon."""
+"""Run Raft servers on real disks, without a daemon."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import trio
 
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
-from gpulayer.node.raft.raft_server import Outside, Voter
+from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 
 
 async def nothing() -> None:
@@ -26,18 +26,18 @@ async def sole_voter(
     now_utc: Callable[[], float] = time.time,
     snapshot_every: int = 10_000,
     on_events: Callable[[tuple[Event, ...]], None] = lambda events: None,
-) -> AsyncIterator[Voter]:
-    """The only voter of its cluster, once it leads."""
-    voter = Voter(
+) -> AsyncIterator[RaftServer]:
+    """Yield a cluster's sole voter once it is the leader."""
+    voter = RaftServer(
         path,
         own=own,
         epoch=1,
         cluster_id="",
-        outside=Outside(now_utc=now_utc, on_events=on_events, before_snapshot=nothing),
+        callbacks=RaftCallbacks(now_utc=now_utc, on_events=on_events, before_snapshot=nothing),
         snapshot_every=snapshot_every,
         disk_free_min_mib=0,
     )
-    await voter.open(founds=True)
+    await voter.open(may_bootstrap=True)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(voter.run)
         with trio.fail_after(60):

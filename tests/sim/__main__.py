@@ -1,4 +1,4 @@
-"""python -m tests.sim --seed N plays that seed, and finds the fewest faults that break a promise, if one breaks."""
+"""Play one gossip seed (python -m tests.sim --seed N), and shrink its faults if it violates an invariant."""
 
 from __future__ import annotations
 

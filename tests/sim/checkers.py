@@ -1,7 +1,7 @@
-"""What must hold of gossip whatever happens, checked while a cluster is simulated.
+"""Check gossip's invariants while a cluster is simulated.
 
-What an event touched is checked after it; what takes a look at everything, once a simulated second. A broken promise
-raises Broken, which names the promise and tells the story of the node in question.
+Local invariants are checked after each event, and global ones once per simulated second. A violation raises Broken,
+with the invariant and the history of the node.
 """
 
 from __future__ import annotations
@@ -45,25 +45,25 @@ if TYPE_CHECKING:
 
 RANK = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 LOOK_EVERY = 1.0
-# Averaged over BUDGET_WINDOW seconds; a table sync or a join is allowed its peak.
+# Averaged over BUDGET_WINDOW seconds, which allows for the peak of a table sync or a join.
 BUDGET_WINDOW = 20
 BYTES_PER_SECOND_MAX = 150_000
 PACKETS_PER_SECOND_MAX = 400
-# What is told again after so long is said anew, not passed on still.
+# A rumour that is sent again after this long counts as a new one.
 RUMOUR_LIFE = 20.0
-# A queue of rumours is about members and their records: not more than some for each.
+# A factor in the limit on how often one node sends one rumour.
 SENDS_PER_RUMOUR = 4
 _ACCUSATIONS = (Suspect, Dead, Left)
 _RUMOURS = frozenset((Alive, Suspect, Dead, Left, Newer, Vouch))
 
 
 class Broken(AssertionError):
-    """A promise of the protocol, by what it says, and how it was broken."""
+    """An invariant violation."""
 
 
 @dataclass(slots=True)
 class _Owned:
-    """What the owner of a run has said of itself so far."""
+    """What a run has published about itself so far."""
 
     incarnation: int = 0
     version: tuple[int, int] = (0, 0)
@@ -74,7 +74,7 @@ class _Owned:
 
 @dataclass(slots=True)
 class _Held:
-    """What an observer's subscribers have been told of a node."""
+    """An observer's last reported view of a node."""
 
     member: Member
     suspect_since: Instant
@@ -86,22 +86,22 @@ class Checks:
         self.due_at = LOOK_EVERY
         self.bytes_per_second_max = bytes_per_second_max
         self.excused_until: dict[int, float] = {}
-        """Hosts that may be thought dead although they live, by index."""
+        """Until when each live host, by index, may be declared dead."""
         self.all_excused_until = 0.0
         self._cluster: Cluster | None = None
         self._owned: dict[Run, _Owned] = {}
         self._seen_own: dict[Process, Member] = {}
-        """What each held of itself after its last step; it is another object where anything changed."""
+        """Each process's own member entry after its last step. Any change makes a new object."""
         self._held: dict[Process, dict[NodeId, _Held]] = {}
         self._left: set[Run] = set()
-        """Of whom somebody knows that it has left."""
+        """Runs that some node knows to have left."""
         self._buried: set[tuple[Run, int]] = set()
         self._sends: dict[tuple[Process, bytes, int], int] = {}
-        """By what was told, as written, and when."""
+        """Send counts by process, encoded rumour and time window."""
         self._asked: dict[Process, int] = {}
-        """Packets and frames that a word of the receiver about itself answers."""
+        """Per process, the packets and frames that call for a refutation."""
         self._looked_at: dict[Process, dict[NodeId, Mapping[str, bytes]]] = {}
-        """Copies of records that were found to be right; one that has changed is another object."""
+        """Cached records that were already verified. Any change makes a new object."""
         self._spent: dict[int, deque[tuple[int, int]]] = {}
 
     def watch(self, cluster: Cluster) -> None:
@@ -113,7 +113,7 @@ class Checks:
         return self._cluster
 
     def excuse(self, hosts: Sequence[int], until: float) -> None:
-        """These may be thought dead until then."""
+        """Allow these hosts to be declared dead until the given time."""
         if len(hosts) >= len(self.cluster.hosts):
             self.all_excused_until = max(self.all_excused_until, until)
         for host in hosts:
@@ -140,7 +140,7 @@ class Checks:
                     self._held.get(process, {}).pop(node, None)
 
     def injected(self, process: Process, data: bytes, opened: Opened) -> None:
-        """What nobody sent just now is without effect and without an answer, save the question who is there."""
+        """Check that an injected packet has no effect, and gets at most one challenge in reply."""
         promise = "a replayed or damaged packet changes nothing"
         if opened.received:
             raise self._broken(promise, process, None, f"it was taken: {opened.received}")
@@ -148,7 +148,7 @@ class Checks:
             raise self._broken(promise, process, None, "it was answered with more than one question")
 
     def _note_own_values(self, process: Process, event: SetOwn) -> None:
-        """One key at a time, so that each has a version of its own that is known here."""
+        """Record a change of one key, so that the version of each key is known."""
         assert len(event.values) == 1, "the simulator sets one key at a time"
         owned = self._owned.setdefault(process.run, _Owned())
         version = process.gossip.own.version
@@ -187,7 +187,7 @@ class Checks:
             raise self._broken(
                 "a subscriber sees every step, joined first", process, subject, f"{effect.before} where {told} was told"
             )
-        if after.id not in self.cluster.cloned:  # of two that speak as one nothing is certain but that both are told
+        if after.id not in self.cluster.cloned:  # for a cloned node, the only guarantee is that both copies are warned
             self._check_owner(process, subject, after)
             if told is not None:
                 self._check_order(process, subject, told, after)
@@ -198,7 +198,8 @@ class Checks:
         if after.state == "suspect" and told is not None and told.state == "suspect":
             assert before is not None
             since = now if told.incarnation != after.incarnation or told.run != after.run else before.suspect_since
-        if after.state == "left" and not effect.text.startswith("replaced"):  # by its next run: it may have been killed
+        # replaced by its next run, so it may have been killed
+        if after.state == "left" and not effect.text.startswith("replaced"):
             self._left.add(after.run)
         if after.state == "dead" and (told is None or told.state != "dead"):
             self._died(process, subject, before, after)
@@ -259,7 +260,7 @@ class Checks:
         if subject.process.departed is not None or subject.process.is_leaving:
             return
         if not is_first and process.was_away(cluster.profile.suspicion_min):
-            return  # it reads first what was said meanwhile, also of who has come back since
+            return  # it first reads its backlog, which may accuse nodes that have since returned
         raise self._broken(
             "a node that is there, and is heard by most, is never thought dead",
             process,
@@ -268,19 +269,19 @@ class Checks:
         )
 
     def _sent(self, process: Process, to: NodeId, messages: Sequence[Message]) -> None:
-        """No rumour echoes: one node tells one rumour so many times and not more."""
+        """Check that a node sends each rumour only a bounded number of times."""
         cluster = self.cluster
         size, period = len(cluster.hosts), int(cluster.now / RUMOUR_LIFE)
         for message in messages:
             if type(message) not in _RUMOURS:
                 continue
             if isinstance(message, _ACCUSATIONS) and message.node == to:
-                continue  # whoever is accused hears so in everything that goes to it
+                continue  # every packet to an accused node repeats the accusation
             is_own_word = isinstance(message, Alive) and message.run == process.run
             if is_own_word:
                 member = process.gossip.member(to)
                 if member is None or member.heard_at == 0.0:
-                    continue  # who has never heard of it is told who it is
+                    continue  # a node introduces itself to a peer that does not know it
             key = (process, written(message), period)
             self._sends[key] = count = self._sends.get(key, 0) + 1
             if count <= 8 * size:
@@ -288,13 +289,13 @@ class Checks:
             times = cluster.profile.transmissions(size)
             most = SENDS_PER_RUMOUR * times + 8 * size
             if is_own_word:
-                # An answer to whoever accuses it, one for each such packet.
+                # One refutation for each accusing packet.
                 most += self._asked.get(process, 0)
             elif isinstance(message, Left) and message.node == process.run.node:
                 rounds = cluster.profile.leave_timeout / cluster.profile.gossip_interval
                 most += int(rounds + 1) * TOLD_PER_ROUND
             elif isinstance(message, Vouch):
-                # Said anew while it lasts, and as often passed on by whoever has it from the witness itself.
+                # A witness repeats this while it holds, and its direct receivers forward each repetition.
                 most += int(RUMOUR_LIFE / VOUCH_INTERVAL) * times
             if count > most:
                 raise self._broken("a rumour dies out", process, None, f"told {count} times: {message}")
@@ -320,7 +321,7 @@ class Checks:
             self._sends.clear()
 
     def _check_records(self, process: Process) -> None:
-        """What is held of a record is what its owner had once, whole up to the version of the copy."""
+        """Check that each cached record is a complete earlier version of its owner's record."""
         gossip, looked_at = process.gossip, self._looked_at.setdefault(process, {})
         for node, member in gossip.members().items():
             record = gossip.record(node)
@@ -367,10 +368,10 @@ class Checks:
                     f"second for {BUDGET_WINDOW} s\n{self.cluster.tail()}"
                 )
 
-    # --- saying it ----------------------------------------------------------------------------------------------
+    # --- reporting ----------------------------------------------------------------------------------------------
 
     def _host_of(self, run: Run) -> Host | None:
-        """The host of that very run where it lives, else any that has the node."""
+        """Return the host of this run if it is alive, else any host of the node."""
         having = [host for host in self.cluster.hosts if host.disk.node == run.node]
         for host in having:
             if host.process is not None and host.process.run == run:
@@ -387,7 +388,7 @@ class Checks:
 
 
 def _asks_for_own_word(message: Message, process: Process) -> bool:
-    """Whether it accuses the process, or means another that was there before."""
+    """Return whether a message accuses the process, or is addressed to its predecessor."""
     if isinstance(message, Ping):
         return message.target != process.run.node or message.epoch != process.run.epoch
     return isinstance(message, _ACCUSATIONS) and message.node == process.run.node

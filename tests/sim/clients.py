@@ -1,4 +1,4 @@
-"""Clients of simulated hosts that agree: they submit, cancel and read, and all that they were told is one history."""
+"""Simulate clients that submit, cancel and read jobs, and record their history for the linearizability check."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ PHASES = {None: "live", "succeeded": "ended", "failed": "ended", "cancelled": "c
 
 
 class Clients:
-    """So many of them, until `is_over`."""
+    """A set of clients that run until `is_over`."""
 
     def __init__(self, together: Together, count: int) -> None:
         self.together = together
         self.is_over = False
         self.history: list[Operation] = []
         self.jobs: dict[str, str] = {}
-        """Key -> id, of what was acknowledged."""
+        """The job id for each acknowledged idempotency key."""
         for number in range(count):
             client = Client(self, number)
             together.timeline.after(1.0 + number * 0.01, client.act)
 
 
 class Client:
-    """Asks any host, one thing after another, as a daemon passes it on."""
+    """Sends one request at a time to a random host, which forwards it as a daemon would."""
 
     def __init__(self, clients: Clients, number: int) -> None:
         self.clients, self.together, self.number = clients, clients.together, number
@@ -70,7 +70,7 @@ class Client:
         self._ask(key, "submit", None, partial(command_wanted, wanted))
 
     def _ask(self, key: str, kind: str, argument: str | None, event: Callable[[int], AgreementEvent]) -> None:
-        """At the leader that some host knows, or, to read, at any that has the log."""
+        """Send a write to the leader that some host knows, or a read to any host with the log."""
         together = self.together
         logs = [log for log in together.logs.values() if log.machine is not None]
         log = self.random.choice(logs) if logs else None
@@ -114,7 +114,7 @@ class _Call:
         self.client.later()
 
     def give_up(self) -> None:
-        """The process may be gone; what it was asked may be done."""
+        """Abandon the request, whose outcome is unknown."""
         if not self.is_over:
             self.is_over = True
             self._tell(None, is_known=False)

@@ -1,4 +1,4 @@
-"""A whole cluster in one thread: hosts, daemons and the network between them, on simulated time, from one seed."""
+"""Simulate a whole cluster in one thread: hosts, daemons and the network, on simulated time, from one seed."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 
 PORT = 7451
 STORY_LINES = 5000
-# Between two looks at what is waited for.
+# The polling interval of wait_for().
 LOOK = 0.02
 LARGE, LARGE_LOOK = 150, 1.0
 
 
 class Cluster:
-    """`size` hosts, each running. Chance comes in streams of their own, so that one more draw in one place changes
-    nothing elsewhere."""
+    """A cluster of `size` hosts. Each use has its own random stream, so that an extra draw changes nothing
+    elsewhere."""
 
     def __init__(
         self,
@@ -56,9 +56,9 @@ class Cluster:
         self.ring = KeyRing(version=1, keys=(self._new_key(),))
         self.hosts: list[Host] = []
         self._names: dict[NodeId, str] = {}
-        """Of the host on which a node ran first."""
+        """The name of the host on which each node ran first."""
         self.clones: dict[int, Host] = {}
-        """Those that run, by the number of the host that they are copies of."""
+        """The running clones, by the index of the original host."""
         self.cloned: set[NodeId] = set()
         self.registry: set[NodeId] | None = set() if has_registry else None
         self._registry_as_of = BEFORE_ALL
@@ -82,7 +82,7 @@ class Cluster:
     def stream(self, use: str) -> random.Random:
         return random.Random(f"{self.seed}/{use}")
 
-    # --- what happened ------------------------------------------------------------------------------------------
+    # --- history ------------------------------------------------------------------------------------------------
 
     @property
     def now(self) -> float:
@@ -107,7 +107,7 @@ class Cluster:
         return f"{self._names.get(run.node, run.node)}/{run.epoch}"
 
     def history(self, host: Host, of: Host) -> str:
-        """What `host` remembers of `of`, a line each."""
+        """Return the gossip history of `of`, as `host` recorded it."""
         if host.process is None:
             return f"{host.name} does not run"
         lines = host.process.gossip.history(of.disk.node)
@@ -116,7 +116,7 @@ class Cluster:
     # --- hosts --------------------------------------------------------------------------------------------------
 
     def add_host(self, disk: Disk | None = None) -> Host:
-        """A machine more; `disk` is given to clone one."""
+        """Add a host. Pass `disk` to clone one."""
         index = len(self.hosts)
         disk = disk or Disk(node=node_id(self.chance.randbytes(8)), ring=self.ring)
         host = Host(self, index, disk, Address(f"10.{index >> 16 & 255}.{index >> 8 & 255}.{index & 255}", PORT))
@@ -125,7 +125,7 @@ class Cluster:
         return host
 
     def start(self, host: Host, seeds: tuple[Address, ...] | None = None) -> Process:
-        """Its daemon starts: a new epoch, a new run. `seeds` None: the first three hosts."""
+        """Start a daemon with a new epoch. The default seeds are the first three hosts."""
         assert host.process is None, f"{host.name} runs already"
         host.is_on = True
         host.disk.epoch += 1
@@ -151,8 +151,7 @@ class Cluster:
         self.run(within + 0.001)
 
     def start_acquainted(self) -> None:
-        """All at once, and each is told by each what it is and has: a cluster as it is long after its start. To
-        simulate how many hosts meet takes much longer."""
+        """Start all hosts already knowing each other, which is much faster than simulating their joins."""
         if self.registry is not None:
             self.registry.update(host.disk.node for host in self.hosts)
         started = [self.start(host, seeds=()) for host in self.hosts]
@@ -167,13 +166,13 @@ class Cluster:
             self.start(host)
 
     def kill(self, host: Host) -> None:
-        """kill -9 of the daemon; the host stays up and refuses what comes."""
+        """Kill the daemon. The host stays up and refuses connections."""
         if host.process is not None:
             self.say(f"{host.process}: is killed")
             host.process.end()
 
     def power_off(self, host: Host) -> None:
-        """Nothing answers any more."""
+        """Power the host off, so that nothing responds."""
         self.say(f"{host.name}: loses power")
         host.is_on = False
         if host.process is not None:
@@ -182,13 +181,13 @@ class Cluster:
             host.process = None
 
     def wipe(self, host: Host) -> None:
-        """Its data directory is gone: the next start is another node. The old one is taken off the registry by hand."""
+        """Delete the data directory and remove the node from the registry. The next start is a new node."""
         self.kill(host)
         self.expel(host.disk.node)
         host.disk = Disk(node=node_id(self.chance.randbytes(8)), ring=self.ring)
 
     def clone(self, host: Host) -> Host:
-        """A host more, which starts as the same run of the same node."""
+        """Add a host that starts with the same node id and epoch."""
         disk = host.disk
         self.cloned.add(disk.node)
         self.clones[host.index] = clone = self.add_host(
@@ -254,13 +253,13 @@ class Cluster:
         return GossipKey(id=int.from_bytes(sha256(secret).digest()[:4], "big"), secret=secret)
 
     def set_ring(self, ring: KeyRing, at: Host) -> None:
-        """As agreed; `at` is the first to have it, and passes it on."""
+        """Commit a key ring. `at` gets it first and passes it on."""
         self.ring = ring
         assert at.process is not None
         at.process.take_ring(ring)
 
     def rotation(self) -> tuple[KeyRing, KeyRing, KeyRing]:
-        """The rings of a rotation: the new key is installed, then used, then the old one is gone."""
+        """Return the rings of a rotation: the new key is installed, then used, then the old key is retired."""
         old, new, version = self.ring.keys[0], self._new_key(), self.ring.version
         return (
             KeyRing(version=version + 1, keys=(old, new), rotation="installing"),
@@ -287,7 +286,7 @@ class Cluster:
                 self.checks.look(self.timeline.now)
 
     def wait_for(self, is_so: Callable[[], bool], seconds: float, look: float = LOOK) -> float:
-        """Runs until `is_so()`, looked at every `look` seconds; how long that took. AssertionError after `seconds`."""
+        """Run until `is_so()` and return the elapsed time. Raise AssertionError after `seconds`."""
         began = self.timeline.now
         while not is_so():
             assert self.timeline.now - began < seconds, f"not within {seconds:g} s\n{self.tail()}"
@@ -298,20 +297,20 @@ class Cluster:
         return "\n".join(f"  {at:9.3f} {text}" for at, text in list(self.story)[-lines:])
 
     def settle(self, seconds: float = 30.0) -> float:
-        # Each look compares every pair.
+        # Each poll compares every pair of hosts.
         look = LOOK if len(self.hosts) <= LARGE else LARGE_LOOK
         return self.wait_for(lambda: self.disagreement() == "", seconds, look)
 
-    # --- what they hold -----------------------------------------------------------------------------------------
+    # --- views --------------------------------------------------------------------------------------------------
 
     def state(self, observer: Host, subject: Host) -> MemberState | None:
-        """What `observer` holds of `subject`'s node."""
+        """Return the subject's state in the observer's view."""
         assert observer.process is not None
         member = observer.process.gossip.member(subject.disk.node)
         return None if member is None else member.state
 
     def everyone_holds(self, subject: Host, *states: MemberState | None) -> bool:
-        """Whether every live daemon but its own holds `subject` in one of these states."""
+        """Return whether every other live daemon sees `subject` in one of these states."""
         return all(
             self.state(host, subject) in states
             for host in self.hosts
@@ -319,7 +318,7 @@ class Cluster:
         )
 
     def disagreement(self) -> str:
-        """The first thing that keeps all live daemons from one view, equal records included; else empty."""
+        """Return the first difference between the live daemons' views or records, or an empty string."""
         live = [host for host in self.hosts if host.is_live]
         ids = {host.disk.node for host in live}
         subjects = []

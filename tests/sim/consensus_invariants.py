@@ -1,48 +1,48 @@
-"""What must hold of consensus, looked at after every step of every machine, against what the disks hold.
+"""Check Raft's invariants against the simulated disks, after every step of every node.
 
-Each has the number that it has in the plan of the tests. Where the simulator cannot look, a test elsewhere does.
+The numbers are those of the test plan. Invariants that the simulator cannot see are tested elsewhere.
 
-| promise | looked at |
+| invariant | checked in |
 | --- | --- |
-| 1 one leader a term | elected() |
-| 2 a leader only adds to its log | stepped() |
-| 3 same index and term: same log up to there | _written() |
-| 4 what is committed is in the log of every later leader | elected() |
-| 5 same index: same state | advanced() |
-| 6 terms, votes and commits do not go back | stepped(); over restarts Disk.persist(), and 7 |
-| 7 what is said to be on the disk survives a power cut | _said() |
-| 8 what is committed is on the disks of a majority | _look_at_commit() |
-| 9 one change of voters at a time; no two majorities that miss each other | _look_at_change() |
-| 10 who does not vote neither leads nor counts | elected(), _look_at_commit() |
-| 11 a leader without a majority steps down | _look_at_leader() |
-| 12 who cannot write says nothing | _said() |
-| 13 the question before an election changes nothing | stepped() |
-| 14 in calm nobody is disturbed | calm() of consensus_run.py, and test_faults.py of the core |
-| 15, 16 reads are true; one key, one effect | the clients' history is linearizable: consensus_run.py |
-| 17 a snapshot and what follows it are the whole log | all is applied anew in the end: consensus_run.py |
-| 17 a half-written snapshot is none | tests/runtime/storage/test_raft_store.py |
-| 18 the log goes on where its snapshot ends | Consensus.check(), after each step |
-| 19 calm brings a leader within seconds, and commits | calm(); with a slow disk, or amid a change: test_faults.py |
-| 20 a hand-over ends with its time or its leader | _look_at_leader() |
-| 21 answers of an earlier session move nothing | test_faults.py of the core; here what would come of it (8) |
-| 22 a broken disk loses nothing that was acknowledged | all of it is there in the end: consensus_run.py |
-| 23 one founder; two clusters never speak | tests/hosts/test_joining.py: the links tell clusters apart |
-| 24 nothing grows without end | looked(), every few seconds |
+| 1 at most one leader per term | elected() |
+| 2 a leader only appends to its log | stepped() |
+| 3 logs with the same index and term match up to there | _written() |
+| 4 every later leader has all committed entries | elected() |
+| 5 the same index gives the same state | advanced() |
+| 6 terms, votes and commits never regress | stepped(); across restarts Disk.persist(), and 7 |
+| 7 an acknowledged write survives a power cut | _said() |
+| 8 a committed entry is durable on a quorum | _look_at_commit() |
+| 9 one configuration change at a time; all quorums overlap | _look_at_change() |
+| 10 a non-voter neither leads nor counts | elected(), _look_at_commit() |
+| 11 a leader without a quorum steps down | _look_at_leader() |
+| 12 a node that cannot write sends nothing | _said() |
+| 13 a pre-vote changes no state | stepped() |
+| 14 without faults the leader is stable | calm() of consensus_run.py, and the core's test_faults.py |
+| 15, 16 reads are linearizable; an idempotency key has one effect | the clients' history: consensus_run.py |
+| 17 a snapshot and the later entries equal the whole log | the final replay: consensus_run.py |
+| 17 a half-written snapshot is ignored | tests/runtime/storage/test_raft_store.py |
+| 18 the log continues where its snapshot ends | Consensus.check(), after each step |
+| 19 after faults, a leader commits within seconds | calm(); with a slow disk or during a change: test_faults.py |
+| 20 a leadership transfer ends with its timeout or its leader | _look_at_leader() |
+| 21 responses from an earlier session have no effect | the core's test_faults.py; here through 8 |
+| 22 a failed disk loses no acknowledged write | the final state: consensus_run.py |
+| 23 one node bootstraps; two clusters never talk | tests/hosts/test_joining.py |
+| 24 nothing grows without bound | looked(), every few seconds |
 
-And between the log, gossip, orders and processes, in system_invariants.py:
+Invariants across the log, gossip, assignments and processes are in system_invariants.py:
 
-| promise | looked at |
+| invariant | checked in |
 | --- | --- |
-| X1 no node follows orders that are older than what it has followed | follows() |
-| X2 of what may not run twice no two runs live at an instant | executed() |
-| X3 a node is given up only with evidence: dead by gossip, and silent or away for long | _look_at_loss() |
-| X4 without a leader that has a majority no replica starts or stops by an order | follows(), orders_say() |
-| X5 the same state and places give the same plan | planned() |
-| X6 who votes is in the registry, and no change leaves most voters away | changes_voters() |
-| X7 in calm what was asked for runs within 30 s, and nothing else does | unwell(), in calm() of consensus_run.py |
-| X8 of many silent nodes one is given up in ten seconds | _look_at_brake() |
+| X1 a node never follows older assignments than before | follows() |
+| X2 an at-most-once replica never runs twice at the same time | executed() |
+| X3 a node is marked lost only if gossip says dead, and it is silent or long gone | _look_at_loss() |
+| X4 no assignment starts or stops a replica without a leader that has a quorum | follows(), orders_say() |
+| X5 the same inputs give the same plan | planned() |
+| X6 voters are in the registry, and no change loses the live quorum | changes_voters() |
+| X7 after faults, exactly the requested replicas run within 30 s | unwell(), in calm() of consensus_run.py |
+| X8 when many nodes are silent, one is marked lost every ten seconds | _look_at_brake() |
 | X9 a removed node is never admitted after its leave grace period | _admits() of processes.py |
-| a GPU is held once; a batch is executed again only after a loss | executed() |
+| a GPU is never overcommitted; a batch job reruns only after a node loss | executed() |
 """
 
 from __future__ import annotations
@@ -74,12 +74,12 @@ if TYPE_CHECKING:
     from tests.sim.raft_cluster import LogOf, Together
 
 Before: TypeAlias = tuple[int, NodeId | None, int, str, int, int]
-# A write can be this late at a step that has not looked at the time yet.
+# Slack for a step that has not checked its timers yet.
 HAIR = 1e-3
 
 
 def before(consensus: Consensus) -> Before:
-    """What a step is compared with."""
+    """Capture the state that a step is compared with."""
     log = consensus.log
     return consensus.term, consensus.voted_for, consensus.commit, consensus.role, log.last, log.last_term
 
@@ -88,7 +88,7 @@ def before(consensus: Consensus) -> Before:
 class _Placed:
     entry: Entry
     term_before: int | None
-    """Of the entry before it; None: it is in a snapshot."""
+    """The previous entry's term, or None if it is in a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,11 +96,11 @@ class _Committed:
     index: int
     term: int
     known_in: int
-    """The term of the leader that found it."""
+    """The term of the leader that committed it."""
 
 
 class Promises:
-    """Of one history. A recovery begins another log, under a generation of its own."""
+    """The invariant checker for one simulation. A recovery starts a separate log in a new generation."""
 
     def __init__(self, together: Together) -> None:
         self._together = together
@@ -136,7 +136,7 @@ class Promises:
     def _look_at_leader(self, log: LogOf, consensus: Consensus) -> None:
         profile, now = self._together.consensus_profile, log.process.local_now
         if not consensus.config.is_alone:
-            # One more heartbeat until it looks, and it may be late itself.
+            # It checks at the next heartbeat, which may itself be late.
             most = profile.election_min + profile.heartbeat + profile.late_wake
             assert consensus.age(now) <= most, f"it leads, and no majority has answered for {consensus.age(now):.3f} s"
         leading = consensus._leading
@@ -194,7 +194,7 @@ class Promises:
         late = log.waits_since + self._together.consensus_profile.stall_quiet + HAIR
         assert log.process.local_now <= late, f"its disk does not answer, and it says {type(message).__name__}"
 
-    # --- now and then ---------------------------------------------------------------------------------------------
+    # --- occasional checks ----------------------------------------------------------------------------------------
 
     def elected(self, log: LogOf, term: int) -> None:
         assert log.machine is not None
@@ -206,7 +206,7 @@ class Promises:
         disk = log.kept.synced
         assert disk is not None
         assert (disk.term, disk.voted_for) == (term, log.node), "its own vote is not on its disk"
-        # One that stood still may find out late that it was elected, when others have led since.
+        # A paused node may learn of its election after others have led.
         earlier = (each for each in reversed(self._committed.get(generation, [])) if each.known_in < term)
         newest = next(earlier, None)
         if newest is not None and newest.index > consensus.log.base.index:
@@ -214,7 +214,8 @@ class Promises:
             assert there == newest.term, f"the leader of term {term} lacks entry {newest.index}, which is committed"
 
     def advanced(self, log: LogOf, state: ClusterState) -> None:
-        """Two that are equal are one from then on: they share what is the same, so that it is compared once."""
+        """Compare states at the same index. Equal states are then shared, so that their parts are compared only
+        once."""
         assert log.machine is not None
         known = self._states.setdefault((state.generation, state.index), state)
         assert known == state, f"two states at entry {state.index}"
@@ -222,11 +223,11 @@ class Promises:
             log.machine.state = known
 
     def state_at(self, generation: int, index: int) -> ClusterState:
-        """Of those that were told somewhere."""
+        """Return a state that some node has published."""
         return self._states[generation, index]
 
     def looked(self, log: LogOf) -> None:
-        """Every few seconds."""
+        """Check the size bounds. Called every few seconds."""
         assert log.machine is not None
         consensus, profile = log.machine.consensus, self._together.consensus_profile
         kept = consensus.log.base.index - consensus.log.first + 1
@@ -237,7 +238,7 @@ class Promises:
     # --- the whole log --------------------------------------------------------------------------------------------
 
     def whole_log(self, state: ClusterState) -> list[Entry]:
-        """From the first entry to the one that has made this state."""
+        """Return the entries from the first one to the one that produced this state."""
         entries, term = list[Entry](), state.term
         for index in range(state.index, 0, -1):
             placed = self._placed[state.generation, index, term]

@@ -1,9 +1,9 @@
-"""Hosts that agree, under faults of all kinds: what clients are told is true, and nothing of it is lost.
+"""Run Raft clusters under random faults, and check that responses are linearizable and no write is lost.
 
     python -m tests.sim.consensus_run --seed N [--seeds K]
 
-A seed draws a cluster, its clocks, and faults of some kinds; then all is calm, and has to be well within seconds. What
-must hold after each step is in consensus_invariants.py, how the hosts agree in raft_cluster.py.
+A seed chooses the cluster, its clocks and its faults. After the faults the cluster must recover within seconds.
+consensus_invariants.py has the per-step invariants, and raft_cluster.py the simulated Raft shell.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ from tests.sim.workload_run import Working
 Made = TypeVar("Made", bound=Together)
 
 SECONDS = 60.0
-# A voter that was taken for dead is replaced, and the next such step waits half a minute.
+# A dead voter is replaced, and the next change waits 30 s.
 CALM_SECONDS = 120.0
-# A link is tried again within a second, and an election may need a second try.
+# A link is retried within a second, and an election may need two rounds.
 LED_SECONDS = 5.0
 COMMITTED_SECONDS = 2.0
 WELL_SECONDS = 30.0
@@ -54,7 +54,7 @@ WELL_SECONDS = 30.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlowDisk(Fault):
-    """Takes so long for each write."""
+    """Each write takes `sync_seconds`."""
 
     host: int
     sync_seconds: float
@@ -70,7 +70,7 @@ class SlowDisk(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HungDisk(Fault):
-    """Answers no write until it is over; one that waits for ten seconds has failed."""
+    """Writes hang until the fault ends. After ten seconds the disk counts as failed."""
 
     host: int
 
@@ -85,7 +85,7 @@ class HungDisk(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokenDisk(Fault):
-    """The next write or sync fails. In the end the disk is mended, and nobody restarts the daemon before `calm`."""
+    """The next write or sync fails. The disk is then repaired, but the daemon is not restarted before `calm`."""
 
     host: int
 
@@ -100,7 +100,7 @@ class BrokenDisk(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FullDisk(Fault):
-    """It fills up: nothing new is begun. Where it `is_full` in the end, the next write fails."""
+    """The disk is nearly full, so new work is refused. With `is_full`, the next write fails."""
 
     host: int
     is_full: bool
@@ -119,7 +119,7 @@ class FullDisk(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rot(Kill):
-    """A bit turns while the daemon does not run: the next one finds a log that it cannot read."""
+    """A bit flips while the daemon is down, so the next run cannot read its log."""
 
     def begin(self, cluster: Cluster) -> None:
         assert isinstance(cluster, Together)
@@ -130,7 +130,7 @@ class Rot(Kill):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BadGpu(Fault):
-    """One fails, and is well again in the end."""
+    """A GPU fails and later recovers."""
 
     host: int
 
@@ -145,7 +145,7 @@ class BadGpu(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandOver(Fault):
-    """Somebody else leads from here on, as when a daemon is told to stop."""
+    """A leadership transfer, as when a daemon stops."""
 
     def begin(self, cluster: Cluster) -> None:
         assert isinstance(cluster, Together)
@@ -154,11 +154,11 @@ class HandOver(Fault):
             led.put(TransferWanted(id=cluster.next_id()))
 
 
-# --- a history ------------------------------------------------------------------------------------------------------
+# --- one run --------------------------------------------------------------------------------------------------------
 
 
 def draw(seed: int) -> tuple[int, list[Fault]]:
-    """How many hosts, and what happens to them."""
+    """Return the cluster size and the faults for a seed."""
     chance = random.Random(f"{seed}/agreeing")
     size = chance.choice((1, 2, 3, 3, 4, 5, 7))
 
@@ -194,7 +194,7 @@ def draw(seed: int) -> tuple[int, list[Fault]]:
     faults = [kinds[chance.choice(chosen)]() for _ in range(chance.randint(5, 25))]
     asleep: set[int] = set()
     for fault in list(faults):
-        if isinstance(fault, Suspend):  # two at once would turn the host's clock back
+        if isinstance(fault, Suspend):  # overlapping suspends would turn the host's clock back
             if fault.host in asleep:
                 faults.remove(fault)
             asleep.add(fault.host)
@@ -206,7 +206,7 @@ def _partition(sources: frozenset[int], size: int, *, is_one_way: bool, **when: 
 
 
 def founded(seed: int | str, size: int, clocks: float = 0.0, make: type[Made] = Working) -> Made:  # type: ignore[assignment]
-    """A cluster that knows its nodes. `clocks`: by how much they may be fast or slow, as a part of 1."""
+    """Return a bootstrapped cluster with all nodes admitted. `clocks` is the largest clock drift, as a fraction."""
     together = make(seed, size, clock_rates=lambda chance: chance.uniform(1 - clocks, 1 + clocks))
     together.start_all()
     together.run(1.0)
@@ -234,9 +234,9 @@ class Life:
 
 
 def life(seed: int, only: Sequence[int] | None = None, begun: Callable[[Life], None] = lambda _: None) -> Life:
-    """AssertionError where something does not hold. `begun`: is given the cluster before anything happens."""
+    """Play one seed, raising AssertionError on a violation. `begun` gets the cluster before the first fault."""
     size, faults = draw(seed)
-    # What is made in a minute of a cluster is let go at once in the end.
+    # The run's garbage is freed all at once at the end.
     gc.disable()
     try:
         together = founded(seed, size, clocks=(0.0, 0.0, 0.05)[seed % 3])
@@ -259,7 +259,7 @@ def _begin(together: Together, fault: Fault) -> None:
 
 
 def calm(lived: Life) -> None:
-    """Whoever looks after the hosts starts what does not run. Then it has to be well by itself."""
+    """Restart every stopped daemon. The cluster must then recover by itself."""
     together, clients = lived.together, lived.clients
     together.say("all is calm")
     for host in together.hosts:
@@ -282,7 +282,7 @@ def calm(lived: Life) -> None:
 
     together.wait_for(is_settled, CALM_SECONDS, 0.5)
     clients.is_over = lived.people.is_over = True
-    _be_well(together)  # as far as that can be with the nodes that are drained
+    _be_well(together)  # as far as the drained nodes allow
     lived.people.end()
     _be_well(together)
     led, elections = together.leading(), together.promises.elections
@@ -294,7 +294,7 @@ def calm(lived: Life) -> None:
 
 
 def _be_well(together: Working) -> None:
-    """What was asked for runs, and nothing else does."""
+    """Wait until exactly the requested replicas run."""
     try:
         together.wait_for(lambda: not together.across.unwell(), WELL_SECONDS, 0.5)
     except AssertionError as error:
@@ -302,7 +302,7 @@ def _be_well(together: Working) -> None:
 
 
 def _commit(together: Together) -> None:
-    """What is asked for now is done."""
+    """Check that a new command commits."""
     answers: list[object] = []
     led = together.leading()
     assert led is not None
@@ -332,7 +332,7 @@ def _judge(lived: Life) -> None:
 
 
 def _replayed(together: Together, state: ClusterState) -> ClusterState:
-    """What a node would have that starts with all of the log and no snapshot."""
+    """Return the state from replaying the whole log without a snapshot."""
     founder = together.hosts[0].disk.node
     log = Log(Base(config=Config(voters=frozenset({founder}))), together.promises.whole_log(state))
     consensus = Consensus(

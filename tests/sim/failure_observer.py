@@ -1,4 +1,4 @@
-"""What tests and measurements want to know of a simulated cluster: who was thought to fail, when, by whom."""
+"""Record which node suspected which, and when, for tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class Opinion:
     state: str
     cause: DeathCause | None
     is_true: bool
-    """Whether that run does not live, if it is said to be dead."""
+    """For a death report, whether the run really is dead."""
 
 
 class Opinions:
-    """Every change of a member's state, anywhere, from now on."""
+    """Every change of a member's state on any node, from now on."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -60,7 +60,7 @@ def first(opinions: Sequence[Opinion]) -> float:
 
 
 def last_of_each(opinions: Sequence[Opinion]) -> float:
-    """When the last observer had its first such opinion."""
+    """Return when the last observer first held such an opinion."""
     by_observer: dict[Process, float] = {}
     for opinion in opinions:
         by_observer.setdefault(opinion.observer, opinion.at)
@@ -72,6 +72,6 @@ def observers(cluster: Cluster, subject: Host) -> int:
 
 
 def percentile(values: Sequence[float], part: float) -> float:
-    """The smallest value that `part` of all do not exceed."""
+    """Return the smallest value that the fraction `part` of all values does not exceed."""
     ranked = sorted(values)
     return ranked[min(len(ranked) - 1, max(0, -(-int(part * 1000) * len(ranked) // 1000) - 1))]

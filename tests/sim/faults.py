@@ -1,7 +1,7 @@
-"""What can go wrong, as values: each begins at an instant, lasts a while, and is then over.
+"""Define faults as values, each with a start time and a duration.
 
-A plan of them is made from a seed before anything runs, so that a failing plan can be tried again with parts left out.
-`excused`: the hosts that may be thought dead because of it, while it lasts and for a while after.
+A seed's faults are planned before the run, so that a failing plan can be shrunk. `excused` returns the hosts that a
+fault may cause to be declared dead, while it lasts and shortly after.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from gpulayer.model.trust import KeyRing
 from tests.sim.cluster import Cluster
 from tests.sim.network import BOTH, ETHERNET_PAYLOAD, Cut, Kind
 
-# A host whose pauses are all within this is never buried.
+# A host whose pauses are all shorter than this is never declared dead.
 PAUSE_FORGIVEN = 2.5
-# Rumours of a death that was right go around for a while after what caused it.
+# Rumours of a correct death keep circulating for a while after the fault.
 AFTERMATH = 25.0
-# Between two steps of a key rotation, at least.
+# The minimum time between two steps of a key rotation.
 ROTATION_STEP = 5.0
-# Work of a run that is starved: awake a tenth of the time.
+# A starved process runs for a tenth of the time.
 STARVED_AWAKE = (0.01, 0.09)
 STARVED_ASLEEP = (0.1, 0.9)
 
@@ -35,7 +35,7 @@ class Fault:
         raise NotImplementedError
 
     def end(self, cluster: Cluster) -> None:
-        """Undo it. Called once, `seconds` after `begin`."""
+        """Undo the fault. Called once, `seconds` after `begin`."""
 
     def excused(self, cluster: Cluster) -> Iterable[int]:
         return ()
@@ -43,7 +43,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loss(Fault):
-    """Of all datagrams."""
+    """Random loss of datagrams everywhere."""
 
     part: float
 
@@ -56,7 +56,7 @@ class Loss(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Disorder(Fault):
-    """Datagrams come twice, and one after a later one."""
+    """Datagrams are duplicated and reordered."""
 
     part: float
 
@@ -69,7 +69,7 @@ class Disorder(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SmallMtu(Fault):
-    """Large datagrams vanish, as in a tunnel that is set up wrong; connections adapt."""
+    """Large datagrams are dropped, as in a misconfigured tunnel. TCP adapts."""
 
     payload_bytes: int
 
@@ -82,7 +82,7 @@ class SmallMtu(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BadCable(Fault):
-    """One host loses a part of what it sends and hears, and the rest is late."""
+    """One host's traffic is lossy and delayed."""
 
     host: int
     part: float
@@ -99,7 +99,7 @@ class BadCable(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Partition(Fault):
-    """`sources` cannot reach `targets`; unless `is_one_way` nor the other way round."""
+    """`sources` cannot reach `targets`, nor the reverse unless `is_one_way`."""
 
     sources: frozenset[int]
     targets: frozenset[int]
@@ -119,11 +119,12 @@ class Partition(Fault):
             cluster.network.cuts.remove(cut)
 
     def excused(self, cluster: Cluster) -> Iterable[int]:
-        """All where somebody loses the way to most of the others: each side is then right about the other."""
+        """Excuse all hosts if any loses its paths to most others, because each side is then right about the other."""
         everyone = frozenset(range(len(cluster.hosts)))
         if self.kinds != BOTH:
             return ()
-        nodes = len({host.disk.node for host in cluster.hosts})  # a copy is soon off, and no way round a cut
+        # a clone is short-lived and cannot relay around a partition
+        nodes = len({host.disk.node for host in cluster.hosts})
         for host in everyone:
             unreached = (self.targets if host in self.sources else frozenset()) | (
                 self.sources if host in self.targets else frozenset()
@@ -157,7 +158,7 @@ class Suspend(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Starve(Fault):
-    """A host whose daemon gets a tenth of the time."""
+    """A host's daemon gets a tenth of the CPU time."""
 
     host: int
 
@@ -176,7 +177,7 @@ class Starve(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kill(Fault):
-    """kill -9; started again when it is over."""
+    """The daemon is killed, and restarted when the fault ends."""
 
     host: int
 
@@ -200,7 +201,7 @@ class PowerOff(Kill):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wipe(Kill):
-    """Comes back with an empty data directory: another node."""
+    """The host returns with an empty data directory, as a new node."""
 
     def begin(self, cluster: Cluster) -> None:
         cluster.wipe(cluster.hosts[self.host])
@@ -208,7 +209,7 @@ class Wipe(Kill):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Clone(Fault):
-    """Another host has a copy of its data directory, and a daemon that nobody has kept from speaking."""
+    """Another host runs a copy of the data directory, without the clone check."""
 
     host: int
 
@@ -224,7 +225,8 @@ class Clone(Fault):
         seen = (each.gossip.member(own.id) for each in cluster.processes())
         held = [member for member in seen if member is not None and member.run.epoch == own.run.epoch]
         if any(member.run != own.run or member.flags & ~own.flags & DUPLICATE for member in held):
-            # Somebody has met the copy first, or the original never has: its next epoch ends that (docs/gossip.md).
+            # Some node met the clone first, or the original never met it. The next epoch resolves that
+            # (docs/gossip.md).
             cluster.kill(original)
             cluster.start(original)
 
@@ -234,7 +236,7 @@ class Clone(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leave(Kill):
-    """By its own will; started again when it is over, as the same node."""
+    """The node leaves voluntarily, and later restarts with the same id."""
 
     def begin(self, cluster: Cluster) -> None:
         cluster.leave(cluster.hosts[self.host])
@@ -246,7 +248,7 @@ class Leave(Kill):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NoRoute(Fault):
-    """Nothing can be sent by a host, and it is told so; it still receives."""
+    """A host's sends fail with an error, but it still receives."""
 
     host: int
 
@@ -262,7 +264,7 @@ class NoRoute(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Firewall(Fault):
-    """One host rejects all that comes from some others, as if no daemon ran there."""
+    """One host rejects all traffic from some others, as if its daemon were down."""
 
     host: int
     rejects: frozenset[int]
@@ -276,7 +278,7 @@ class Firewall(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replay(Fault):
-    """Recorded packets come again, long after, where they came before; and damaged ones."""
+    """Captured packets are replayed much later to their original receivers, along with corrupted ones."""
 
     per_second: float
 
@@ -296,7 +298,7 @@ class Replay(Fault):
 
 
 def damaged(data: bytes, chance: random.Random) -> bytes:
-    """Cut short, a bit turned, made longer, or nothing of it kept."""
+    """Return the data truncated, bit-flipped, extended or replaced."""
     match chance.randrange(4):
         case 0:
             return data[: chance.randrange(len(data))]
@@ -311,7 +313,7 @@ def damaged(data: bytes, chance: random.Random) -> bytes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Changes(Fault):
-    """Hosts change their records: keys set, set anew and deleted, small and large."""
+    """Hosts set, overwrite and delete small and large keys in their records."""
 
     per_second: float
 
@@ -331,8 +333,7 @@ class Changes(Fault):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RotateKeys(Fault):
-    """A key rotation, begun by the leader: each step only when the one before has reached all that live, as a leader
-    sees from the keys that they say they can open."""
+    """A key rotation. As on a real leader, each step waits until all live nodes report the previous one."""
 
     def begin(self, cluster: Cluster) -> None:
         self._next(cluster, list(cluster.rotation()), cluster.now + self.seconds)

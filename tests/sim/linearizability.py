@@ -1,23 +1,21 @@
-"""Is a recorded history linearizable: did each operation take effect at one instant between its call and its answer?
+"""Check whether a history is linearizable: whether each operation took effect at one instant within its duration.
 
-In goes a history, any number of Operations in any order, and a Model, which says what an operation does to a state.
-Out comes a Verdict: Linearizable with an order that explains every answer, NotLinearizable with the operation that no
-order explains, or Unknown where the search was given up at its bounds. `told()` says any of them to a person.
+The input is any number of Operations in any order, and a Model of their effects. The Verdict is Linearizable with an
+order that explains every result, NotLinearizable with the operation that no order explains, or Unknown if the search
+hit its bounds. `told()` formats a verdict.
 
-An operation whose outcome nobody knows stays open for ever: it may take effect at any time after its call, or never.
-What surely did not happen (a refused request) is left out of the history, unless the refusal says something of the
-state, as that of a compare-and-set does. Instants are compared and nothing else, so the number of a line in a recording
-will do. Two operations, of which one returned at the instant at which the other was called, count as concurrent.
+An operation with an unknown outcome stays open: it may take effect at any time after its call, or never. Omit refused
+requests, unless the refusal reveals state, as a failed compare-and-set does. Instants are only compared, so line
+numbers will do. Operations that touch at one instant count as concurrent.
 
-Operations on different keys are judged apart: a history is linearizable if and only if the part of each object is
-(Herlihy & Wing 1990, "Linearizability: a correctness condition for concurrent objects"; Horn & Kroening 2015, "Faster
-linearizability checking via P-compositionality").
+Keys are checked separately, because a history is linearizable if and only if each object's part is (Herlihy & Wing
+1990, "Linearizability: a correctness condition for concurrent objects"; Horn & Kroening 2015, "Faster linearizability
+checking via P-compositionality").
 
-The search of one key is that of Wing & Gong 1993 ("Testing and verifying concurrent objects"), depth first, with two
-things from Lowe 2017 ("Testing for linearizability"): it remembers where it has been, as the set of operations that
-took effect together with the state, and it lets an operation take effect just in time, when the next answer needs it.
-What it has taken from an open operation is remembered apart. Where one way used fewer of these than another and is
-otherwise equal, it can do all that the other can, so the other is not followed.
+The search per key is the depth-first search of Wing & Gong 1993 ("Testing and verifying concurrent objects"), with two
+ideas from Lowe 2017 ("Testing for linearizability"): it memoises (applied operations, state), and applies an operation
+just in time, when the next result needs it. Applied open operations are tracked separately: a path that used a subset
+of them dominates an otherwise equal path, which is pruned.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ from dataclasses import dataclass
 from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 State = TypeVar("State", bound=Hashable)
-# So that what is told fits on a screen.
+# Keeps a report to one screen.
 OPERATIONS_TOLD = 8
 STATES_TOLD = 8
 
@@ -37,16 +35,16 @@ STATES_TOLD = 8
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
     process: int
-    """Who called, for the reader only."""
+    """The caller; used only in reports."""
     kind: str
     argument: Hashable = None
     invoked_at: float
     returned_at: float | None
-    """None where the outcome is not known."""
+    """None if the outcome is unknown."""
     result: Hashable = None
-    """Without a meaning where the outcome is not known."""
+    """Meaningless if the outcome is unknown."""
     key: Hashable = None
-    """Which object it is about."""
+    """The object that the operation acts on."""
 
     def __post_init__(self) -> None:
         if self.returned_at is not None and self.returned_at < self.invoked_at:
@@ -64,20 +62,22 @@ class Operation:
 
 
 class Model(Protocol[State]):
-    """An object as it is without concurrency."""
+    """The sequential specification of an object."""
 
     @property
     def initial(self) -> State: ...
 
     def step(self, state: State, operation: Operation) -> tuple[bool, State]:
-        """Whether it could have this result in this state, and the state after it. Pure: it looks at kind, argument
-        and is_open, and at the result of what is not open."""
+        """Return whether the result is possible in this state, and the next state.
+
+        Must be pure, and may read only kind, argument, is_open, and the result of a closed operation.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Linearizable:
     orders: dict[Hashable, tuple[Operation, ...]]
-    """By key, one after the other. What is open and is not in it never took effect, or was not seen to."""
+    """The order for each key. An open operation that is missing never had a visible effect."""
 
     def told(self) -> str:
         return f"linearizable: {sum(map(len, self.orders.values()))} operations in order"
@@ -87,13 +87,13 @@ class Linearizable:
 class NotLinearizable(Generic[State]):
     key: Hashable
     due: Operation
-    """No order goes beyond its answer."""
+    """The operation whose result no order explains."""
     prefix: tuple[Operation, ...]
-    """One of the orders that come up to it."""
+    """One order that reaches it."""
     states: tuple[State, ...]
-    """All in which such orders end."""
+    """The final states of all such orders."""
     pending: tuple[Operation, ...]
-    """What could come between the prefix and `due`, and does not help."""
+    """The operations that could come between the prefix and `due`, none of which helps."""
 
     def told(self) -> str:
         states = [repr(state) for state in self.states[:STATES_TOLD]] + ["…"] * (len(self.states) > STATES_TOLD)
@@ -133,10 +133,10 @@ Verdict: TypeAlias = Linearizable | NotLinearizable[State] | Unknown
 def check(
     history: Iterable[Operation], model: Model[State], *, states_max: int = 200_000, steps_max: int = 5_000_000
 ) -> Verdict[State]:
-    """Judges each key by itself, and answers with the first that is not linearizable, else the first that is unknown.
+    """Check each key, and return the first NotLinearizable verdict, else the first Unknown one.
 
-    Of each key: `states_max` bounds the memory, by the states that are visited (some 200 bytes each); `steps_max` the
-    time, by calls of `model.step` and comparisons of what was reached (some million a second).
+    Per key, `states_max` bounds memory (about 200 bytes per visited state), and `steps_max` bounds time (model steps
+    and comparisons, about a million per second).
     """
     by_key: dict[Hashable, list[Operation]] = defaultdict(list)
     for operation in history:
@@ -158,21 +158,21 @@ def check(
 
 
 class _Calls:
-    """The operations of a key, and which of them may take effect next."""
+    """One key's operations, and which of them may take effect next."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self.closed = sorted((each for each in operations if not each.is_open), key=_returned_at)
-        """Numbered as they returned: the first that has not taken effect is due, and has the bit 1."""
+        """In order of return. The first that has not taken effect is due, and is bit 1."""
         self.open = sorted((each for each in operations if each.is_open), key=lambda each: each.invoked_at)
         returns = [_returned_at(each) for each in self.closed]
         self.pending: list[list[int]] = [[] for _ in self.closed]
-        """By the number of what is due: those that were called when it returned and had not returned before."""
+        """For each due operation, the operations that were in progress when it returned."""
         for number, each in enumerate(self.closed):
             for due in range(bisect_left(returns, each.invoked_at), number + 1):
                 self.pending[due].append(number)
         called = [each.invoked_at for each in self.open]
         self.open_called = [bisect_right(called, at) for at in returns]
-        # Of several open operations that are alike, it is enough to let the one that was called first go first.
+        # Among identical open operations, it is enough to try the earliest first.
         self.first_goes: list[int] = []
         twins: dict[Hashable, int] = {}
         for number, each in enumerate(self.open):
@@ -180,8 +180,10 @@ class _Calls:
             twins[each.kind, each.argument] = 1 << number
 
     def next(self, place: _Place[State]) -> Iterator[tuple[Operation, int, int]]:
-        """What may take effect, with `done` and `used` after it. What is due comes last, since the search goes on with
-        the last one: nothing else takes effect before it must."""
+        """Yield each operation that may take effect, with the resulting `done` and `used`.
+
+        The due one comes last, so that the search tries it first and applies nothing else before it must.
+        """
         due, done, used, *_ = place
         for number in range(self.open_called[due]):
             bit, first = 1 << number, self.first_goes[number]
@@ -199,7 +201,7 @@ def _returned_at(operation: Operation) -> float:
 
 
 class _Way(NamedTuple):
-    """An operation, and what took effect before it."""
+    """An operation and its predecessors."""
 
     operation: Operation
     before: _Way | None
@@ -215,11 +217,11 @@ def _order(way: _Way | None) -> tuple[Operation, ...]:
 
 class _Place(NamedTuple, Generic[State]):
     due: int
-    """All closed operations before this one took effect."""
+    """All closed operations before this one have taken effect."""
     done: int
-    """The closed ones from `due` on that did."""
+    """The closed operations from `due` on that have taken effect."""
     used: int
-    """The open ones that did."""
+    """The open operations that have taken effect."""
     state: State
     way: _Way | None
 
@@ -229,7 +231,7 @@ def _search(
 ) -> Linearizable | NotLinearizable[State] | Unknown:
     furthest = _Place(0, 0, 0, model.initial, None)
     stack = [furthest]
-    # The smallest sets of open operations that were used to come there.
+    # The minimal sets of open operations that reach each position.
     reached: dict[tuple[int, int, State], tuple[int, ...]] = {(0, 0, model.initial): (0,)}
     states, steps = 1, 0
     while stack:
@@ -269,8 +271,7 @@ def _search(
 
 
 class Register:
-    """One value, None at first. `read` answers it, `write` sets it, `cas` (from, to) answers whether it was `from`,
-    and is `to` since."""
+    """A register, initially None, with `read`, `write` and `cas` (from, to), which returns whether it swapped."""
 
     initial: Hashable = None
 
@@ -290,17 +291,17 @@ class Register:
 
 class Job(NamedTuple):
     id: str | None
-    """None where an open submit made it, until an answer names it."""
+    """None if an open submit created the job, until a result names it."""
     phase: str
-    """live, cancelled (from the moment at which it is told to stop) or ended (by itself)."""
+    """live, cancelled (from the moment of the request) or ended (by itself)."""
 
 
 class JobOfAKey:
-    """The job of one idempotency key, which is the key of the operations; None until it was submitted.
+    """The job of one idempotency key, or None before it is submitted.
 
-    `submit` answers the id of the job: each time the same. `cancel` and `read` have the id as their argument and answer
-    None where there is no such job. `cancel` answers True, or False where the job had ended; `read` answers the phase.
-    A job may end by itself at any time while it is live.
+    `submit` always returns the same job id. `cancel` and `read` take the id and return None if there is no such job.
+    Otherwise `cancel` returns whether the job was still live, and `read` returns its phase. A live job may end at any
+    time.
     """
 
     initial: Job | None = None
@@ -316,7 +317,7 @@ class JobOfAKey:
         if state is None or state.id not in (None, named):
             return operation.is_open or result is None, state
         if result is None and not operation.is_open:
-            return state.id is None, state  # then the job may be another one
+            return state.id is None, state  # the job may then have another id
         if operation.kind == "read":
             could_be = (state.phase, "ended") if state.phase == "live" else (state.phase,)
             return (True, state) if operation.is_open else (result in could_be, Job(named, str(result)))

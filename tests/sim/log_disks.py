@@ -1,8 +1,7 @@
-"""The log on a simulated disk: what runtime/storage/raft_db.py keeps of it, and gives back after whatever happened.
+"""Simulate the disk under a Raft log, with the guarantees of runtime/storage/raft_db.py.
 
-A write is one transaction: all of it is there or nothing, also where it was cut in the middle. It is answered when it
-is synced. A process that is killed leaves the rest in its system's memory, where the next one finds it; a power cut may
-take that back. A write that fails leaves one or the other, and nobody knows which.
+A write is atomic, and is acknowledged once it is synced. A killed process leaves unsynced writes in the page cache,
+where the next run finds them unless power is lost. A failed write may or may not have taken effect.
 """
 
 from __future__ import annotations
@@ -25,28 +24,28 @@ SYNC_SECONDS = 0.002
 
 @dataclass
 class LogDisk:
-    """`found`: what a process reads there; None: no log. `synced`: what a power cut leaves."""
+    """`found` is what a process reads (None: no log), and `synced` what survives a power cut."""
 
     found: Disk | None = None
     synced: Disk | None = None
     generation: int = 0
     is_noted: bool = False
-    """cluster.json says that there is a log: one that is not there is lost."""
+    """cluster.json says that there is a log, so a missing one is lost."""
     has_others: bool = False
-    """And that other nodes have it too."""
+    """cluster.json says that other nodes have the log too."""
     marks: Mapping[NodeId, Mark] = field(default_factory=dict)
-    """What others have promised, as it was last remembered."""
+    """The stored high-water marks of the peers."""
     was_given_up: bool = False
-    """Some time: what it has promised before is gone."""
+    """The log was discarded at some point, with its acknowledged entries."""
     put_aside: list[Disk] = field(default_factory=list)
     sync_seconds: float = SYNC_SECONDS
     is_hung: bool = False
     fails: bool = False
-    """The next write or sync: an error of the device, or no room."""
+    """The next write or sync fails."""
     is_low: bool = False
-    """Nearly full: nothing new is begun."""
+    """The disk is nearly full, so new work is refused."""
     is_damaged: bool = False
-    """A checksum is wrong, which the next one who opens it finds."""
+    """The next open finds a wrong checksum."""
 
     def found_cluster(self, founder: NodeId) -> None:
         voters = initial_voters(founder, first_admitted=None, may_bootstrap=True)
@@ -55,7 +54,7 @@ class LogDisk:
         self.sync()
 
     def open(self, generation: int) -> Disk:
-        """An empty log where there is none. What is found is synced before anyone is told of it."""
+        """Return the log, creating an empty one if needed. It is synced before use."""
         if self.found is None:
             self.found, self.generation = Disk(Base(config=Config(voters=frozenset()))), generation
             self.is_noted = self.has_others = True
@@ -81,7 +80,7 @@ class LogDisk:
         self.sync()
 
     def leave(self, batch: Sequence[Persist | Install], states: Mapping[int, ClusterState], chance: Random) -> None:
-        """The write that was under way when its process ended, or when it failed."""
+        """Apply or drop, at random, the write that was in progress at a crash or failure."""
         if batch and chance.random() < 0.5:
             self.write(batch, states)
 
@@ -102,5 +101,5 @@ class LogDisk:
         self.sync()
 
     def holds(self, index: int, term: int | None) -> bool:
-        """Whether a restart after a power cut would find this entry."""
+        """Return whether this entry would survive a power cut."""
         return self.synced is not None and not self.is_damaged and self.synced.holds(index, term or 0)

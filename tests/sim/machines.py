@@ -1,7 +1,7 @@
-"""What runs on a simulated host beside its daemon: shims with their runs. They go on without it, and end with the host.
+"""Simulate a host's shims and their processes, which outlive the daemon but not the host.
 
-What a run does is written in its command, so that the same job does the same on each host: see `command`. Time is that
-of CLOCK_BOOTTIME, which goes on while a host sleeps; its processes do not.
+A run's behaviour is encoded in its command (see `command`), so a job behaves alike on every host. Time is
+CLOCK_BOOTTIME: it advances during a suspend, although processes do not run.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from tests.sim.workload_run import Working
 
 PORTS = 20000
-# A shim is forked, and syncs the run's marker before it executes anything.
+# Time to fork a shim and sync the run's marker.
 EXEC_SECONDS = 0.03
-# Between the end of a run's first process and that of its last one.
+# From the exit of a run's first process to that of its last.
 REST_SECONDS = 0.01
 KILL_SECONDS = 0.01
 PROBE_SECONDS = 0.01
@@ -53,7 +53,7 @@ ASLEEP_LOOKS_SECONDS = 0.05
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Program:
-    """What a command does: seconds until it listens, until it ends by itself, and until it has obeyed a signal."""
+    """A command's behaviour: the seconds until it listens, until it exits, and until it obeys a signal."""
 
     ready: float = 0.2
     lasts: float = math.inf
@@ -65,7 +65,7 @@ class Program:
 
 
 def command(**does: float) -> tuple[str, ...]:
-    """Of a Program: `command(ready=2.0, lasts=30.0)`."""
+    """Encode a Program, as in `command(ready=2.0, lasts=30.0)`."""
     return ("run", *(f"{key}={value!r}" for key, value in does.items()))
 
 
@@ -77,7 +77,7 @@ def _program(argv: tuple[str, ...]) -> Program:
 
 @dataclass(slots=True, eq=False)
 class Execution:
-    """One run: its process, and what its shim has written down of it."""
+    """One run: its process and its shim's notes."""
 
     order: Order
     start: StartRun
@@ -105,11 +105,11 @@ class Execution:
 
 @dataclass(slots=True, eq=False)
 class Sandbox:
-    """Of one attempt. It is kept when nothing runs there any more."""
+    """One attempt's directory, which is kept after its runs end."""
 
     has_shim: bool = False
     starting: Order | None = None
-    """Whose GPUs are locked, and whose program is not executed yet."""
+    """The assignment whose GPUs are locked but whose program has not been executed yet."""
     last: Execution | None = None
     lease_until: float = math.inf
     boot: int = 0
@@ -118,14 +118,14 @@ class Sandbox:
 
 @dataclass(slots=True, eq=False)
 class Machine:
-    """`tell`: the daemon that runs now, if one does."""
+    """One host. `tell` delivers to the current daemon, if there is one."""
 
     working: Working
     index: int
     boot: int = 1
     sandboxes: dict[AttemptId, Sandbox] = field(default_factory=dict)
     leased_since: float = -math.inf
-    """As the daemon knows it: gone with it."""
+    """Held by the daemon, and lost with it."""
     tell: Callable[[AttemptEvent], None] | None = None
     _pid: int = 1000
 
@@ -142,7 +142,7 @@ class Machine:
         return self.working.hosts[self.index].is_on
 
     def running(self) -> list[Execution]:
-        """All of whose tree something is left."""
+        """Return the runs that still have a process."""
         return [box.last for box in self.sandboxes.values() if box.last is not None and not box.last.is_gone]
 
     def lose_power(self) -> None:
@@ -153,7 +153,7 @@ class Machine:
                 box.last.is_alive, box.last.is_gone = False, True
 
     def _after(self, seconds: float, call: Callable[[], None]) -> None:
-        """On this host, as long as it is up."""
+        """Schedule a call that happens only if the host stays up."""
         self.working.timeline.after(seconds, self._in_boot, self.boot, call)
 
     def _in_boot(self, boot: int, call: Callable[[], None]) -> None:
@@ -171,7 +171,7 @@ class Machine:
     # --- for the daemon -------------------------------------------------------------------------------------------
 
     def find(self) -> tuple[FoundAttempt, ...]:
-        """What a starting daemon finds. Runs that listen are told to it again."""
+        """Return the attempts that a starting daemon finds, and report the listening runs again."""
         for run in self.running():
             run.health = None
             self._listen(run)
@@ -258,7 +258,7 @@ class Machine:
         disk = self.working.disk_of(self.index)
         attempt = order.assignment.id
         if not box.has_shim:
-            return  # let go meanwhile
+            return  # released meanwhile
         if disk.is_hung:
             self._after(ASLEEP_LOOKS_SECONDS, partial(self._execute, box, order, start))
             return
@@ -279,7 +279,7 @@ class Machine:
             self._after(run.program.lasts, partial(self._end, box, run, "itself"))
 
     def _has_begun(self, box: Sandbox, start: StartRun) -> bool:
-        """Asked for by a daemon that was killed right after it: the next one takes it up."""
+        """Return whether a daemon that was then killed has already started this run, which the next one adopts."""
         run = box.last
         if run is None or run.start.run != start.run:
             return False
@@ -296,7 +296,7 @@ class Machine:
         self._say(attempt, StartFailed(run=start.run, reason=reason, at_utc=self.working.now_utc))
 
     def _listen(self, run: Execution) -> None:
-        """Told to the daemon that is there when it does."""
+        """Start listening, and tell the current daemon."""
         if run.port is not None:
             wait = max(0.0, run.began_at + run.program.ready - self.uptime)
             self._after(wait + 0.01, partial(self._has_listener, run))
@@ -315,7 +315,7 @@ class Machine:
             self._signal(box, run, stop.why, self.uptime + grace)
 
     def _signal(self, box: Sandbox, run: Execution, why: str, kill_at: float) -> None:
-        """A second stop may shorten the grace, not lengthen it."""
+        """Signal a run. A second stop may shorten the grace period but not extend it."""
         if not run.is_alive or kill_at >= run.kill_at:
             return
         if not run.stopping:

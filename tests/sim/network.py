@@ -1,7 +1,6 @@
-"""The simulated network: datagrams that may be lost, late, doubled, out of order or replayed, and streams that are not.
+"""Simulate the network: reliable streams, and datagrams that may be lost, late, duplicated, reordered or replayed.
 
-It knows hosts by their addresses and says nothing about what is in a packet. What a kernel would do for a host is done
-here: refuse a datagram or a connection where nobody listens, retransmit a stream's data, give a stream up.
+Payloads are opaque. The kernel's part is simulated too: refusals where nothing listens, retransmissions and timeouts.
 """
 
 from __future__ import annotations
@@ -23,27 +22,27 @@ Kind: TypeAlias = Literal["udp", "tcp"]
 BOTH: frozenset[Kind] = frozenset(("udp", "tcp"))
 
 ETHERNET_PAYLOAD = 1472
-# What goes around a payload: IP and UDP headers; IP, TCP and TLS record headers with the frame's own length.
+# Header sizes: IP and UDP; and IP, TCP, TLS and the frame length.
 DATAGRAM_HEADERS = 28
 FRAME_HEADERS = 40 + 22 + 4
-# Bytes that a mutually authenticated TLS 1.3 handshake moves in each direction, about.
+# The approximate size of a mutual TLS 1.3 handshake, in each direction.
 HANDSHAKE_BYTES = 1800
 # Linux limits port-unreachable errors to one peer: a bucket of six, one more each second (net.ipv4.icmp_ratelimit).
 REFUSALS_BURST = 6
 REFUSALS_PER_SECOND = 1.0
-# A stream whose data nobody acknowledges for so long is given up.
+# A stream is reset after this long without an acknowledgement.
 STREAM_TIMEOUT = 10.0
-# First retransmission of a stream's segment; doubles.
+# The first retransmission delay, which then doubles.
 RETRANSMIT_AFTER = 0.2
-# What a receive buffer of 4 MiB holds, in packets of the size that the kernel accounts for each.
+# The capacity of a 4 MiB receive buffer, by the kernel's accounting.
 RECEIVE_BUFFER_PACKETS = 1800
-# Packets kept for whoever wants to replay them.
+# Packets kept for replays.
 CAPTURE_MAX = 5000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
-    """Nothing of `kinds` gets from one of `sources` to one of `targets`."""
+    """Blocks traffic of `kinds` from `sources` to `targets`."""
 
     sources: frozenset[int]
     targets: frozenset[int]
@@ -52,7 +51,7 @@ class Cut:
 
 @dataclass(slots=True)
 class Captured:
-    """A packet that was taken once, for a replay; of one that was not, a copy is only late."""
+    """A packet that was accepted once. Replaying one that was not would merely deliver it late."""
 
     source: Address
     target: Address
@@ -61,7 +60,7 @@ class Captured:
 
 @dataclass(slots=True, kw_only=True)
 class Weather:
-    """What happens to datagrams on their way, as parts of 1."""
+    """The probabilities of datagram faults."""
 
     loss: float = 0.0
     duplicate: float = 0.0
@@ -76,24 +75,24 @@ class Network:
         self.weather = Weather()
         self.cuts: list[Cut] = []
         self.host_loss: dict[int, float] = {}
-        """Of datagrams to or from a host, by its index."""
+        """The loss rate of datagrams to or from each host, by index."""
         self.host_delay: dict[int, float] = {}
-        """Seconds more at most, for what goes to or from a host."""
+        """The largest extra delay to or from each host, in seconds."""
         self.captured: deque[Captured] | None = None
         self.packet_bytes_max = 0
         """The largest datagram so far."""
         self.mtu = ETHERNET_PAYLOAD
-        """Bytes; a datagram of more is dropped without a word."""
+        """Larger datagrams are silently dropped."""
         self.on_datagram: Callable[[Host, Address, bytes], None] | None = None
         self._hosts: dict[Address, list[Host]] = {}
         self._chance = chance
         self._refusals: dict[tuple[int, int], tuple[float, float]] = {}
 
     def capture(self, is_wanted: bool) -> None:
-        """Keep what is delivered, for replays."""
+        """Start or stop capturing delivered packets for replays."""
         self.captured = deque(maxlen=CAPTURE_MAX) if is_wanted else None
 
-    # --- who is where -------------------------------------------------------------------------------------------
+    # --- addresses ----------------------------------------------------------------------------------------------
 
     def attach(self, host: Host) -> None:
         for address in host.reached_at:
@@ -104,7 +103,7 @@ class Network:
             self._hosts[address].remove(host)
 
     def host_at(self, address: Address) -> Host | None:
-        """Where two claim an address, either may get what is sent to it."""
+        """Return the host at an address, at random if two claim it."""
         there = self._hosts.get(address)
         if not there:
             return None
@@ -150,7 +149,7 @@ class Network:
             self.timeline.after(seconds, self._arrive, source, target, to, data)
 
     def inject(self, source: Address, to: Address, data: bytes) -> None:
-        """A packet that nobody of the cluster sends now; it is delivered marked, for whoever checks what it did."""
+        """Deliver a packet that no node sent, marked so that the checker can verify its effect."""
         target = self.host_at(to)
         if target is not None and target.process is not None and target.is_on:
             target.process.take_datagram(source, data, injected=True)
@@ -165,7 +164,7 @@ class Network:
         process.take_datagram(source.seen_at, data)
 
     def _refuse(self, source: Host, target: Host, to: Address) -> None:
-        """Nobody listens: the host says so, within the kernel's limit of such answers to one peer."""
+        """Send a port-unreachable error, within the kernel's rate limit per peer."""
         key = (target.index, source.index)
         tokens, counted_at = self._refusals.get(key, (float(REFUSALS_BURST), self.timeline.now))
         tokens = min(REFUSALS_BURST, tokens + (self.timeline.now - counted_at) * REFUSALS_PER_SECOND)
@@ -179,13 +178,13 @@ class Network:
     # --- streams ------------------------------------------------------------------------------------------------
 
     def can_stream(self, a: Host, b: Host) -> bool:
-        """Whether a stream's data and its acknowledgements get through now."""
+        """Return whether a stream's data and acknowledgements get through now."""
         if a.cannot_send or b.cannot_send:
             return False
         return b.is_on and a.is_on and not (self.cuts and (self.is_cut(a, b, "tcp") or self.is_cut(b, a, "tcp")))
 
     def retransmissions(self, source: Host, target: Host) -> float:
-        """Seconds that losses add to one segment of a stream."""
+        """Return the delay that losses add to one segment."""
         lost = self.weather.loss
         if self.host_loss:
             lost = max(lost, self.host_loss.get(source.index, 0.0), self.host_loss.get(target.index, 0.0))
@@ -201,14 +200,14 @@ def _tell_refused(source: Host, to: Address) -> None:
 
 
 class Link:
-    """A reliable, ordered stream between two processes. Each end is told when it is over, if anything can tell it."""
+    """A reliable, ordered stream between two processes. Each end learns of its closure only if the network allows."""
 
     def __init__(self, network: Network, opener: Process, acceptor: Process) -> None:
         self.network = network
         self.opener = opener
         self.acceptor = acceptor
         self.is_open = {opener: True, acceptor: True}
-        """Whether an end still believes in it."""
+        """Whether each end still considers the link open."""
         self.used_at = network.timeline.now
         self._last_arrival = {opener: 0.0, acceptor: 0.0}
         self._waiting: dict[Process, deque[bytes | KeyRing]] = {opener: deque(), acceptor: deque()}
@@ -218,7 +217,7 @@ class Link:
         return self.acceptor if end is self.opener else self.opener
 
     def send_up(self) -> None:
-        """The opener's hello: to the acceptor the link is there when it arrives."""
+        """Send the opener's hello. The acceptor sees the link when it arrives."""
         self.network.timeline.at(self._arrival(self.opener), self.acceptor.take_link, self)
 
     def send(self, end: Process, payload: bytes | KeyRing) -> None:
@@ -235,7 +234,7 @@ class Link:
             self.network.timeline.after(RETRANSMIT_AFTER, self._retransmit, end, RETRANSMIT_AFTER)
 
     def close(self, end: Process, why: str) -> None:
-        """`end` is done with it. The other end hears `why`, if the network lets it."""
+        """Close the link at `end`. The other end gets `why` if the network allows."""
         if not self.is_open[end]:
             return
         self.is_open[end] = False
@@ -247,7 +246,7 @@ class Link:
         self.network.timeline.at(self._arrival(end), self._arrive, end, payload)
 
     def _arrival(self, end: Process) -> float:
-        """Never before what was sent earlier."""
+        """Return the next arrival time, which preserves the order."""
         a, b = end.host, self.other(end).host
         when = self.network.timeline.now + self.network.latency(a, b) + self.network.retransmissions(a, b)
         self._last_arrival[end] = max(when, self._last_arrival[end])
@@ -258,7 +257,7 @@ class Link:
         if not other.host.is_on:
             return
         if not self.is_open[other] or other.has_ended:
-            # The host answers for a stream that it does not know: reset.
+            # The host resets a stream that it does not know.
             if self.network.can_stream(other.host, end.host):
                 self.network.timeline.after(self.network.latency(other.host, end.host), self._hear_end, end, "closed")
             return

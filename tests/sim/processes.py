@@ -1,7 +1,7 @@
-"""Simulated hosts and the daemons on them: the product's core, gate and codec, driven as runtime/drive.py does it.
+"""Simulate hosts and their daemons, using the product's gossip and membership cores, packet gate and codec.
 
-Only the shells are simulated: a process takes what has arrived before it looks at its timers, and a process that was
-asleep finds all of it in its receive buffer when it wakes.
+Only the shells are simulated. As in runtime/drive.py, a process handles its input before its timers, and a paused
+process finds its backlog in the receive buffer.
 """
 
 from __future__ import annotations
@@ -63,15 +63,15 @@ CONNECT_TIMEOUT = 3.0
 URGENT_TIMEOUT = 1.0
 OUTBOX_FRAMES = 256
 PEERS_REMEMBERED = 64
-# So long who was stopped may hold what was said meanwhile.
+# A resumed process may act on stale rumours for this long.
 JUST_BACK_SECONDS = 1.0
-# A ring is fetched anew at most so often, however many packets came under keys that are not known.
+# The minimum interval between key ring fetches.
 RING_RETRY = 1.0
 
 
 @dataclass(slots=True)
 class Disk:
-    """What a host keeps when its daemon is gone."""
+    """The state that survives a daemon."""
 
     node: NodeId
     epoch: int = 0
@@ -81,7 +81,7 @@ class Disk:
 
 @dataclass(slots=True)
 class Clock:
-    """A host's monotonic clock: runs at its own rate, stands still while the host is suspended."""
+    """A host's monotonic clock, which has its own rate and stops during a suspend."""
 
     rate: float = 1.0
     _base: float = 0.0
@@ -91,7 +91,7 @@ class Clock:
         return Instant(self._base + self.rate * (now - self._since))
 
     def uptime(self, now: float) -> float:
-        """Of the host's start, its sleep included."""
+        """Return the time since boot, including suspends."""
         return self.rate * now
 
     def due(self, instant: float) -> float:
@@ -103,7 +103,7 @@ class Clock:
 
 
 class Host:
-    """A machine with an address, a disk and, mostly, a running daemon."""
+    """A machine with an address, a disk and usually a daemon."""
 
     def __init__(self, cluster: Cluster, index: int, disk: Disk, address: Address) -> None:
         self.cluster = cluster
@@ -111,7 +111,7 @@ class Host:
         self.disk = disk
         self.address = address
         self.seen_at = address
-        """Where its datagrams seem to come from; another port behind address translation."""
+        """The apparent source of its datagrams, which has another port behind NAT."""
         self.clock = Clock(_base=1000.0 + 10.0 * index)
         self.is_on = True
         self.cannot_send = False
@@ -142,7 +142,7 @@ class Host:
 
 
 class Attempt:
-    """To open a link to whoever is at one of some addresses."""
+    """An attempt to open a link to one of several addresses."""
 
     def __init__(self, process: Process, node: NodeId | None, addresses: tuple[Address, ...]) -> None:
         self.process = process
@@ -188,10 +188,10 @@ class Process:
         """From when each removed node must be refused. The invariant keeps this apart from the core that it checks."""
         self._registry: Mapping[NodeId, str] = {}
         self.dropped = 0
-        """Datagrams for which its receive buffer had no room."""
+        """Datagrams dropped because the receive buffer was full."""
         self._asleep_until = 0.0
         self._away_seconds = 0.0
-        """How long it was stopped last."""
+        """The length of the last pause."""
         self._outboxes: dict[NodeId, deque[bytes]] = {}
         self._inbox: deque[tuple[Any, ...]] = deque()
         self._datagrams_waiting = 0
@@ -204,14 +204,13 @@ class Process:
 
     @property
     def uptime(self) -> float:
-        """Of its host."""
         return self.host.clock.uptime(self.cluster.timeline.now)
 
     @property
     def local_now(self) -> Instant:
         return self._clock.local(self._timeline.now)
 
-    # --- what arrives -------------------------------------------------------------------------------------------
+    # --- inputs -------------------------------------------------------------------------------------------------
 
     def take_datagram(self, source: Address, data: bytes, injected: bool = False) -> None:
         if self.is_asleep and self._datagrams_waiting >= RECEIVE_BUFFER_PACKETS:
@@ -230,7 +229,7 @@ class Process:
         self._put(self._lose_link, link, why)
 
     def tell(self, event: GossipEvent) -> None:
-        """From the rest of the daemon."""
+        """Queue an event from the rest of the daemon."""
         self._put(self._hear, event)
 
     def _put(self, *item: Any) -> None:
@@ -249,7 +248,7 @@ class Process:
         self._step(introduction)
         self.gossip._spread.forget(introduction.source.node)
 
-    # --- its loop -----------------------------------------------------------------------------------------------
+    # --- event loop ---------------------------------------------------------------------------------------------
 
     def _turn(self) -> None:
         inbox = self._inbox
@@ -266,7 +265,7 @@ class Process:
         deadline = self.gossip.deadline
         if deadline == NEVER:
             return
-        # A hair later, so that a rounding error does not make it early.
+        # Slightly later, so that a rounding error cannot make it early.
         due = max(self._clock.due(deadline), self._timeline.now) + 1e-6
         if due < self._wake_at:
             self._wake_at = due
@@ -279,14 +278,14 @@ class Process:
             self._turn()
 
     def pause(self, seconds: float) -> None:
-        """Stopped (SIGSTOP, or a step that takes so long): its kernel goes on receiving."""
+        """Pause the process, as with SIGSTOP. The kernel keeps receiving."""
         until = self.cluster.timeline.now + seconds
         self.is_asleep, self._away_seconds = True, seconds
         self._asleep_until = max(self._asleep_until, until)
         self.cluster.timeline.at(until, self._resume)
 
     def was_away(self, seconds: float) -> bool:
-        """For so long at least, until a moment ago."""
+        """Return whether a pause of at least `seconds` has just ended."""
         return self._away_seconds >= seconds and self.cluster.timeline.now < self._asleep_until + JUST_BACK_SECONDS
 
     def _resume(self) -> None:
@@ -295,7 +294,7 @@ class Process:
             self._turn()
 
     def suspend(self, seconds: float) -> None:
-        """The whole host sleeps: nothing is received, and its monotonic clock stands still."""
+        """Suspend the host: nothing is received, and the monotonic clock stops."""
         now = self.cluster.timeline.now
         self.is_asleep, self._away_seconds = True, seconds
         self.host.is_on = False
@@ -325,17 +324,17 @@ class Process:
         self._turn()
 
     def introduction(self) -> tuple[Message, ...]:
-        """Its own word, and its record."""
+        """Return this node's alive rumour and its record."""
         gossip, node = self.gossip, self.run.node
         return (gossip._members.word_of(node), *gossip._records.deltas(node, (0, 0), FRAME_ROOM))
 
     def meet(self, other: Process, introduction: Received) -> None:
-        """As if `other` had said this over a link, long ago."""
+        """Apply an introduction as if `other` had sent it over a link long ago."""
         self.gate.link_verified(other.run, other.gate.datagrams_sent)
         self._put(self._hear_of_old, introduction)
 
     def end(self, why: str = "closed") -> None:
-        """The process is gone; its kernel closes what it had open."""
+        """End the process. The kernel closes its links."""
         self.remember_peers()
         for link in self.links.values():
             link.close(self, why)
@@ -438,7 +437,7 @@ class Process:
             self._step(received)
 
     def _hear_of_double(self, run: Run) -> None:
-        """Another live run has our own id: both say so of themselves."""
+        """Flag this node as a duplicate if another live run has its id."""
         if run.node == self.run.node and run != self.run and not self.gossip.own.flags & DUPLICATE:
             self.cluster.say(f"{self}: its id is claimed by another run too")
             self._step(SetSelf(flags_on=DUPLICATE))
@@ -483,7 +482,7 @@ class Process:
     # --- the key ring -------------------------------------------------------------------------------------------
 
     def take_ring(self, ring: KeyRing) -> None:
-        """A newer ring, kept on disk and passed on to whoever is linked."""
+        """Store a newer ring and forward it on every link."""
         if not supersedes(ring, self.host.disk.ring, from_leader=False):
             return
         self.host.disk.ring = ring
@@ -540,11 +539,11 @@ class Process:
     def _give_up(self, attempt: Attempt, why: str) -> None:
         if attempt.node is not None:
             self._outboxes.pop(attempt.node, None)
-        address = attempt.addresses[0] if attempt.addresses else None  # of a node that nobody has heard yet
+        address = attempt.addresses[0] if attempt.addresses else None  # None if no address is known yet
         self._step(LinkDown(node=attempt.node, address=address, why=why))  # type: ignore[arg-type]
 
     def _accept(self, attempt: Attempt, address: Address) -> None:
-        """The certificate of whoever connects names its node; then its word for the rest of its run counts."""
+        """Handle an inbound handshake, in which the certificate identifies the peer."""
         network, opener = self.cluster.network, attempt.process
         if attempt.is_over or opener.has_ended or not network.can_stream(self.host, opener.host):
             return
@@ -567,7 +566,7 @@ class Process:
             return
         attempt.is_over = True
         link = Link(self.cluster.network, self, acceptor)
-        # The acceptor has the opener's hello before anything that follows on the link.
+        # The acceptor gets the opener's hello before any frame.
         link.send_up()
         self.cluster.timeline.after(self.cluster.profile.link_idle, self._close_idle, link)
         self._take_link(link)
@@ -586,7 +585,7 @@ class Process:
             old = None
         self.gate.link_verified(peer.run, peer.gate.datagrams_sent)
         if old is not None and old.opener is not link.opener and old.opener.run.node < link.opener.run.node:
-            return  # both opened one at once: the one opened by the smaller id is used
+            return  # simultaneous open: the link from the smaller id wins
         self.links[node] = link
         ring = self.host.disk.ring
         if ring.version > peer.host.disk.ring.version:
@@ -606,7 +605,7 @@ class Process:
             again = max(self.cluster.profile.link_idle - idle, 1.0)
             self.cluster.timeline.after(again, self._close_idle, link)
 
-    # --- what its user does -------------------------------------------------------------------------------------
+    # --- operator actions ---------------------------------------------------------------------------------------
 
     def leave(self) -> None:
         self.is_leaving = True

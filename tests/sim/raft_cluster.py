@@ -1,8 +1,7 @@
-"""The log of a simulated cluster: on every host that has one its disk and its machine, and the links between them.
+"""Add Raft to a simulated cluster: each host's disk and Raft state, and the links between them.
 
-LogOf does with them what node/raft/raft_server.py, node/raft/peers.py and node/raft/reconfigure.py do, and leaves every
-decision to the product's cores. Gossip and consensus go over the same network and die with the same processes
-(tests/sim/cluster.py).
+LogOf stands in for the shells in node/raft, and leaves every decision to the product's cores, including start-up and
+recovery. Raft shares the network and the processes with gossip (cluster.py).
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from gpulayer.core.consensus.messages import (
     Unreachable,
     Vouched,
 )
-from gpulayer.core.consensus.rollback_guard import DiskHeld, Marks
+from gpulayer.core.consensus.rollback_guard import DiskHeld, HighWaterMarks
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import StoredLog, judge_log, resume
 from gpulayer.core.gossip.messages import MemberChanged, SetSelf
@@ -82,13 +81,13 @@ GREETING = encode(Said(messages=()))
 
 @lru_cache(maxsize=1000)
 def read_entry(payload: bytes) -> LogEntry:
-    """What one node has read all others would: it costs as much as applying it."""
+    """Decode an entry once for all nodes, because decoding costs as much as applying."""
     return decode(LogEntry, payload)
 
 
 @lru_cache(maxsize=100)
 def written(message: Message) -> bytes:
-    """A leader says the same to all of its followers, mostly."""
+    """Encode a message once, because a leader mostly sends the same one to every follower."""
     return encode(Said(messages=(message,)))
 
 
@@ -98,7 +97,7 @@ def heard(data: bytes) -> Said:
 
 
 class LogOf:
-    """The log in one run of a daemon."""
+    """The Raft server of one daemon run."""
 
     def __init__(self, together: Together, host: Host) -> None:
         assert host.process is not None
@@ -107,21 +106,21 @@ class LogOf:
         self.kept = together.disks[self.node]
         self.machine: Agreement | None = None
         self.failed = ""
-        """Why its storage has, for good."""
+        """Why storage has failed, or an empty string."""
         self.held = DiskHeld(epoch=self.process.run.epoch, generation=0, term=0, last_index=0)
-        self.marks = Marks(self.kept.marks)
+        self.marks = HighWaterMarks(self.kept.marks)
         self.distrusted: set[NodeId] = set()
         self.waiting: dict[int, Callable[[object], None]] = {}
         self.voters: Voters | None = None
         self.waits_since = NEVER
-        """When what is being synced was given to the disk."""
+        """When the pending sync began."""
         self.on_stepped: Callable[[], None] = lambda: None
         self._writes: list[Persist | Install] = []
         self._syncing: list[Persist | Install] = []
         self._arrived: dict[int, ClusterState] = {}
         self._trusted: set[tuple[NodeId, DiskHeld, DiskHeld]] = set()
         self._generation = 0
-        """Of the cluster, by the word of others."""
+        """The highest cluster generation that a peer has reported."""
         self._epochs: dict[NodeId, int] = {}
         self._appended_at = self.process.local_now
         self._was_member = False
@@ -137,7 +136,7 @@ class LogOf:
 
     @property
     def leads(self) -> bool:
-        """And all that was agreed before is applied."""
+        """Whether this node is the leader and has applied all earlier entries."""
         return self.machine is not None and not self.failed and self.machine.consensus.is_settled
 
     def open(self, generation: int = 0) -> None:
@@ -199,10 +198,10 @@ class LogOf:
         self.together.say(f"{self.process}: goes on alone, in generation {generation}")
         self.open()
 
-    # --- the machine ----------------------------------------------------------------------------------------------
+    # --- stepping -------------------------------------------------------------------------------------------------
 
     def put(self, event: AgreementEvent) -> None:
-        """When the process is awake."""
+        """Queue an event for when the process is awake."""
         self.process._put(self._step, event)
 
     def _step(self, event: AgreementEvent) -> None:
@@ -236,7 +235,7 @@ class LogOf:
                     answer = self.waiting.pop(id, None)
                     if answer is not None:
                         answer(effect)
-        self._snapshot(machine)  # behind all that this step wants on the disk
+        self._snapshot(machine)  # after this step's writes
         self._sleep()
         self.on_stepped()
 
@@ -263,7 +262,7 @@ class LogOf:
                 self._sleep()
 
     def ask(self, event: Callable[[int], AgreementEvent], answered: Callable[[object], None]) -> None:
-        """Also what it refuses to take is answered."""
+        """Submit a request. `answered` is called on refusal too."""
         id = self.together.next_id()
         wanted = event(id)
         ends_something = not isinstance(wanted, CommandWanted) or isinstance(wanted.command, ENDING)
@@ -274,7 +273,7 @@ class LogOf:
         self.put(wanted)
 
     def _answer_none(self, why: str) -> None:
-        """What was on its way may be with others."""
+        """Fail all pending requests with an unknown outcome."""
         waiting, self.waiting = self.waiting, {}
         for id, answer in waiting.items():
             answer(NotDecided(id=id, code="unknown", text=why))
@@ -287,7 +286,7 @@ class LogOf:
             self._sync()
 
     def _sync(self) -> None:
-        """All that waits, in one transaction."""
+        """Sync all queued writes in one transaction."""
         self.waits_since = self.process.local_now
         self._syncing, self._writes = self._writes, []
         wait = self.kept.sync_seconds * self.together.chance.uniform(0.5, 2.0)
@@ -316,7 +315,7 @@ class LogOf:
             self._latch(f"the disk has not answered for {HUNG_SECONDS:g} s")
 
     def _latch(self, why: str) -> None:
-        """It promises nothing any more. Its gossip goes on."""
+        """Stop Raft after a storage failure. Gossip continues."""
         self.together.say(f"{self.process}: storage failed: {why}")
         self.kept.leave(self._syncing, self._arrived, self.together.chance)
         self.failed, self.voters = why, None
@@ -336,7 +335,7 @@ class LogOf:
             kept.snapshot(base_of(state), state, self.together.consensus_profile.trailing)
             self.put(SnapshotMade(index=state.index))
 
-    # --- who has the log ------------------------------------------------------------------------------------------
+    # --- membership -----------------------------------------------------------------------------------------------
 
     def _note_members(self, consensus: Consensus) -> None:
         members = consensus.config.members
@@ -344,7 +343,7 @@ class LogOf:
             self._was_member, self.kept.has_others = True, len(members) > 1
 
     def _look(self) -> None:
-        """Every few seconds, as node/raft/peers.py does."""
+        """Store the marks and discard a surplus log, every few seconds like node/raft/peers.py."""
         if self.is_over:
             return
         self.kept.marks = dict(self.marks.known)
@@ -357,10 +356,10 @@ class LogOf:
                 self._discard()
         self.together.timeline.after(LOOKS_SECONDS, self.process._put, self._look)
 
-    # --- others ---------------------------------------------------------------------------------------------------
+    # --- peers ----------------------------------------------------------------------------------------------------
 
     def _greet(self) -> None:
-        """Its links stand whether there is anything to say or not, and are opened anew."""
+        """Keep the links to all members open, even when they are idle."""
         if self.is_over:
             return
         if self.machine is not None:
@@ -369,7 +368,7 @@ class LogOf:
         self.together.timeline.after(GREETS_EVERY, self.process._put, self._greet)
 
     def hear(self, source: LogOf, data: bytes) -> None:
-        """In the process, awake."""
+        """Handle data from a peer. The process must be awake."""
         if self.is_over or not self.trusts(source) or data is GREETING:
             return
         self.process.gossip.heard_elsewhere(source.process.run, self.process.local_now)
@@ -382,7 +381,7 @@ class LogOf:
             self._step(Received(source=source.node, message=message))
 
     def trusts(self, source: LogOf) -> bool:
-        """Each looks at what the other's disk held when its run, or its log, began."""
+        """Run the rollback guard in both directions, and return whether both disks are trusted."""
         key = source.node, source.held, self.held
         if key in self._trusted:
             return True
@@ -413,12 +412,12 @@ class LogOf:
         return ""
 
     def _give_way(self, generation: int) -> None:
-        """The cluster was recovered without this log."""
+        """Discard a log that predates a recovery of the cluster."""
         if 0 < self.held.generation < generation:
             self.together.say(f"{self.process}: gives way to generation {generation}")
             self._discard(keeps_copy=True)
 
-    # --- who votes ------------------------------------------------------------------------------------------------
+    # --- voter selection ------------------------------------------------------------------------------------------
 
     def look_at_voters(self, core: Voters) -> None:
         if self.voters is not core or self.machine is None or self.is_over:
@@ -478,7 +477,7 @@ def _config_wanted(change: ChangeVoters, id: int) -> ConfigWanted:
 
 
 class Together(Cluster):
-    """A cluster whose hosts agree. The first host founds it."""
+    """A cluster with Raft, which the first host bootstraps."""
 
     def __init__(
         self, seed: int | str, size: int, *, clock_rates: Callable[[random.Random], float] | None = None
@@ -495,13 +494,13 @@ class Together(Cluster):
         self.disks[founder].found_cluster(founder)
 
     def advanced(self, log: LogOf, plan: PlanMade | None) -> None:
-        """Its state is a newer one. `plan`: of another node, among the entries."""
+        """Observe a new state. `plan` is another node's plan among the new entries."""
 
     def changes_voters(self, log: LogOf, change: ChangeVoters) -> None:
-        """It wants to."""
+        """Observe a proposed change of voters."""
 
     def capabilities(self, host: Host) -> Capabilities:
-        """With which it is admitted."""
+        """Return the capabilities with which a host is admitted."""
         return capabilities()
 
     def next_id(self) -> int:
@@ -550,7 +549,7 @@ class Together(Cluster):
             log.put(Unreachable(node=change.after.id, refused=False))
 
     def note_room(self, host: int, *, is_low: bool) -> None:
-        """As the daemon looks at its disk, and tells the others."""
+        """Set whether a host's disk is nearly full, and gossip the flag."""
         self.disk_of(host).is_low = is_low
         process = self.hosts[host].process
         if process is not None:
@@ -559,7 +558,7 @@ class Together(Cluster):
     # --- network --------------------------------------------------------------------------------------------------
 
     def carry(self, source: LogOf, to: NodeId, message: Message | None) -> None:
-        """Over a link, which is opened anew where it broke: what is lost is lost with it. None: its greeting."""
+        """Send a message, or a handshake if it is None. Messages on a broken link are lost."""
         host = self.at[to]
         there = self.network.latency(source.host, host)
         if not self.network.can_stream(source.host, host):
@@ -573,7 +572,7 @@ class Together(Cluster):
         self.timeline.after(wait, self._arrive, source, source.held, host.process, data)
 
     def _arrive(self, source: LogOf, held: DiskHeld, process: Process, data: bytes) -> None:
-        """With a log that was given up, or begun, since then its links have ended."""
+        """Deliver data, unless the sender's log was discarded or created since, which closes its links."""
         log = self.logs.get(process)
         if log is not None and process.host.is_on and source.held is held:
             process._put(log.hear, source, data)
@@ -595,7 +594,7 @@ class Together(Cluster):
         target._arrived[handle] = state
         target._step(StateArrived(source=source, term=wanted.term, session=wanted.session, state=state, handle=handle))
 
-    # --- who leads ------------------------------------------------------------------------------------------------
+    # --- leadership -----------------------------------------------------------------------------------------------
 
     def look_later(self, log: LogOf, core: Voters) -> None:
         due = log.host.clock.due(max(core.deadline, log.process.local_now + 0.1))
@@ -606,8 +605,7 @@ class Together(Cluster):
         return max(led, key=lambda log: (log.held.generation, log.machine.consensus.term), default=None)  # type: ignore[union-attr]
 
     def can_spare(self, host: int) -> bool:
-        """Whether all that is in the log, and may be agreed on by now, is on the disks of a majority also without this
-        one's. More than that nobody promises."""
+        """Return whether the leader's whole log is durable on a quorum even without this host's disk."""
         led = self.leading()
         if led is None:
             return False

@@ -1,6 +1,6 @@
-"""A seed: a cluster, faults for two minutes during which nothing that was promised may break, then quiet, in which all
-that live must come to one view. Run again from the seed alone, and with faults left out until only those are left that
-break it.
+"""Play a gossip seed: two minutes of faults under the invariants, then a quiet phase in which views must converge.
+
+A run is reproducible from its seed, and a failing one can be shrunk to the faults that matter.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from tests.sim.faults import (
 
 SAFETY_SECONDS = 120.0
 SETTLE_SECONDS = 15.0
-# A death that was just caused takes so long at most to be known, once the network is well.
+# The longest time for a death to become known on a healthy network.
 BURIAL_SECONDS = 25.0
 START_SECONDS = 10.0
 SIZES = (5, 50)
-"""Hosts; half of all seeds have 5 to 7, one in ten more than 26. Most faults show at few hosts, and a seed with many
-costs as much as ten with few."""
+"""The range of cluster sizes. Half of all seeds have 5 to 7 hosts, and one in ten has more than 26. Most faults show in
+small clusters, and a large one costs as much as ten small ones."""
 
-# Of all seeds.
+# A fraction of all seeds.
 CLONES_PART = 0.1
 SMALL_MTU_PART = 0.2
 
@@ -65,13 +65,13 @@ class Plan:
 @dataclass(frozen=True, slots=True)
 class Outcome:
     broken: str
-    """Empty where everything held."""
+    """The violation, or an empty string."""
     node_seconds: float
     cluster: Cluster
 
 
 def draw(seed: int) -> Plan:
-    """Which faults, how often, when, and of whom: from the seed alone."""
+    """Return the plan for a seed."""
     chance = random.Random(f"{seed}/plan")
     least, most = SIZES
     size = round(least * (most / least) ** chance.random() ** 3)
@@ -79,7 +79,7 @@ def draw(seed: int) -> Plan:
     faults: list[Fault] = []
     for kind in kinds:
         faults += _KINDS[kind](chance, size)
-    # Of a chance of their own: a seed that has none plays as it did before there were any.
+    # A separate random stream, so that these faults do not change the other draws.
     clones = random.Random(f"{seed}/clones")
     if clones.random() < CLONES_PART and not {"leaves", "wipes"} & set(kinds):
         faults += _draw_clones(clones, size)
@@ -90,7 +90,7 @@ def draw(seed: int) -> Plan:
 
 
 def play(plan: Plan, only: Sequence[int] | None = None) -> Outcome:
-    """`only`: the faults, by number, that happen; all where it is None."""
+    """Play a plan, or only the faults with the indices in `only`."""
     checks = Checks()
     rates: Callable[[random.Random], float] = lambda chance: chance.uniform(0.95, 1.05)  # noqa: E731
     cluster = Cluster(plan.seed, plan.size, profile=plan.profile, checks=checks, clock_rates=rates)
@@ -140,7 +140,7 @@ def _someone_died(cluster: Cluster) -> bool:
 
 
 def _why_apart(cluster: Cluster) -> str:
-    """The first disagreement, with what the observer remembers of the subject."""
+    """Return the first disagreement, with the observer's history of the subject."""
     text = cluster.disagreement()
     words = text.replace("/", " ").split()
     named = [host for word in words for host in cluster.hosts if word == host.name]
@@ -150,7 +150,7 @@ def _why_apart(cluster: Cluster) -> str:
 
 
 def shrink(plan: Plan, tries: int = 60) -> tuple[int, ...]:
-    """The numbers of the faults that it takes, found by leaving out halves, then single ones."""
+    """Return the indices of the faults that the failure needs, by dropping halves and then single faults."""
     kept = list(range(len(plan.faults)))
     part = max(1, len(kept) // 2)
     while tries > 0:
@@ -174,7 +174,7 @@ def shrink(plan: Plan, tries: int = 60) -> tuple[int, ...]:
 
 
 def _times(chance: random.Random, most: int, longest: float) -> list[tuple[float, float]]:
-    """(at, seconds) of some faults, none beyond the safety phase; those of one kind do not overlap."""
+    """Return non-overlapping (start, duration) pairs within the fault phase."""
     count = chance.randint(1, most)
     slot = SAFETY_SECONDS / count
     found = []
@@ -222,7 +222,7 @@ def _draw_partitions(chance: random.Random, size: int) -> list[Fault]:
 
 
 def _draw_broken_paths(chance: random.Random, size: int) -> list[Fault]:
-    """Single paths, which the others can relay around."""
+    """Break single paths, which other nodes can relay around."""
     most = max(1, size // 4)
     return [
         Partition(
@@ -237,7 +237,7 @@ def _draw_broken_paths(chance: random.Random, size: int) -> list[Fault]:
 
 
 def _draw_blocks(chance: random.Random, size: int) -> list[Fault]:
-    """A firewall that lets only datagrams, or only connections, through to one host."""
+    """Block either datagrams or connections to one host."""
     found: list[Fault] = []
     for at, seconds in _times(chance, 2, 60.0):
         host = frozenset((chance.randrange(size),))
@@ -290,7 +290,7 @@ def _draw_no_route(chance: random.Random, size: int) -> list[Fault]:
 
 
 def _draw_firewalls(chance: random.Random, size: int) -> list[Fault]:
-    """One host rejects one other, whose word about it is then wrong."""
+    """Make one host reject another, which then wrongly reports it as down."""
     return [
         Firewall(at=at, seconds=s, host=chance.randrange(size), rejects=_some(chance, size, 1))
         for at, s in _times(chance, 3, 30.0)

@@ -1,7 +1,4 @@
-"""What must hold between gossip, the log, orders and processes: looked at as each of them acts, against what is so.
-
-Listed in consensus_invariants.py with where each is looked at.
-"""
+"""Check the invariants across gossip, the log, assignments and processes. consensus_invariants.py lists them."""
 
 from __future__ import annotations
 
@@ -28,12 +25,12 @@ if TYPE_CHECKING:
     from tests.sim.raft_cluster import LogOf
     from tests.sim.workload_run import Leading, Obeying, Working
 
-# Clocks of two hosts may run apart by so much.
+# The largest ratio between two hosts' clock rates.
 CLOCKS = 1.1
 
 
 class Across:
-    """Of one history."""
+    """The invariant checker for one simulation."""
 
     def __init__(self, working: Working) -> None:
         self._working = working
@@ -49,7 +46,7 @@ class Across:
     # --- processes ------------------------------------------------------------------------------------------------
 
     def executed(self, machine: Machine, run: Execution) -> None:
-        """Just now."""
+        """Check a run that has just started."""
         self.counts["runs"] += 1
         spec, replica = run.order.spec, run.attempt.replica
         held: Counter[str] = Counter()
@@ -66,7 +63,7 @@ class Across:
         earlier.append((machine, run))
 
     def _look_at_batch(self, machine: Machine, run: Execution, earlier: Sequence[tuple[Machine, Execution]]) -> None:
-        """It is executed again only after the loss of its node was agreed on, or when it was told to stop there."""
+        """Check that a batch replica reruns only after a committed node loss or a requested stop."""
         assert all(other.attempt != run.attempt for _, other in earlier), f"{run.attempt} is executed a second time"
         state = self._state_at(self._followed[self._working.hosts[machine.index].disk.node])
         job = state.jobs.get(run.attempt.replica.job)
@@ -74,13 +71,13 @@ class Across:
         again = [other for _, other in earlier if other.attempt not in self._told_to_stop or not other.is_gone]
         assert len(again) <= losses, f"{run.attempt} runs, and so did {again[-1].attempt}, which nobody had given up"
 
-    # --- orders ---------------------------------------------------------------------------------------------------
+    # --- assignments ----------------------------------------------------------------------------------------------
 
     def _state_at(self, stamp: OrderStamp):  # type: ignore[no-untyped-def]
         return self._working.promises.state_at(stamp.generation, stamp.index)
 
     def follows(self, obeying: Obeying, orders: Sequence[Order]) -> None:
-        """Orders that it takes for current."""
+        """Check assignments that a node considers current."""
         stamp = obeying.follower.core._durable.stamp
         before = self._followed.get(obeying.node, stamp)
         assert stamp >= before, f"{obeying.process} follows orders of {stamp}, after those of {before}"
@@ -91,7 +88,7 @@ class Across:
         assert own == agreed, f"{obeying.process} follows what was not agreed at {stamp}"
 
     def orders_say(self, obeying: Obeying, effect: AttemptEffect) -> None:
-        """What its agent wants done. What only orders can have caused needs a leader that has a majority."""
+        """Check that an assignment starts or stops a replica only under a leader with a quorum."""
         done, order = effect.effect, effect.order
         is_order = (isinstance(done, StartRun) and done.run == 1) or (
             isinstance(done, StopRun) and (order is None or order.assignment.withdrawn is not None)
@@ -117,7 +114,7 @@ class Across:
                 pass
 
     def planned(self, log: LogOf, made: PlanMade) -> None:
-        """The first who hears of it makes it again, as each voter does."""
+        """Recompute each plan once, as every voter does."""
         key = log.held.generation, made.before.index, made.command.based_on
         if key not in self._planned and can_be_checked(made):
             self._planned.add(key)
@@ -152,7 +149,7 @@ class Across:
             assert gap * CLOCKS >= BRAKED_INTERVAL, text
 
     def changes_voters(self, log: LogOf, change: ChangeVoters) -> None:
-        """As the leader wants it."""
+        """Check a change of voters that the leader proposes."""
         assert log.machine is not None
         consensus, members = log.machine.consensus, log.process.gossip.members()
         assert change.voters <= log.machine.state.nodes.keys(), "who is not in the registry shall vote"
@@ -166,10 +163,10 @@ class Across:
         had = 2 * alive(before) > len(before)
         assert not had or 2 * alive(after) > len(after), f"{change.why}: then most voters are away"
 
-    # --- in the end -----------------------------------------------------------------------------------------------
+    # --- final state ----------------------------------------------------------------------------------------------
 
     def unwell(self) -> str:
-        """The first thing that is not as it was asked for, or that nobody has asked for; else empty."""
+        """Return the first difference between the requested and the actual state, or an empty string."""
         working = self._working
         led = working.leading()
         leading = working.obeying[led.process].leading if led is not None else None

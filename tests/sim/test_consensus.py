@@ -29,7 +29,7 @@ def test_hosts_that_agree_lose_nothing_and_tell_no_client_what_is_not_so(seed: i
         raise AssertionError(f"python -m tests.sim.consensus_run --seed {seed}: {error}") from error
 
 
-# --- stories ----------------------------------------------------------------------------------------------------------
+# --- scenarios --------------------------------------------------------------------------------------------------------
 
 
 def led(together: Together) -> LogOf:
@@ -47,8 +47,8 @@ def voters(together: Together) -> set[str]:
 
 
 def grown(seed: int, size: int, count: int) -> Together:
-    """A cluster with so many voters."""
-    together = founded(seed, size, make=Together)  # what they agree on is no matter here
+    """Return a cluster with `count` voters."""
+    together = founded(seed, size, make=Together)  # the content of the log does not matter here
     together.wait_for(lambda: len(voters(together)) == count, 30.0, 0.5)
     together.run(1.0)
     return together
@@ -63,7 +63,7 @@ def commit(together: Together, name: str, log: LogOf | None = None) -> None:
 
 
 def follower(together: Together) -> Host:
-    """A voter that does not lead."""
+    """Return a voter that is not the leader."""
     leader = led(together)
     return next(host for host in together.hosts if host.name in voters(together) and host is not leader.host)
 
@@ -127,7 +127,7 @@ def test_a_voter_that_finds_its_log_damaged_is_given_it_again(size: int) -> None
 
 @pytest.mark.parametrize("seed", range(5))
 def test_of_two_nodes_that_are_recovered_at_a_time_one_gives_way_and_keeps_its_copy(seed: int) -> None:
-    """Each thought that the others are gone. What the one has agreed with itself since is put aside, and said."""
+    """Each node assumed that the other was gone. The loser's later commits are set aside and reported."""
     together = grown(seed, 3, 3)
     commit(together, "before")
     dead, one, other = together.hosts
@@ -155,7 +155,7 @@ def test_of_two_nodes_that_are_recovered_at_a_time_one_gives_way_and_keeps_its_c
 
 
 def test_what_a_killed_run_has_written_is_synced_before_it_is_a_promise(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reason why runtime/storage/raft_db.py syncs what it finds; a log file that does not is found out."""
+    """This is why runtime/storage/raft_db.py syncs the log when it opens it."""
     _kill_amid_writes()
     right = LogDisk.open
 

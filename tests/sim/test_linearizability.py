@@ -1,4 +1,4 @@
-"""The checker of histories is right: on recorded ones with known verdicts, on small ones, and against brute force."""
+"""Test the linearizability checker on recorded histories with known verdicts, small ones, and against brute force."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from tests.sim.linearizability import (
 )
 
 ROOT = Path(__file__).parents[2]
-# Jepsen's histories of an etcd register, as the test data of github.com/anishathalye/porcupine has them, and
-# verdicts.json: by file name, whether it is linearizable.
+# Jepsen's etcd register histories, from the test data of github.com/anishathalye/porcupine. verdicts.json says which
+# are linearizable.
 RECORDED = Path(os.environ.get("GPULAYER_TEST_HISTORIES", ROOT.parent / "shared" / "data" / "jepsen"))
 NEVER_WRITTEN = 99
 
@@ -35,7 +35,7 @@ NEVER_WRITTEN = 99
 
 
 def recorded(text: str) -> list[Operation]:
-    """A line: process, what (:invoke :ok :fail :info), kind, value. The number of the line is the instant."""
+    """Parse lines of process, type (:invoke :ok :fail :info), kind and value. The line number is the instant."""
     history, called = [], {}
     for number, line in enumerate(text.splitlines()):
         process, what, kind, value = line.partition(" - ")[2].split("\t")
@@ -81,7 +81,7 @@ def test_recorded_histories_get_their_known_verdicts() -> None:
             assert is_explained(histories[name], verdict.orders[None]), name
 
 
-# --- what a verdict is held against -------------------------------------------------------------------------------
+# --- reference checks ---------------------------------------------------------------------------------------------
 
 
 def precedes(one: Operation, other: Operation) -> bool:
@@ -89,7 +89,7 @@ def precedes(one: Operation, other: Operation) -> bool:
 
 
 def is_explained(history: Sequence[Operation], order: Sequence[Operation]) -> bool:
-    """Whether a register that did these one after the other would have given the answers of the history."""
+    """Return whether a register would give the history's results in this order."""
     state, model, left = Register.initial, Register(), list(history)
     for operation in order:
         is_possible, state = model.step(state, operation)
@@ -100,7 +100,7 @@ def is_explained(history: Sequence[Operation], order: Sequence[Operation]) -> bo
 
 
 def has_an_order(left: Sequence[Operation], state: Hashable = Register.initial) -> bool:
-    """By trying all of them."""
+    """Search all orders by brute force."""
     if all(operation.is_open for operation in left):
         return True
     for chosen in left:
@@ -231,7 +231,7 @@ def test_what_is_not_linearizable_is_told_with_what_stands_in_its_way() -> None:
 
 # --- bounds -------------------------------------------------------------------------------------------------------
 
-# As many orders as there are of sixteen, and none of them is right.
+# Sixteen operations have many orders, and none is valid.
 SIXTEEN_AT_ONCE = [*(write(value, 0, 1) for value in range(16)), read(NEVER_WRITTEN, 2, 3)]
 
 
@@ -251,7 +251,7 @@ def test_a_key_that_is_wrong_counts_more_than_one_that_is_unknown() -> None:
 
 
 def test_many_open_operations_cost_little() -> None:
-    """There are 2^60 sets of them. A set is not followed where a part of it came to the same value."""
+    """There are 2^60 subsets, but one is pruned if a smaller one reached the same value."""
     history = [write(value, value, None) for value in range(60)]
     history += [read(value, 100 + value, 100.5 + value) for value in (3, 1, 4, 5, 9, 2, 6)]
     assert isinstance(check(history, Register(), states_max=2000), Linearizable)
@@ -259,7 +259,7 @@ def test_many_open_operations_cost_little() -> None:
     assert isinstance(check(history, Register(), states_max=2000), NotLinearizable)
 
 
-# --- laws ---------------------------------------------------------------------------------------------------------
+# --- properties ---------------------------------------------------------------------------------------------------
 
 VALUES = st.integers(0, 2)
 CALLS = st.one_of(
@@ -303,8 +303,7 @@ class RightRegister:
 
 @st.composite
 def runs(draw: st.DrawFn) -> list[Operation]:
-    """A register that is right, and up to five at once who call it, in three steps each: the call, the effect, the
-    answer. What is lost before its effect or its answer stays open."""
+    """Draw a history of a correct register with up to five concurrent callers. A lost operation stays open."""
     calls, chance = draw(st.lists(CALLS, max_size=40)), draw(st.randoms(use_true_random=False))
     register, busy, history = RightRegister(), list[Call](), list[Operation]()
     now = 0
@@ -344,7 +343,7 @@ def test_a_read_of_what_was_never_written_is_not(history: list[Operation], chanc
     assert isinstance(verdict, NotLinearizable)
     assert verdict.due.returned_at is not None
     assert right.returned_at is not None
-    # Only what returned no later than the read can be what is found to be wrong.
+    # Only an operation that returned no later than the read can be blamed.
     assert verdict.due.returned_at <= right.returned_at
 
 
@@ -418,7 +417,7 @@ def test_what_a_cluster_may_answer_about_a_job_is_linearizable(history: tuple[Op
         (look("j", "live", 0, 1), submit("j", 2, 3)),
         (submit("j", 0, 1), cancel("j", True, 2, 3), look("j", "live", 4, 5)),  # a cancel is lost
         (submit("j", 0, 1), look("j", "cancelled", 2, 3)),  # nobody cancelled it
-        (submit("j", 0, 1), look("j", "ended", 2, 3), look("j", "live", 4, 5)),  # it rose again
+        (submit("j", 0, 1), look("j", "ended", 2, 3), look("j", "live", 4, 5)),  # an ended job came back
         (submit("j", 0, 1), look("j", "ended", 2, 3), cancel("j", True, 4, 5)),
         (submit("j", 0, 1), cancel("j", None, 2, 3)),
         (submit(None, 0, None), look("j", "live", 1, 2), submit("other", 3, 4)),

@@ -1,6 +1,6 @@
-"""Negative controls: the protocol without one of its rules, and the story that finds it out.
+"""Negative controls: remove one rule from the protocol, and check that a scenario catches it.
 
-A story that passes without the rule that it is told for proves nothing.
+A scenario that passes without the rule that it covers proves nothing.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ def test_a_leader_without_a_brake_is_found_out(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_batch_that_is_begun_again_beside_itself_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its node is drained, and it has not ended there."""
+    """The replica's node is drained, but the replica is still running there."""
     monkeypatch.setattr(JobSpec, "runs_alone", False)
     with pytest.raises(AssertionError, match="which nobody had given up"):
         working_stories.test_a_batch_that_is_drained_runs_elsewhere_when_nothing_of_it_is_left()

@@ -1,4 +1,4 @@
-"""Stories of clusters of the past that went wrong, and of ours that must not: each a cluster on simulated time."""
+"""Gossip scenarios on simulated time, many of them known failures of other systems."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.sim.network import BOTH, Captured
 from tests.sim.processes import Host, Process
 from tests.sim.scenarios import Plan, play
 
-# Some of these happened to hundreds of nodes, or over hours. To play them so takes minutes each.
+# Some of these happened with hundreds of nodes or over hours. At full size each takes minutes.
 IS_FULL_SIZE = bool(os.environ.get("GPULAYER_TEST_FULL_SIZE"))
 
 
@@ -33,12 +33,12 @@ def settled(seed: int, size: int, profile: Profile | None = None, **options: obj
     else:
         cluster.start_all()
     cluster.settle(15.0)
-    cluster.run(10.0)  # until nothing is told any more
+    cluster.run(10.0)  # until all rumours have died out
     return cluster
 
 
 def cut_off(cluster: Cluster, *hosts: int, kinds: frozenset[str] = BOTH, is_one_way: bool = False) -> Partition:
-    """From all others; put back by heal()."""
+    """Partition these hosts from all others, until heal()."""
     side = frozenset(hosts)
     others = frozenset(range(len(cluster.hosts))) - side
     fault = Partition(at=0.0, sources=side, targets=others, kinds=kinds, is_one_way=is_one_way)  # type: ignore[arg-type]
@@ -57,7 +57,7 @@ def process_of(host: Host) -> Process:
     return host.process
 
 
-# --- coming together --------------------------------------------------------------------------------------------------
+# --- joining ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [2, 3, 16, 50])
@@ -69,7 +69,7 @@ def test_all_started_together_know_all_within_a_few_seconds(size: int) -> None:
 
 @pytest.mark.full
 def test_of_many_that_start_together_none_waits_for_a_later_comparison_of_tables() -> None:
-    """Rumours of a join miss about one pair in ten thousand: one cluster in ten, and two of these eight."""
+    """Join rumours miss about one pair in 10,000: one cluster in ten, and two of these eight."""
     for seed in range(8):
         cluster = Cluster(f"together {seed}", 32)
         cluster.start_all()
@@ -341,7 +341,7 @@ def test_a_host_that_cannot_send_accuses_nobody_and_is_known_to_be_gone() -> Non
 
 
 def test_a_host_that_cannot_send_buries_nobody_by_the_word_of_others() -> None:
-    """It is told of a suspicion; and when that is refuted the others hold it for dead, and tell it nothing more."""
+    """The host receives a suspicion. By the time that is refuted, the others consider it dead and send it nothing."""
     cluster = settled(18, 12)
     opinions, host = Opinions(cluster), cluster.hosts[4]
     assert cluster.checks is not None
@@ -376,20 +376,20 @@ def test_a_node_that_hears_nothing_but_can_send_does_not_bury_the_others() -> No
 
 @pytest.mark.full
 def test_a_node_that_is_heard_and_hears_nobody_is_doubted_and_not_buried() -> None:
-    """It cannot answer an accusation that does not reach it; whoever hears it speaks for it."""
+    """The node cannot refute an accusation that never arrives, so its peers vouch for it."""
     cluster = settled(52, 12)
     opinions, host = Opinions(cluster), cluster.hosts[4]
     deaf = Partition(at=0.0, sources=frozenset(set(range(12)) - {4}), targets=frozenset((4,)), is_one_way=True)
     deaf.begin(cluster)
     for number in range(100):
-        process_of(host).set_own({"r/0": str(number).encode()})  # it has something to tell, and so is heard
+        process_of(host).set_own({"r/0": str(number).encode()})  # it keeps sending, because it has changes to publish
         cluster.run(0.3)
     assert opinions.of(host.disk.node, "suspect")
     assert opinions.of(host.disk.node, "dead") == [], opinions.told(opinions.deaths())
 
 
 def test_whoever_is_doubted_for_long_hears_so_in_all_that_is_sent_to_it() -> None:
-    """Which is no rumour that will not die out."""
+    """The repeated accusation must not count as a rumour that never dies out."""
     cluster = settled(54, 5)
     excuse_all(cluster, 60.0)
     Partition(at=0.0, sources=frozenset(range(4)), targets=frozenset((4,)), is_one_way=True).begin(cluster)
@@ -400,7 +400,7 @@ def test_whoever_is_doubted_for_long_hears_so_in_all_that_is_sent_to_it() -> Non
 
 @pytest.mark.full
 def test_a_machine_that_stood_still_accuses_nobody_when_it_goes_on() -> None:
-    """As a virtual machine does: what was sent to it is lost, its clock has run on, answers to its probes among it."""
+    """As with a paused virtual machine, inbound packets and probe replies are lost while the clock runs on."""
     cluster = settled(53, 16)
     opinions = Opinions(cluster)
     for index in range(16):
@@ -408,7 +408,7 @@ def test_a_machine_that_stood_still_accuses_nobody_when_it_goes_on() -> None:
         frozen = process_of(cluster.hosts[index])
         asked = frozen.gossip.counters()["probes"]
         cluster.wait_for(lambda: frozen.gossip.counters()["probes"] > asked, 5.0)  # noqa: B023
-        cluster.run(0.25)  # it has asked others, too
+        cluster.run(0.25)  # indirect probes have gone out too
         cluster.pause(cluster.hosts[index], 2.0)
         cluster.run(1.7)
         cut.end(cluster)
@@ -425,12 +425,12 @@ def test_a_node_that_only_one_protocol_reaches_is_not_thought_dead(kind: str) ->
     cluster = settled(20, 10)
     opinions = Opinions(cluster)
     cut_off(cluster, 3, kinds=frozenset((kind,)))
-    cluster.run(150.0)  # twice what an idle link lives
+    cluster.run(150.0)  # twice the idle timeout of a link
     assert opinions.deaths() == [], opinions.told(opinions.deaths())
 
 
 def test_whom_only_links_reach_hears_over_them_at_once_that_it_was_wrong() -> None:
-    """A refutation goes back the way that the accusation came."""
+    """A refutation returns on the path that the accusation took."""
     cluster = settled(55, 12)
     opinions, accuser = Opinions(cluster), cluster.hosts[4]
     cut_off(cluster, 4, kinds=frozenset(("udp",)))
@@ -566,7 +566,7 @@ def test_a_large_cluster_cut_in_half_becomes_one_view() -> None:
     cluster = settled(29, 40)
     excuse_all(cluster, 180.0)
     cut = cut_off(cluster, *range(20))
-    cluster.run(25.0)  # all of the other side are dead
+    cluster.run(25.0)  # each side considers the other dead
     cut.end(cluster)
     cluster.settle(15.0)
 
@@ -631,7 +631,7 @@ def test_a_deleted_key_stays_deleted_at_a_node_that_was_away_past_its_tombstone(
 
 
 def test_a_dead_node_is_known_until_it_is_let_go_and_then_nowhere_any_more() -> None:
-    """Who had forgotten it heard of it from who had learned of it later: it came and died again every day (C31)."""
+    """Regression (C31): nodes that had forgotten a dead node learned of it again from others, every day."""
     cluster = settled(35, 6, Profile(tombstone=30.0))
     host, record = cluster.hosts[4], dict(process_of(cluster.hosts[4]).gossip.record(cluster.hosts[4].disk.node))
     cluster.power_off(host)
@@ -702,7 +702,7 @@ def test_two_live_runs_of_one_node_are_both_flagged_within_five_seconds() -> Non
 
 
 def test_two_hosts_with_one_address_are_both_flagged_and_nobody_else_is_suspected() -> None:
-    """Which of the two a packet or a connection reaches changes all the time."""
+    """Each packet or connection reaches one of the two hosts at random."""
     cluster = settled(56, 8)
     opinions, host, twin = Opinions(cluster), cluster.hosts[5], cluster.add_host()
     cluster.network.detach(twin)
@@ -736,7 +736,7 @@ def test_a_host_whose_disk_was_wiped_is_no_twin_of_its_former_self() -> None:
 
 
 def test_a_node_that_was_let_go_and_starts_again_at_once_is_not_seen_for_a_moment() -> None:
-    """Its last words are heard for some seconds, and those are of the run that was known."""
+    """The leave grace period covers only the run that was already known."""
     cluster = settled(59, 6)
     host = cluster.hosts[3]
     opinions = Opinions(cluster)
@@ -831,7 +831,7 @@ def test_a_replayed_capture_changes_nothing() -> None:
 
 
 def test_what_was_sent_before_a_host_slept_is_a_recording_when_it_wakes() -> None:
-    """By its own clock, which had stood still, it had sent that a moment ago, and so it told a daemon that was new."""
+    """Regression: the sender's clock had stopped, so an old packet looked fresh to a new daemon."""
     faults = (
         Suspend(at=11.9, seconds=41.6, host=3),
         Kill(at=15.5, seconds=18.8, host=4),
@@ -865,7 +865,7 @@ def test_a_recording_neither_raises_the_dead_nor_buries_who_restarted() -> None:
 
 
 def test_packets_of_a_dead_node_that_are_sent_on_to_others_do_not_vouch_for_it() -> None:
-    """Whoever records what it sends to one node, and gives it to another, could else keep a dead node alive."""
+    """Otherwise, forwarding captured packets to other nodes could keep a dead node alive."""
     cluster = settled(45, 8)
     cluster.network.capture(True)
     cluster.run(5.0)
@@ -975,7 +975,7 @@ def test_the_same_seed_tells_the_same_story_under_any_hash_seed() -> None:
 
 @pytest.mark.full
 def test_where_neighbours_are_probed_no_host_is_off_for_more_than_four_rounds_before_it_is_suspected() -> None:
-    """By chance alone one in thirty of a thousand hosts took 2.7 s."""
+    """With random probing alone, one host in thirty took 2.7 s in a cluster of 1,000."""
     cluster = settled(28, 12, Profile(neighbour_above=0), checks=None)
     for host in cluster.hosts * 4:
         opinions, began = Opinions(cluster), cluster.now

@@ -1,7 +1,4 @@
-"""Hosts that run jobs, and what becomes of the jobs when something happens to the hosts: stories, each with its end.
-
-Histories under faults of all kinds are in test_consensus.py.
-"""
+"""Scenarios for jobs on simulated hosts that fail and return. test_consensus.py has the runs with random faults."""
 
 from __future__ import annotations
 
@@ -33,12 +30,12 @@ from tests.sim.workload_run import Working
 
 READY_SECONDS = 3.0
 DEAD_SECONDS = 10.0
-# Of a host that is back: gossip, its return in the log, one copy chosen, the other ended.
+# Time for a returning host to gossip and reconcile, and for the surplus instance to stop.
 BACK_SECONDS = 20.0
 
 
 def at_work(seed: int | str, size: int, *jobs: JobSpec, voters: int = 3) -> Working:
-    """A cluster that has its voters, with these jobs ready."""
+    """Return a cluster that has its voters, with these jobs ready."""
     working = founded(seed, size)
     working.wait_for(lambda: len(voting(working)) == voters, 30.0, 0.5)
     for spec in jobs:
@@ -66,7 +63,7 @@ def commit(working: Working, command: Command, seconds: float = 5.0) -> None:
 def begin(working: Working, spec: JobSpec) -> None:
     commit(working, submit(spec))
     working.wait_for(lambda: are_ready(working, spec.name), READY_SECONDS + 2.0)
-    working.run(0.2)  # and everybody knows
+    working.run(0.2)  # until every node knows
 
 
 def job_of(working: Working, name: str) -> Job:
@@ -77,7 +74,7 @@ def job_of(working: Working, name: str) -> Job:
 
 
 def are_ready(working: Working, name: str) -> bool:
-    """All of its replicas, by the word of the daemons that look after them."""
+    """Return whether the daemons report all of the job's replicas as ready."""
     if working.leading() is None:
         return False
     own = [replica.assignment for replica in job_of(working, name).replicas]
@@ -92,7 +89,7 @@ def are_ready(working: Working, name: str) -> bool:
 
 
 def runs(working: Working, name: str) -> dict[Host, Execution]:
-    """Of a job with one replica to a host."""
+    """Return the runs of a job that has at most one replica per host."""
     found = [(machine, run) for machine, run in working.running() if run.attempt.replica.job == f"j-{name}"]
     return {working.hosts[machine.index]: run for machine, run in found if run.is_alive}
 
@@ -102,7 +99,7 @@ def attempts(working: Working, name: str) -> list[int]:
 
 
 def cut_off(working: Working, *hosts: Host) -> Partition:
-    """Nothing gets to them, or from them."""
+    """Partition these hosts from all others."""
     there = frozenset(host.index for host in hosts)
     everyone = frozenset(host.index for host in working.hosts)
     fault = Partition(at=0.0, sources=there, targets=everyone - there)
@@ -111,7 +108,7 @@ def cut_off(working: Working, *hosts: Host) -> Partition:
 
 
 def elsewhere(working: Working, name: str) -> Host:
-    """Where one replica of it runs, and nobody leads."""
+    """Return a host that runs a replica of the job and is not the leader."""
     led = working.leading()
     assert led is not None
     return next(host for host in sorted(runs(working, name), key=lambda host: host.index) if host is not led.host)
@@ -158,7 +155,7 @@ def test_a_leader_that_hardly_runs_gives_up_nobody() -> None:
 
 
 def test_a_stall_of_the_network_moves_nothing_and_restarts_nothing() -> None:
-    """And what is listed of the host stays listed, everywhere."""
+    """The host's endpoints also stay listed on every node."""
     working = at_work("stall", 4, service("web", replicas=4), long_batch())
     before, host = working.across.counts["runs"], elsewhere(working, "web")
     said = [obeying.record(host.disk.node).replicas for obeying in working.obeying.values()]
@@ -187,7 +184,7 @@ def test_a_slow_leader_with_much_to_do_judges_nobody() -> None:
     assert attempts(working, "web") == [1] * 4
 
 
-# --- a host goes ------------------------------------------------------------------------------------------------------
+# --- host loss --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -261,11 +258,11 @@ def test_a_batch_that_is_drained_runs_elsewhere_when_nothing_of_it_is_left() -> 
     assert host not in runs(working, "train")
 
 
-# --- orders -----------------------------------------------------------------------------------------------------------
+# --- assignments ------------------------------------------------------------------------------------------------------
 
 
 def test_a_node_that_another_one_has_sent_to_the_leader_stays_with_it() -> None:
-    """It looked for a leader again each second."""
+    """Regression: the node searched for a leader again every second."""
     working = at_work("sent", 7, voters=5)
     led = working.leading()
     other = next(host for host in working.hosts if host.name in voting(working) and led and host is not led.host)
@@ -273,7 +270,7 @@ def test_a_node_that_another_one_has_sent_to_the_leader_stays_with_it() -> None:
     working.kill(host)
     working.kept[host.disk.node].leader = other.disk.node
     process = working.start(host)
-    working.note_room(host.index, is_low=True)  # or it is given the log, and knows it from there
+    working.note_room(host.index, is_low=True)  # otherwise it would become a standby and learn the leader from its log
     working.run(4.0)
     follower = working.obeying[process].follower.core
     assert follower.is_current
@@ -284,7 +281,7 @@ def test_a_node_that_another_one_has_sent_to_the_leader_stays_with_it() -> None:
 
 
 def test_a_node_follows_nobody_who_knows_less_than_it_has_heard() -> None:
-    """The cluster was recovered on one node. The others go on without it, and reach a node that has heard of it."""
+    """After a recovery on one node, the old cluster carries on and reaches a node that knows the new generation."""
     working = at_work("fence", 7, service("web", replicas=7), voters=5)
     led = working.leading()
     alone = next(host for host in working.hosts if host.name in voting(working) and led and host is not led.host)
@@ -292,7 +289,8 @@ def test_a_node_follows_nobody_who_knows_less_than_it_has_heard() -> None:
     log = working.log_on(alone.disk.node)
     assert log is not None
     assert other.process is not None
-    working.note_room(other.index, is_low=True)  # or it is given the log, and tells the others of the recovery
+    # otherwise it would become a standby and tell the others of the recovery
+    working.note_room(other.index, is_low=True)
     working.run(1.0)
     follower = working.obeying[other.process].follower.core
     fault = cut_off(working, alone, other)
@@ -305,7 +303,7 @@ def test_a_node_follows_nobody_who_knows_less_than_it_has_heard() -> None:
     assert not follower.is_current
 
 
-# --- a host is back ---------------------------------------------------------------------------------------------------
+# --- returning hosts --------------------------------------------------------------------------------------------------
 
 
 def test_a_host_that_was_cut_off_is_back_by_itself_with_one_copy_of_all() -> None:
@@ -324,7 +322,7 @@ def test_a_host_that_was_cut_off_is_back_by_itself_with_one_copy_of_all() -> Non
 
 
 def test_a_host_that_is_back_does_not_go_on_with_an_older_revision(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is no command for a new revision yet: here a scaling makes one."""
+    """Scaling is patched to create a new revision."""
     right = scaling.scale_job
 
     def revised(state: ClusterState, command: ScaleJob) -> Applied:
@@ -348,7 +346,7 @@ def test_a_host_that_is_back_does_not_go_on_with_an_older_revision(monkeypatch: 
 
 
 def test_what_can_run_on_one_host_only_goes_on_there_when_that_is_back() -> None:
-    """No second copy, and no other start."""
+    """The replica is neither duplicated nor restarted."""
     pinned = service("pinned", labels=(("host", "h3"),))
     working = at_work("pinned", 4, pinned)
     host, before = working.hosts[3], working.across.counts["runs"]
@@ -364,7 +362,7 @@ def test_what_can_run_on_one_host_only_goes_on_there_when_that_is_back() -> None
 
 
 def test_nothing_is_decided_about_a_host_that_is_back_before_it_has_said_what_it_has() -> None:
-    """Its gossip is heard, and its links to others do not stand."""
+    """The host's gossip gets through, but its links do not."""
     working = at_work("half", 4, service("web", replicas=2))
     host = elsewhere(working, "web")
     run = runs(working, "web")[host]
@@ -420,7 +418,7 @@ def _stop(name: str) -> Command:
 
 @pytest.mark.parametrize("wait", [0.0, 3.0])
 def test_what_may_not_run_twice_ends_before_it_is_begun_elsewhere(wait: float) -> None:
-    """Also where its host is cut off before it has asked for the first lease."""
+    """This holds even if the host is partitioned before it asks for its first lease."""
     working = at_work(f"lease/{wait}", 4)
     led = working.leading()
     assert led is not None
@@ -438,7 +436,8 @@ def test_what_may_not_run_twice_ends_before_it_is_begun_elsewhere(wait: float) -
 
 
 def test_a_drain_gives_what_may_not_run_twice_to_no_host_that_went_a_moment_before() -> None:
-    """Such a host is not doubted yet. What was ordered there may have begun, so that it had to wait for its lease."""
+    """Such a host is not suspect yet. A replica assigned to it might have started, so failover would wait for its
+    lease."""
     working = at_work("drain-gone", 4)
     led = working.leading()
     assert led is not None

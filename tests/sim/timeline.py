@@ -1,4 +1,4 @@
-"""Simulated time: a heap of calls, each due at an instant. Nothing here sleeps."""
+"""Simulate time with a heap of scheduled calls."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 class Timeline:
-    """`now` in seconds since the simulation began. Calls due at the same instant run in the order of their making."""
+    """`now` is in seconds since the start. Calls that are due at the same instant run in scheduling order."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -23,7 +23,7 @@ class Timeline:
         self.at(self.now + seconds, call, *arguments)
 
     def run_until(self, end: float, stop: Callable[[], bool] | None = None) -> bool:
-        """Runs what is due up to `end`; earlier, and True, as soon as `stop()` holds after a call."""
+        """Run the calls due up to `end`. Return True early if `stop()` holds after a call."""
         due = self._due
         while due and due[0][0] <= end:
             self.now, _, call, arguments = heapq.heappop(due)

@@ -1,4 +1,4 @@
-"""Those who use simulated hosts: they submit jobs of all kinds, cancel some, and cordon and drain nodes."""
+"""Simulate users who submit and cancel jobs of all kinds, and cordon and drain nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.sim.machines import command
 from tests.sim.workload_run import Working
 
 JOBS_FIRST = 5
-# Live ones: with more there is no room, and they would only wait.
+# The most live jobs. More would only queue.
 JOBS_MAX = 10
 PAUSE_SECONDS = 4.0
 DRAIN_SECONDS = 10.0
@@ -52,7 +52,7 @@ ACTS = (
 
 
 class People:
-    """Until `is_over`; what they have marked stays so until `end`."""
+    """Users who act until `is_over`. Their node restrictions stay until `end`."""
 
     def __init__(self, working: Working) -> None:
         self.working = working
@@ -107,7 +107,7 @@ class People:
         self._ask(submit(draw_job(self._chance, f"p{self._count}"), JobId(f"j-p{self._count}")))
 
     def _update(self, job: Job) -> None:
-        """To another program, back to an earlier one, or to new processes of the same."""
+        """Update, roll back or restart a job."""
         chance = self._chance
         likes = [job.spec, *(past.spec for past in job.past)]
         spec = with_command(job.spec, **draw_program(chance)) if chance.random() < 0.6 else chance.choice(likes)
@@ -122,7 +122,7 @@ class People:
         self._ask(wanted)
 
     def _ask(self, wanted: Command) -> None:
-        """Whoever leads; where nobody does, it comes to nothing."""
+        """Send a command to the leader, or drop it if there is none."""
         led = self.working.leading()
         if led is not None:
             led.ask(partial(command_wanted, wanted), lambda _: None)
@@ -154,7 +154,7 @@ def draw_job(chance: random.Random, name: str) -> JobSpec:
 
 
 def draw_program(chance: random.Random) -> dict[str, float]:
-    """Of a service: most go on."""
+    """Draw a service's behaviour. Most keep running."""
     if chance.random() < 0.2:
         return {"ready": 0.1, "lasts": chance.choice((5.0, 20.0)), "code": 1}
     return {"ready": chance.choice((0.1, 1.0, 4.0))}

@@ -1,9 +1,8 @@
-"""Simulated hosts that run jobs: what each owes its leader, and what the leader owes them, over the agreed log.
+"""Run jobs on simulated hosts: the worker's and the leader's side, on top of the Raft log.
 
-`Obeying` does in one run of a daemon what node/worker/leader_session.py, node/worker/orders.py and node/daemon.py do,
-`Leading` what node/leader/leader_loop.py does as long as it leads. Every decision is the product's: core/agent/core.py,
-core/leader/core.py, core/leader/node_loss.py and core/orders. What runs is in machines.py, what must hold in
-system_invariants.py.
+`Obeying` stands in for node/worker/leader_session.py, node/worker/orders.py and node/daemon.py, and `Leading` for
+node/leader/leader_loop.py. The product's cores make every decision: core/agent, core/leader and core/orders.
+machines.py simulates the processes, and system_invariants.py checks them.
 """
 
 from __future__ import annotations
@@ -91,15 +90,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 GPUS = 2
-# A host with more cores than any of these jobs needs: what is scarce are its GPUs.
+# Hosts have plenty of CPUs, so only GPUs are scarce.
 _FRAME_BYTES = 300
 
 
 class Driven:
-    """A core in a process, as runtime/drive.py drives it: what has come first, then the time."""
+    """Drives a core like runtime/drive.py: input first, then timers."""
 
     def __init__(self, process: Process, core: Any, perform: Callable[[Any], None], *, checks: bool = True) -> None:
-        """`checks`: after each step that the core holds what it must."""
+        """With `checks`, assert the core's invariants after each step."""
         self.core, self._checks = core, checks
         self.is_over = False
         self._process, self._perform = process, perform
@@ -156,7 +155,7 @@ class Driven:
 
 @dataclass(slots=True, frozen=True)
 class Parcel:
-    """A frame on a link; how long it would be there hardly matters."""
+    """A frame on a link. Its exact size does not matter."""
 
     frame: Any
 
@@ -165,7 +164,7 @@ class Parcel:
 
 
 class End:
-    """One end of a link between two daemons, as the network (tests/sim/network.py) knows it."""
+    """One end of a link between two daemons, for network.py."""
 
     def __init__(self, obeying: Obeying, to: NodeId) -> None:
         self.obeying, self.to, self.host = obeying, to, obeying.host
@@ -176,7 +175,7 @@ class End:
         return self.obeying.process.has_ended
 
     def take_link(self, link: Link) -> None:
-        """Of whoever was called."""
+        """Accept a link."""
         self.obeying.process._put(self.obeying.take_link, self, link)
 
     def take_frame(self, link: Link, parcel: Parcel) -> None:
@@ -186,19 +185,19 @@ class End:
         self.obeying.process._put(self.obeying.lose_link, self)
 
 
-# --- a node's side ----------------------------------------------------------------------------------------------------
+# --- worker -----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class Kept:
-    """What a node's disk holds of its orders, and whom it followed last."""
+    """A node's stored assignments and last leader."""
 
     heard: HeardOrders | None = None
     leader: NodeId | None = None
 
 
 class Obeying:
-    """One run of a daemon, without its log."""
+    """One run of a daemon, apart from its Raft server."""
 
     def __init__(self, working: Working, host: Host, log: LogOf) -> None:
         assert host.process is not None
@@ -208,7 +207,7 @@ class Obeying:
         self.leading: Leading | None = None
         self.orders: dict[AttemptId, Order] = {}
         self.heard_at = -math.inf
-        """When a word of its leader came last."""
+        """When the last message from the leader arrived."""
         self.links: dict[NodeId, End] = {}
         self._calling: set[NodeId] = set()
         self._search = LeaderSearch(self.kept.leader)
@@ -246,10 +245,10 @@ class Obeying:
         order = self.orders.get(attempt)
         return order is None or order.assignment.withdrawn is not None
 
-    # --- whom it follows ------------------------------------------------------------------------------------------
+    # --- leader discovery -----------------------------------------------------------------------------------------
 
     def look_at_log(self) -> None:
-        """After each step of the log that lies here."""
+        """React to a step of the local Raft server."""
         machine = self.log.machine if not self.log.failed else None
         role, leader = "", None
         if machine is not None:
@@ -274,7 +273,7 @@ class Obeying:
         leading.end(leader)
 
     def _voters(self) -> list[NodeId]:
-        """By their own word."""
+        """Return the nodes whose records say that they vote."""
         members = self.process.gossip.members()
         return [
             node
@@ -304,7 +303,7 @@ class Obeying:
     # --- links ----------------------------------------------------------------------------------------------------
 
     def _reach(self, node: NodeId) -> bool:
-        """Whether there is a link. One is opened if not."""
+        """Return whether a link is open. If not, start opening one."""
         if node == self.node or node in self.links:
             return True
         if node not in self._calling:
@@ -340,7 +339,7 @@ class Obeying:
             self._link_changed(node, is_up=True)
 
     def take_link(self, end: End, link: Link) -> None:
-        """The newest counts: of an older one nobody may know here that it is broken. Both are heard."""
+        """Send on the newest link, because an older one may be broken unnoticed. Receive on both."""
         self.links[end.to] = end
         self._link_changed(end.to, is_up=True)
 
@@ -367,7 +366,7 @@ class Obeying:
             return
         end = self.links.get(node)
         if end is None:
-            self._reach(node)  # it is said again
+            self._reach(node)  # the message is retried
         else:
             assert end.link is not None
             end.link.send(end, Parcel(frame))  # type: ignore[arg-type]
@@ -378,7 +377,7 @@ class Obeying:
     def hear_of(self, node: NodeId, frame: Any) -> None:
         match frame:
             case ReportAnswered():
-                pass  # the agent says it again while the log does not show it
+                pass  # the agent repeats the report until it is committed
             case LeaseGiven(serial=serial):
                 since = self._leases.given(serial) if node == self._asked else None
                 if since is not None:
@@ -408,7 +407,7 @@ class Obeying:
             self._search.denied(node, frame.leader)
             self._look()
 
-    # --- orders ---------------------------------------------------------------------------------------------------
+    # --- assignments ----------------------------------------------------------------------------------------------
 
     def _look_at_clock(self) -> None:
         now = self.machine.uptime
@@ -434,7 +433,7 @@ class Obeying:
                 self.agent.put(OrdersChanged(orders=orders, is_current=is_current))
                 self.publish()
             case _:
-                pass  # who may exist: gossip's registry is the cluster's here
+                pass  # the registry comes from cluster.py
 
     def _persist(self, heard: HeardOrders) -> None:
         if self.process.has_ended:
@@ -460,7 +459,7 @@ class Obeying:
             self.send(self._asked, Reported(serial=0, report=report))
         self.publish()
 
-    # --- what it says of itself -----------------------------------------------------------------------------------
+    # --- node record ----------------------------------------------------------------------------------------------
 
     def publish(self) -> None:
         if not self._is_publishing:
@@ -490,10 +489,10 @@ class Obeying:
         found = self._records[node] = read(self.process.gossip.record(node), self._records.get(node))
         return found.record
 
-    # --- others' hosts --------------------------------------------------------------------------------------------
+    # --- probes ---------------------------------------------------------------------------------------------------
 
     def try_host(self, node: NodeId, answered: Callable[[bool], None]) -> None:
-        """To connect to its daemon and to what it lists: any answer will do, also that nobody listens."""
+        """Probe a node's daemon and endpoints. Even a refused connection counts as a response."""
         network, target = self.working.network, self.working.at[node]
         wait = network.latency(self.host, target) + network.latency(target, self.host)
         wait += network.retransmissions(self.host, target)
@@ -502,7 +501,7 @@ class Obeying:
         self.working.timeline.after(min(wait, TRY_SECONDS), self.process._put, answered, has_answered)
 
     def ask_whether_there(self, nodes: frozenset[NodeId], answered: Callable[[frozenset[NodeId]], None]) -> None:
-        """To connect to their daemons; `answered` is told of those that did not answer in time."""
+        """Probe the nodes' daemons, and pass those that timed out to `answered`."""
         network, waits, unanswered = self.working.network, [0.0], set()
         for node in nodes - {self.node}:
             target = self.working.at[node]
@@ -528,18 +527,18 @@ def _encoded(status: ReplicaStatus, order: Order) -> bytes:
     )
 
 
-# --- the leader's side ------------------------------------------------------------------------------------------------
+# --- leader -----------------------------------------------------------------------------------------------------------
 
 
 class Leading:
-    """From the election until it leads no more."""
+    """The leader loop for one term."""
 
     def __init__(self, obeying: Obeying, term: int) -> None:
         self.obeying, self.term, self.working = obeying, term, obeying.working
         process, node = obeying.process, obeying.node
         self.leader = Driven(process, Leader(log_end=self.state.index), self._propose)
         self.losses = Driven(process, Losses(node, process.local_now), self._judge)
-        # What it has told is compared with what was agreed where it is followed (Across.follows), and costs less there.
+        # Across.follows compares the assignments with the committed state, which is cheaper.
         self.book = Driven(process, OrderBook(), self._tell, checks=False)
         self.is_over = False
         self._is_following = False
@@ -575,7 +574,7 @@ class Leading:
         self.working.timeline.after(seconds, self.obeying.process._put, again)
 
     def follow(self) -> None:
-        """A newer state: what comes together is planned at once."""
+        """Take a new state. Changes that arrive together are planned together."""
         if not self._is_following:
             self._is_following = True
             self.working.timeline.after(PLAN_PAUSE_SECONDS, self.obeying.process._put, self._follow)
@@ -586,7 +585,7 @@ class Leading:
             for core in (self.leader, self.losses, self.book):
                 core.put(StateAdvanced(state=self.state))
 
-    # --- what it sees ---------------------------------------------------------------------------------------------
+    # --- inputs ---------------------------------------------------------------------------------------------------
 
     def look_at_members(self) -> None:
         members = self.obeying.process.gossip.members()
@@ -612,7 +611,7 @@ class Leading:
         self.leader.put(said_by(node, facts, said, is_heard=is_heard))
 
     def _look_at_places(self) -> None:
-        """As node/leader/placeable.py does."""
+        """Update the placeable nodes, like node/leader/placeable.py."""
         obeying = self.obeying
         gossip, kept = obeying.process.gossip, obeying.log.kept
         members = gossip.members()
@@ -633,7 +632,7 @@ class Leading:
             self._placeable = placeable
             self.leader.put(PlaceableChanged(placeable=placeable))
 
-    # --- what it does ---------------------------------------------------------------------------------------------
+    # --- effects --------------------------------------------------------------------------------------------------
 
     def propose(self, command: Command, failed: Callable[[], None] = lambda: None) -> None:
         def answered(answer: object) -> None:
@@ -698,7 +697,7 @@ class Leading:
                 self.losses.put(HostTried(node=tried, by=node, has_answered=has_answered))
 
     def _if_it_leads(self, then: Callable[[], None]) -> None:
-        """By a majority's word since now."""
+        """Call `then` once a quorum has confirmed this node's leadership."""
 
         def answered(answer: object) -> None:
             if isinstance(answer, Decided) and not self.is_over:
@@ -715,7 +714,7 @@ class Leading:
 
 
 class Working(Together):
-    """A cluster whose hosts agree, and run jobs."""
+    """A cluster with Raft that runs jobs."""
 
     def __init__(self, seed: int | str, size: int, **more: Any) -> None:
         self.obeying: dict[Process, Obeying] = {}
@@ -746,7 +745,7 @@ class Working(Together):
         return self._facts[host.index].capabilities
 
     def spoil_gpu(self, host: Host, fault: Literal["lost", "errors", ""]) -> None:
-        """Its first one has failed; empty: it is well again."""
+        """Set the fault of the host's first GPU; an empty string clears it."""
         facts = self._facts[host.index]
         first, *others = facts.capabilities.accelerators
         capabilities = replace(facts.capabilities, accelerators=(replace(first, unhealthy=fault, fault=fault), *others))
@@ -782,7 +781,7 @@ class Working(Together):
         super().power_off(host)
         self.machines[host.index].lose_power()
 
-    # --- what changes ---------------------------------------------------------------------------------------------
+    # --- observers ------------------------------------------------------------------------------------------------
 
     def advanced(self, log: LogOf, plan: PlanMade | None) -> None:
         if plan is not None:
@@ -814,5 +813,5 @@ class Working(Together):
             obeying.leading.look_at_record(change.node)
 
     def running(self) -> Iterable[tuple[Machine, Any]]:
-        """Every run of which something is left, on hosts that are on."""
+        """Yield every run that still has a process, on hosts that are powered on."""
         return [(machine, run) for machine in self.machines for run in machine.running()]

@@ -1,8 +1,8 @@
-"""Who votes: a configuration of the log, and what a majority of it is.
+"""Define a Raft configuration and its quorums.
 
-A change of voters goes through a joint configuration, which needs a majority of the old voters and one of the new for
-everything (Ongaro's dissertation, §4.3): one step can replace a dead voter, and no two majorities miss each other.
-Learners have the log and count for nothing (§4.2.1).
+A change of voters goes through a joint configuration, which needs a quorum of both the old and the new voters (Ongaro's
+dissertation, §4.3). One change can therefore replace a dead voter, and any two quorums overlap. Learners replicate the
+log but do not vote (§4.2.1).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gpulayer.model.ids import NodeId
 class Config(Struct, frozen=True, kw_only=True):
     voters: frozenset[NodeId]
     outgoing: frozenset[NodeId] = frozenset()
-    """While a change is under way: the voters before it. Empty: there is none."""
+    """The old voters during a joint configuration; otherwise empty."""
     learners: frozenset[NodeId] = frozenset()
 
     @property
@@ -26,7 +26,7 @@ class Config(Struct, frozen=True, kw_only=True):
 
     @property
     def electors(self) -> frozenset[NodeId]:
-        """Whose word counts, in one of the majorities at least."""
+        """The nodes whose votes count in at least one quorum."""
         return self.voters | self.outgoing
 
     @property
@@ -35,19 +35,18 @@ class Config(Struct, frozen=True, kw_only=True):
 
     @property
     def is_alone(self) -> bool:
-        """Whether one voter is all there are."""
+        """Whether there is only one voter."""
         return len(self.electors) == 1
 
     def has_majority(self, nodes: Collection[NodeId]) -> bool:
         return all(2 * len(side.intersection(nodes)) > len(side) for side in self._sides)
 
     def agreed(self, value_of: Callable[[NodeId], float]) -> float:
-        """The highest value that a majority has reached: an index that a majority has, a moment since which one has
-        answered."""
+        """Return the highest value that a quorum has reached, such as a durable index or a response time."""
         return min(_median(map(value_of, side), len(side)) for side in self._sides)
 
     def left(self) -> Config:
-        """What follows a joint configuration."""
+        """Return the configuration that follows this joint one."""
         return Config(voters=self.voters, learners=self.learners)
 
     @property
@@ -56,5 +55,5 @@ class Config(Struct, frozen=True, kw_only=True):
 
 
 def _median(values: Iterable[float], count: int) -> float:
-    """The highest value that more than half are not below."""
+    """Return the highest value that more than half of the values reach."""
     return sorted(values, reverse=True)[count // 2]

@@ -1,10 +1,9 @@
-"""Consensus: one log, agreed by a majority, on nodes of which any may die. Raft, as a machine of one voter or learner.
+"""Implement Raft for one voter or learner, as a pure state machine: events in, effects out.
 
-Events in, effects out; nothing of time or chance of its own. What is here is who this node is at the moment (follower,
-candidate, leader) and what it does with each message; the parts have files of their own: Log, Config (who votes),
-Durable (what may be promised), Leading (a leader's followers, commits and reads), Leadership and Ballot (elections).
+This module holds the roles and the message handling. The parts are log.py, configuration.py, durable.py (pending
+writes), leadership.py (replication, commits and reads) and election.py.
 
-It never retries a write and never doubts one: whoever runs it ends it with the first write that fails.
+A write is never retried. The caller must stop the machine at the first failed write.
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ from typing import assert_never
 from gpulayer.core.base import Tick
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.durable import Durable
-from gpulayer.core.consensus.election import Ballot, ElectionTimer, Leadership
-from gpulayer.core.consensus.leadership import Leading
+from gpulayer.core.consensus.election import Ballot, ElectionTimer, KnownLeader
+from gpulayer.core.consensus.leadership import LeaderState
 from gpulayer.core.consensus.log import Entry, Log
 from gpulayer.core.consensus.messages import (
     Append,
@@ -64,8 +63,7 @@ from gpulayer.model.units import NEVER, Instant
 
 
 class Consensus:
-    """`log`, `term`, `voted_for`: as they were found on the disk. `is_vouched`: whether it may vote from the start.
-    `random`: all chance there is."""
+    """One Raft node. `log`, `term` and `voted_for` come from the disk; `is_vouched` lets it vote from the start."""
 
     def __init__(
         self,
@@ -85,37 +83,37 @@ class Consensus:
         self.voted_for = voted_for
         self.role: Role = "follower"
         self.commit = log.base.index
-        """Everything up to it is agreed for good, and has been given out to be applied."""
+        """The commit index. Entries up to it have been emitted for applying."""
         self._profile = profile
         self._random = Random(random.getrandbits(64))
         self._durable = Durable(term, log.last)
-        self._leadership = Leadership(profile)
+        self._known_leader = KnownLeader(profile)
         self._timer = ElectionTimer(profile, Random(random.getrandbits(64)), now)
         self._ballot: Ballot | None = None
         self._seen_term = 0
-        """The highest in an answer that refused us: no election of a lower one can be won."""
-        self._leading: Leading | None = None
+        """The highest term in a pre-vote rejection. No election in a lower term can be won."""
+        self._leading: LeaderState | None = None
         self._is_vouched = is_vouched
         self._removed_at = 0
-        """The index of a configuration that we are not of, as somebody has said."""
+        """The index of a configuration that, according to a peer, excludes this node."""
         self._session = 0
         self._round = 0
         self._match = 0
-        """Up to here our log is that of the leader of this session."""
+        """The log matches the current session's leader up to this index."""
         self._read_ids: dict[int, Instant] = {}
-        """Reads of ours that the leader was asked about, and when."""
+        """When each pending read was forwarded to the leader."""
         self._effects: list[ConsensusEffect] = []
         self._promises: list[Send] = []
-        """To be said when everything before them is on the disk."""
+        """Messages to send once all earlier writes are durable."""
         self._is_dirty = False
         self._truncate_from: int | None = None
         self._new: list[Entry] = []
         self._now = now
         if self.config.is_alone and own in self.config.voters:
-            self._timer.at = now  # nobody else could
+            self._timer.at = now  # a sole voter need not wait
         self._due = self._next_deadline()
 
-    # --- what is known --------------------------------------------------------------------------------------------
+    # --- state ----------------------------------------------------------------------------------------------------
 
     @property
     def config(self) -> Config:
@@ -123,8 +121,8 @@ class Consensus:
 
     @property
     def leader(self) -> NodeId | None:
-        """Who leads, as far as is known here."""
-        return self.own if self.role == "leader" else self._leadership.leader
+        """The last known leader."""
+        return self.own if self.role == "leader" else self._known_leader.leader
 
     @property
     def deadline(self) -> Instant:
@@ -136,34 +134,34 @@ class Consensus:
 
     @property
     def is_removed(self) -> bool:
-        """Whether it is of the cluster's log no more, as it was told."""
+        """Whether a peer has reported that this node is no longer in the configuration."""
         return self._removed_at > self.log.config_index
 
     @property
     def is_settled(self) -> bool:
-        """It leads, and all that was agreed before is applied here."""
+        """Whether this node is the leader and has committed an entry in its term."""
         return self.role == "leader" and self.log.term_at(self.commit) == self.term
 
     @property
     def has_quorum(self) -> bool:
-        """It leads, and a majority has answered lately."""
+        """Whether this node is the leader and a quorum has responded recently."""
         return self._leading is not None and self._leading.quorum_age(self._now) < self._profile.election_min
 
     @property
     def followers(self) -> Mapping[NodeId, Progress]:
-        """Of a leader, to be read only."""
+        """The leader's view of its followers. Read-only."""
         return self._leading.progress if self._leading is not None else {}
 
     def age(self, now: Instant) -> float:
-        """Seconds, at most, since what is known here to be agreed was all there was; infinite where nobody can say."""
+        """Return an upper bound in seconds on the staleness of the commit index; infinite if unknown."""
         if self._leading is not None:
             return self._leading.quorum_age(now)
-        return self._leadership.silence(now)
+        return self._known_leader.silence(now)
 
     # --- events ---------------------------------------------------------------------------------------------------
 
     def step(self, event: ConsensusEvent, now: Instant) -> list[ConsensusEffect]:
-        """Instants never go back. Effects are to be done in their order."""
+        """Handle an event and return the effects to perform, in order. `now` must never decrease."""
         assert now >= self._now, (now, self._now)
         self._now = now
         if now > self._due + self._profile.late_wake:
@@ -171,7 +169,7 @@ class Consensus:
         match event:
             case Received(source=source, message=message):
                 if source != self.own:
-                    self._hear(source, message)
+                    self._on_message(source, message)
             case Persisted(seq=seq):
                 self._persisted(seq)
             case Proposed():
@@ -206,7 +204,7 @@ class Consensus:
                 assert_never(event)
         self._lead_on()
         self._write()
-        self._look_at_timer()
+        self._update_timer()
         self._due = self._next_deadline()
         effects, self._effects = self._effects, []
         return effects
@@ -218,11 +216,11 @@ class Consensus:
 
     @property
     def _resigns_at(self) -> Instant:
-        """For its disk. The only voter has nobody to make way for, and its election would wait for the same disk."""
+        """When a stalled disk forces the leader to resign. A sole voter never does, as it has no successor."""
         return NEVER if self.config.is_alone else self._durable.overdue_at(self._profile.stall_resign)
 
     def _paused(self) -> None:
-        """This process stood still: what others have said meanwhile is not read yet, and silence means nothing."""
+        """Reset timeouts after a process pause: messages are still unread, so the silence means nothing."""
         if self._leading is not None:
             self._leading.forgive(self._now)
         elif self._timer.at != NEVER:
@@ -231,9 +229,9 @@ class Consensus:
     def _tick(self) -> None:
         if self._leading is not None:
             if self._resigns_at <= self._now:
-                self._resign("its disk has not answered for too long")
+                self._resign("the leader's disk has stalled")
             elif not self.has_quorum and not self.config.is_alone:
-                self._follow(self.term, None, "no majority answers")
+                self._follow(self.term, None, "lost contact with the quorum")
             else:
                 self._leading.tick(self._now, is_quiet=self._is_quiet)
         elif self._timer.at <= self._now:
@@ -244,27 +242,27 @@ class Consensus:
 
     @property
     def _is_quiet(self) -> bool:
-        """Its disk does not answer: it promises nothing, not even that it is here."""
+        """Whether the disk has stalled, in which case the node sends no acknowledgements or heartbeats."""
         return self._durable.overdue_at(self._profile.stall_quiet) <= self._now
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def _hear(self, source: NodeId, message: Message) -> None:
+    def _on_message(self, source: NodeId, message: Message) -> None:
         match message:
             case PreVoteAsked():
-                self._hear_pre_vote_asked(source, message)
+                self._on_pre_vote_asked(source, message)
             case PreVoteAnswered():
-                self._hear_pre_vote_answered(source, message)
+                self._on_pre_vote_answered(source, message)
             case VoteAsked():
-                self._hear_vote_asked(source, message)
+                self._on_vote_asked(source, message)
             case VoteAnswered():
-                self._hear_vote_answered(source, message)
+                self._on_vote_answered(source, message)
             case Append():
-                self._hear_append(source, message)
+                self._on_append(source, message)
             case Appended():
-                self._hear_appended(source, message)
+                self._on_appended(source, message)
             case TimeoutNow():
-                if message.term == self.term and source == self._leadership.leader and self._is_electable:
+                if message.term == self.term and source == self._known_leader.leader and self._is_electable:
                     self._campaign(self.term + 1, is_transfer=True)
             case ReadAsked(id=id):
                 if self._leading is not None and len(self._leading.reads) < READS_MAX:
@@ -272,12 +270,12 @@ class Consensus:
                 else:
                     self._send(source, ReadAnswered(term=self.term, id=id, index=None))
             case ReadAnswered():
-                self._hear_read_answered(message)
+                self._on_read_answered(message)
             case Removed(config_index=index):
                 if index > self.log.config_index and self._leading is None:
                     self._removed_at = max(self._removed_at, index)
                     if self.role != "follower":
-                        self._follow(self.term, None, "it was taken out of the log's members")
+                        self._follow(self.term, None, "removed from the configuration")
             case _:
                 assert_never(message)
 
@@ -293,9 +291,9 @@ class Consensus:
             return
         self._ballot = Ballot(max(self.term, self._seen_term) + 1)
         self._ballot.granted.add(self.own)
-        self._leadership.forget()
-        self._give_up_reads(self._now, "no leader is heard")
-        self._become("precandidate", "no leader is heard")
+        self._known_leader.forget()
+        self._give_up_reads(self._now, "no heartbeat from a leader")
+        self._become("precandidate", "no heartbeat from a leader")
         asked = PreVoteAsked(
             term=self.term, ballot=self._ballot.number, last_index=self.log.last, last_term=self.log.last_term
         )
@@ -304,31 +302,31 @@ class Consensus:
             self._campaign(self._ballot.number)
 
     def _campaign(self, number: int, *, is_transfer: bool = False) -> None:
-        """Its own vote counts, and others are asked for theirs, when a crash cannot undo it."""
+        """Start an election. The node's own vote counts, and requests go out, only once that vote is durable."""
         self._timer.restart(self._now)
         self.term, self.voted_for, self._is_dirty = number, self.own, True
         self._ballot = Ballot(number, is_transfer=is_transfer)
-        self._leadership.forget()
-        self._become("candidate", "a majority would vote for it" if not is_transfer else "the leader hands over to it")
+        self._known_leader.forget()
+        self._become("candidate", "won the pre-vote" if not is_transfer else "leadership transfer")
         asked = VoteAsked(
             term=self.term, last_index=self.log.last, last_term=self.log.last_term, is_transfer=is_transfer
         )
         for node in sorted(self.config.electors - {self.own}):
             self._promises.append(Send(to=node, message=asked))
 
-    def _hear_pre_vote_asked(self, source: NodeId, asked: PreVoteAsked) -> None:
-        if self._is_stranger(source, asked.last_term, asked.last_index):
+    def _on_pre_vote_asked(self, source: NodeId, asked: PreVoteAsked) -> None:
+        if self._reject_if_removed(source, asked.last_term, asked.last_index):
             return
         granted = (
             asked.ballot > self.term
             and self.log.is_behind(asked.last_term, asked.last_index)
             and self.may_vote
             and not self._is_quiet
-            and not self._believes_in_other_than(source)
+            and not self._has_leader_other_than(source)
         )
         self._send(source, PreVoteAnswered(term=self.term, ballot=asked.ballot, granted=granted))
 
-    def _hear_pre_vote_answered(self, source: NodeId, answer: PreVoteAnswered) -> None:
+    def _on_pre_vote_answered(self, source: NodeId, answer: PreVoteAnswered) -> None:
         if self.role != "precandidate" or self._ballot is None or answer.ballot != self._ballot.number:
             return
         if answer.granted:
@@ -340,13 +338,13 @@ class Consensus:
             if answer.term >= self._ballot.number:
                 self._timer.soon(self._now)
 
-    def _hear_vote_asked(self, source: NodeId, asked: VoteAsked) -> None:
-        if self._is_stranger(source, asked.last_term, asked.last_index):
+    def _on_vote_asked(self, source: NodeId, asked: VoteAsked) -> None:
+        if self._reject_if_removed(source, asked.last_term, asked.last_index):
             return
         if asked.term > self.term:
-            if self._believes_in_other_than(source) and not asked.is_transfer:
+            if self._has_leader_other_than(source) and not asked.is_transfer:
                 return
-            self._follow(asked.term, None, f"{source} stands for election")
+            self._follow(asked.term, None, f"{source} started an election")
         granted = (
             asked.term == self.term
             and self.role in ("follower", "precandidate")
@@ -358,14 +356,14 @@ class Consensus:
         if granted and self.voted_for is None:
             if self.role == "precandidate":
                 self._ballot = None
-                self._become("follower", f"it votes for {source}")
+                self._become("follower", f"voted for {source}")
             self.voted_for, self._is_dirty = source, True
             self._timer.restart(self._now)
         self._promise(source, VoteAnswered(term=self.term, granted=granted))
 
-    def _hear_vote_answered(self, source: NodeId, answer: VoteAnswered) -> None:
+    def _on_vote_answered(self, source: NodeId, answer: VoteAnswered) -> None:
         if answer.term > self.term:
-            self._follow(answer.term, None, f"{source} is in a later term")
+            self._follow(answer.term, None, f"{source} has a higher term")
         elif self.role == "candidate" and self._ballot is not None and answer.term == self.term and answer.granted:
             self._ballot.granted.add(source)
             self._count_votes()
@@ -377,15 +375,17 @@ class Consensus:
         if self.config.has_majority(self._ballot.granted):
             self._lead()
 
-    def _believes_in_other_than(self, source: NodeId) -> bool:
-        """Whether there is no need of an election. Who leads already may always ask: it has lost the role."""
+    def _has_leader_other_than(self, source: NodeId) -> bool:
+        """Return whether a working leader makes an election unnecessary. The former leader itself may always ask."""
         if self.role == "leader":
             return self.has_quorum
-        return self._leadership.holds(self._now) and self._leadership.leader != source
+        return self._known_leader.holds(self._now) and self._known_leader.leader != source
 
-    def _is_stranger(self, source: NodeId, last_term: int, last_index: int) -> bool:
-        """Whoever was taken out while it was away is told so, and can then disturb nobody. One whose log goes on where
-        ours ends may have come in by an entry that we lack (§4.1)."""
+    def _reject_if_removed(self, source: NodeId, last_term: int, last_index: int) -> bool:
+        """Return whether the candidate was removed, and tell it so, so that it cannot disrupt the cluster.
+
+        A candidate with a longer log may have been added by an entry that this node lacks (§4.1).
+        """
         if source in self.config.members or self.log.config_index > self.commit or self.is_removed:
             return False
         if (last_term, last_index) > (self.log.last_term, self.log.last):
@@ -394,9 +394,9 @@ class Consensus:
         return True
 
     def _unreachable(self, event: Unreachable) -> None:
-        if event.node != self._leadership.leader or self._leading is not None:
+        if event.node != self._known_leader.leader or self._leading is not None:
             return
-        self._leadership.refused()
+        self._known_leader.refused()
         if self._is_electable:
             self._timer.soon(self._now)
 
@@ -404,7 +404,7 @@ class Consensus:
 
     def _lead(self) -> None:
         self._ballot = None
-        self._leading = Leading(
+        self._leading = LeaderState(
             self.own,
             self.log,
             self.term,
@@ -415,8 +415,8 @@ class Consensus:
             do=self._do,
             send=self._send,
         )
-        self._become("leader", "a majority has voted for it")
-        # What earlier terms have left is committed by counting only with an entry of this one (§3.6.2).
+        self._become("leader", "won the election")
+        # Entries of earlier terms commit only together with an entry of this term (§3.6.2).
         self._append(Entry(index=self.log.last + 1, term=self.term, kind="noop"))
 
     def _follow(self, term: int, leader: NodeId | None, why: str) -> None:
@@ -424,16 +424,16 @@ class Consensus:
             self.term, self.voted_for, self._is_dirty = term, None, True
         was_leading, self._leading, self._ballot = self._leading, None, None
         if leader is None:
-            self._leadership.forget()
-        self._give_up_reads(self._now, "another leads, or nobody")
+            self._known_leader.forget()
+        self._give_up_reads(self._now, "the leader has changed")
         if was_leading is not None:
-            was_leading.end("it leads no more")
+            was_leading.end("this node is no longer the leader")
             self._timer.restart(self._now)
             self._session = 0
         self._become("follower", why)
 
     def _resign(self, why: str) -> None:
-        """To whoever of the others has the most of the log, if that is one."""
+        """Step down, and ask the most up-to-date responsive voter to start an election."""
         assert self._leading is not None
         best = self._leading.best_successor(self._now)
         if best is not None:
@@ -444,7 +444,7 @@ class Consensus:
         self.role = role
         self._effects.append(RoleChanged(role=role, term=self.term, leader=self.leader, why=why))
 
-    def _look_at_timer(self) -> None:
+    def _update_timer(self) -> None:
         if self._leading is not None or not self._is_electable:
             self._timer.stop()
         elif self._timer.at == NEVER:
@@ -454,14 +454,14 @@ class Consensus:
 
     # --- following ------------------------------------------------------------------------------------------------
 
-    def _hear_append(self, source: NodeId, told: Append) -> None:
+    def _on_append(self, source: NodeId, told: Append) -> None:
         if told.term < self.term:
-            # So it learns of the later term, and steps down.
+            # The rejection carries the higher term, which makes the stale leader step down.
             refused = Appended(term=self.term, session=told.session, round=told.round, rejected=told.prev_index)
             self._promise(source, refused)
             return
         assert told.term > self.term or self._leading is None, f"two leaders in term {told.term}"
-        self._hear_leader(source, told.term, told.session, told.quorum_age)
+        self._on_leader(source, told.term, told.session, told.quorum_age)
         self._round = max(self._round, told.round)
         if told.prev_index > self.commit and self.log.term_at(told.prev_index) != told.prev_term:
             self._refuse_append(source, told)
@@ -471,17 +471,17 @@ class Consensus:
         if self._durable.upto >= self._match or not told.entries:
             self._answer_leader()
 
-    def _hear_leader(self, leader: NodeId, term: int, session: int, quorum_age: float) -> None:
-        if term > self.term or self.role != "follower" or self._leadership.leader != leader:
-            self._leadership.heard(leader, quorum_age, self._now)
-            self._follow(term, leader, f"{leader} leads")
-        self._leadership.heard(leader, quorum_age, self._now)
+    def _on_leader(self, leader: NodeId, term: int, session: int, quorum_age: float) -> None:
+        if term > self.term or self.role != "follower" or self._known_leader.leader != leader:
+            self._known_leader.heard(leader, quorum_age, self._now)
+            self._follow(term, leader, f"{leader} is the leader")
+        self._known_leader.heard(leader, quorum_age, self._now)
         if session != self._session:
-            # What is committed is in every leader's log; of the rest nothing is known in a new session.
+            # Committed entries match every leader's log. A new session knows nothing about the rest.
             self._session, self._round, self._match = session, 0, self.commit
         self._removed_at = 0
-        self._give_up_reads(Instant(self._now - self._profile.election_min), "the leader has not answered")
-        if self._leadership.holds(self._now):
+        self._give_up_reads(Instant(self._now - self._profile.election_min), "the leader has not responded")
+        if self._known_leader.holds(self._now):
             self._timer.restart(self._now)
 
     def _take(self, told: Append) -> None:
@@ -495,7 +495,7 @@ class Consensus:
         self._match = max(self._match, upto)
 
     def _refuse_append(self, source: NodeId, told: Append) -> None:
-        """With the last place where the logs may agree: ours of a term that is no later than what it has there."""
+        """Reject an append, with a hint: the last local entry whose term is at most the leader's `prev_term`."""
         index = min(told.prev_index - 1, self.log.last)
         while index > self.commit and (self.log.term_at(index) or 0) > told.prev_term:
             index -= 1
@@ -512,7 +512,7 @@ class Consensus:
         self._answer(source, answer)
 
     def _answer_leader(self) -> None:
-        leader = self._leadership.leader
+        leader = self._known_leader.leader
         if leader is None or self._session == 0:
             return
         durable = min(self._match, self._durable.upto)
@@ -530,10 +530,10 @@ class Consensus:
     def _install(self, arrived: SnapshotArrived) -> None:
         if arrived.term < self.term or self._leading is not None:
             return
-        self._hear_leader(arrived.source, arrived.term, arrived.session, 0.0)
+        self._on_leader(arrived.source, arrived.term, arrived.session, 0.0)
         base = arrived.base
         if base.index > self.commit:
-            self._write()  # the term first
+            self._write()  # persist the term first
             if not self.log.install(base):
                 self._durable.truncated(self.commit + 1)
             self.commit = base.index
@@ -544,7 +544,7 @@ class Consensus:
     # --- leading --------------------------------------------------------------------------------------------------
 
     def _lead_on(self) -> None:
-        """What follows from what has changed: commits, the next step of a change of voters, messages."""
+        """Advance the commit index and any configuration change, and send what is due."""
         while (leading := self._leading) is not None:
             agreed = leading.agreed(self._durable.upto)
             if agreed > self.commit and self.log.term_at(agreed) == self.term:
@@ -552,11 +552,11 @@ class Consensus:
             if self.log.config_index > self.commit or not self.is_settled:
                 break
             if self.config.is_joint:
-                # Committed, by this leader or by one before it: only now may the old voters be left behind.
+                # The old voters may be dropped only after the joint configuration has committed.
                 self._append_config(self.config.left())
             elif self.own not in self.config.voters:
                 leading.config_committed(self._now)
-                self._resign("it is no voter any more")
+                self._resign("no longer a voter")
             else:
                 leading.config_committed(self._now)
                 break
@@ -565,21 +565,21 @@ class Consensus:
                 self._leading.feed(self._now, is_settled=self.is_settled)
             self._effects += self._leading.ready_reads()
 
-    def _hear_appended(self, source: NodeId, answer: Appended) -> None:
+    def _on_appended(self, source: NodeId, answer: Appended) -> None:
         if answer.term > self.term:
             if source in self.config.members:
-                self._follow(answer.term, None, f"{source} is in a later term")
+                self._follow(answer.term, None, f"{source} has a higher term")
         elif self._leading is not None and answer.term == self.term:
             self._leading.heard(source, answer, self._now)
 
     def _propose(self, proposed: Proposed) -> None:
         leading = self._leading
         if leading is None or proposed.term != self.term:
-            self._decline(proposed.id, "not_leader", "this node does not lead")
+            self._decline(proposed.id, "not_leader", "this node is not the leader")
         elif leading.transfer is not None:
-            self._decline(proposed.id, "transferring", "the leader is handing over")
+            self._decline(proposed.id, "transferring", "a leadership transfer is in progress")
         elif leading.is_full():
-            self._decline(proposed.id, "too_much", "too much waits for a majority already")
+            self._decline(proposed.id, "too_much", "too many entries are waiting for a quorum")
         else:
             entry = Entry(index=self.log.last + 1, term=self.term, kind="command", payload=proposed.payload)
             self._append(entry)
@@ -587,7 +587,7 @@ class Consensus:
 
     def _want_config(self, wanted: ConfigWanted) -> None:
         if self._leading is None:
-            self._decline(wanted.id, "not_leader", "this node does not lead")
+            self._decline(wanted.id, "not_leader", "this node is not the leader")
             return
         why_not = self._leading.objection(wanted, self._durable.upto, self._now)
         if why_not:
@@ -608,7 +608,7 @@ class Consensus:
 
     def _want_transfer(self, wanted: TransferWanted) -> None:
         if self._leading is None:
-            self._decline(wanted.id, "not_leader", "this node does not lead")
+            self._decline(wanted.id, "not_leader", "this node is not the leader")
         elif why_not := self._leading.begin_transfer(wanted, self._now):
             self._decline(wanted.id, "refused", why_not)
 
@@ -617,25 +617,25 @@ class Consensus:
     def _want_read(self, id: int) -> None:
         if self._leading is not None:
             self._leading.reads.ask(Read(id, None))
-        elif self._leadership.leader is None:
+        elif self._known_leader.leader is None:
             self._decline(id, "not_leader", "no leader is known")
         else:
             self._read_ids[id] = self._now
             while len(self._read_ids) > READS_MAX:
                 del self._read_ids[next(iter(self._read_ids))]
-            self._send(self._leadership.leader, ReadAsked(term=self.term, id=id))
+            self._send(self._known_leader.leader, ReadAsked(term=self.term, id=id))
 
     def _give_up_reads(self, asked_before: Instant, why: str) -> None:
-        """Whoever was asked may be gone, and the answer lost: it costs nothing to ask again."""
+        """Fail forwarded reads whose response may be lost. They are cheap to retry."""
         for id in [id for id, at in self._read_ids.items() if at <= asked_before]:
             del self._read_ids[id]
             self._decline(id, "not_leader", why)
 
-    def _hear_read_answered(self, answer: ReadAnswered) -> None:
+    def _on_read_answered(self, answer: ReadAnswered) -> None:
         if self._read_ids.pop(answer.id, None) is None:
             return
         if answer.index is None:
-            self._decline(answer.id, "not_leader", "whoever was asked leads no more")
+            self._decline(answer.id, "not_leader", "the contacted node is no longer the leader")
         else:
             self._effects.append(ReadReady(id=answer.id, index=answer.index))
 
@@ -652,7 +652,7 @@ class Consensus:
             self._leading.appended(entry)
 
     def _truncate(self, index: int) -> None:
-        assert index > self.commit, f"entry {index} is committed, and another was told for it"
+        assert index > self.commit, f"entry {index} is committed but conflicts with the leader's"
         assert self._truncate_from is None
         assert not self._new
         self.log.truncate(index)
@@ -668,7 +668,7 @@ class Consensus:
                 self._leading.committed(entries)
 
     def _write(self) -> None:
-        """All that this step wants on the disk, at once, and then what may be said only after that."""
+        """Emit this step's writes as one Persist, and hold the messages that depend on it."""
         if self._is_dirty or self._truncate_from is not None or self._new:
             persist = Persist(
                 seq=self._durable.next_seq,
@@ -709,7 +709,7 @@ class Consensus:
         self._promises.append(Send(to=to, message=message))
 
     def check(self) -> None:
-        """Asserts what must hold between two steps."""
+        """Assert the invariants that hold between steps."""
         self.log.check()
         self._durable.check(self.log.last)
         assert self.log.base.index <= self.commit <= self.log.last, (self.log.base.index, self.commit, self.log.last)

@@ -1,7 +1,4 @@
-"""What is on stable storage, what is on its way there, and what may only be said once it has arrived.
-
-A vote, and an entry that counts for a majority, are promises: they are made when a crash cannot take them back.
-"""
+"""Track pending writes, and hold back votes and acknowledgements until a crash can no longer undo them."""
 
 from __future__ import annotations
 
@@ -23,9 +20,9 @@ class _Write:
 class Durable:
     def __init__(self, term: int, upto: int) -> None:
         self.term = term
-        """The term, and the vote in it, that a restart would find."""
+        """The durable term, whose vote is durable too."""
         self.upto = upto
-        """The last entry that is in the log here and on the disk, and all before it."""
+        """The last index up to which the in-memory log is on disk."""
         self._seq = 0
         self._writes: deque[_Write] = deque()
         self._held: deque[tuple[int, Send]] = deque()
@@ -39,23 +36,23 @@ class Durable:
         return not self._writes
 
     def begun(self, term: int, upto: int, now: Instant) -> None:
-        """A write under `next_seq`, after which the log ends at `upto`."""
+        """Record a write with `next_seq`, after which the log ends at `upto`."""
         self._seq += 1
         self._writes.append(_Write(self._seq, term, upto, now))
 
     def truncated(self, index: int) -> None:
-        """Entries from `index` on are not in the log any more: that they arrive on the disk says nothing."""
+        """Discount pending writes of entries from `index` on, which the log no longer has."""
         self.upto = min(self.upto, index - 1)
         for write in self._writes:
             write.upto = min(write.upto, index - 1)
 
     def hold(self, send: Send) -> None:
-        """Until all that was begun is over."""
+        """Hold a message until all pending writes are complete."""
         assert self._writes
         self._held.append((self._seq, send))
 
     def done(self, seq: int) -> list[Send]:
-        """What may be said now."""
+        """Complete the writes up to `seq`, and return the messages that may now be sent."""
         while self._writes and self._writes[0].seq <= seq:
             write = self._writes.popleft()
             self.term, self.upto = write.term, max(self.upto, write.upto)
@@ -65,7 +62,7 @@ class Durable:
         return said
 
     def overdue_at(self, seconds: float) -> Instant:
-        """When the oldest write will have been on its way for so long."""
+        """Return when the oldest pending write will be `seconds` old."""
         return Instant(self._writes[0].at + seconds) if self._writes else NEVER
 
     def check(self, last: int) -> None:

@@ -1,8 +1,10 @@
-"""When a voter tries to lead, and whom it votes for.
+"""Hold the election state: the known leader, the ballot and the election timer.
 
-Three rules keep a cluster from changing leaders without need: nobody raises a term before a majority has said that it
-would vote so (pre-vote, §9.6); nobody votes while it hears from a leader (§4.2.3), unless that leader asked for it or
-has lost its own majority; and whoever cannot write promises nothing.
+Three rules prevent needless leader changes:
+
+- A node raises its term only after winning a pre-vote (§9.6).
+- A node does not vote while it has a leader (§4.2.3), unless that leader requested the election or lost its quorum.
+- A node whose disk has stalled does not vote.
 """
 
 from __future__ import annotations
@@ -14,15 +16,15 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
 
 
-class Leadership:
-    """What a follower knows of who leads, and for how long it believes in it."""
+class KnownLeader:
+    """A follower's knowledge of the leader and its liveness."""
 
     def __init__(self, profile: Profile) -> None:
         self._profile = profile
         self.leader: NodeId | None = None
         self._heard_at: Instant = Instant(float("-inf"))
         self._quorum_at: Instant = Instant(float("-inf"))
-        """When a majority last answered the leader, by its own word."""
+        """When a quorum last responded to the leader, as the leader reports it."""
         self._is_refused = False
 
     def heard(self, leader: NodeId, quorum_age: float, now: Instant) -> None:
@@ -30,25 +32,25 @@ class Leadership:
         self._quorum_at = Instant(now - quorum_age)
 
     def refused(self) -> None:
-        """Its host has refused our connection: it is not there."""
+        """Take note that the leader is down or refuses connections."""
         self._is_refused = True
 
     def forget(self) -> None:
         self.leader = None
 
     def silence(self, now: Instant) -> float:
-        """Seconds since a leader was heard; infinite before the first one."""
+        """Return the seconds since the last message from a leader; infinite before the first."""
         return now - self._heard_at
 
     def holds(self, now: Instant) -> bool:
-        """Whether there is no need of an election. A leader that is heard by us and by too few others is none."""
+        """Return whether the leader is alive and has a quorum, so that no election is needed."""
         if self.leader is None or self._is_refused:
             return False
         return now < min(self._heard_at, self._quorum_at) + self._profile.election_min
 
 
 class Ballot:
-    """An election of ours, or the question whether to have one. `number`: the term it is, or would be."""
+    """This node's election or pre-vote for term `number`."""
 
     def __init__(self, number: int, *, is_transfer: bool = False) -> None:
         self.number = number
@@ -57,7 +59,7 @@ class Ballot:
 
 
 class ElectionTimer:
-    """When to try to lead, if nothing is heard until then."""
+    """The randomised election timeout."""
 
     def __init__(self, profile: Profile, random: Random, now: Instant) -> None:
         self._profile = profile
@@ -70,7 +72,7 @@ class ElectionTimer:
         self.at = Instant(now + self._random.uniform(least, 2 * least))
 
     def soon(self, now: Instant) -> None:
-        """Others may have the same idea: a moment of chance first."""
+        """Fire soon, with jitter, because other voters may be doing the same."""
         self.at = min(self.at, Instant(now + self._random.uniform(0.0, self._profile.refused_jitter)))
 
     def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""What a leader keeps of its term: how far every follower is, what waits for a majority, and to whom it hands over."""
+"""Hold a Raft leader's state for one term: follower progress, pending reads and leadership transfer."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ class Transfer:
     is_told: bool = False
 
 
-class Leading:
-    """From an election to the end of the term, or of this leader in it. `do`: takes effects."""
+class LeaderState:
+    """The leader's state from its election until it steps down. `do` receives effects."""
 
     def __init__(
         self,
@@ -65,8 +65,7 @@ class Leading:
         self._send = send
         self._commit = commit
         self._since = now
-        """Its election, or the end of the last time that this process stood still: until T after it, that nobody has
-        answered says nothing."""
+        """The election, or the end of the last process pause. Silence counts from here."""
         self._heartbeat_at = now
         self._uncommitted_bytes = sum(entry.size for entry in log.slice(commit + 1, log.last))
         self._meet(now)
@@ -80,14 +79,14 @@ class Leading:
         heartbeat = self._heartbeat_at if self.progress else NEVER
         return Instant(min(heartbeat, self.transfer.until if self.transfer is not None else NEVER))
 
-    # --- majorities ---------------------------------------------------------------------------------------------------
+    # --- quorums ------------------------------------------------------------------------------------------------------
 
     def agreed(self, own_durable: int) -> int:
-        """The last index that a majority has on its disks."""
+        """Return the last index that is durable on a quorum."""
         return int(self.config.agreed(lambda node: own_durable if node == self._own else self.progress[node].durable))
 
     def quorum_age(self, now: Instant) -> float:
-        """Seconds since a majority last answered."""
+        """Return the seconds since a quorum last responded."""
 
         def acked_at(node: NodeId) -> float:
             at = now if node == self._own else self.progress[node].acked_at
@@ -96,14 +95,14 @@ class Leading:
         return now - self.config.agreed(acked_at)
 
     def forgive(self, now: Instant) -> None:
-        """This process stood still, so it has not read the answers."""
+        """Restart the silence count after a process pause, during which responses went unread."""
         self._since = now
 
     # --- followers ----------------------------------------------------------------------------------------------------
 
     def tick(self, now: Instant, *, is_quiet: bool) -> None:
         if self.transfer is not None and self.transfer.until <= now:
-            text = f"{self.transfer.to} has not taken over in time"
+            text = f"{self.transfer.to} did not take over in time"
             self._do(Declined(id=self.transfer.id, code="refused", text=text, leader=self._own))
             self.transfer = None
         if self._heartbeat_at <= now:
@@ -122,12 +121,12 @@ class Leading:
         progress.notes_lag(self._commit, now)
 
     def restarted(self, node: NodeId) -> None:
-        """What it has said of its log before may not be so any more."""
+        """Start a new session with a restarted follower, whose log may have changed."""
         if node in self.progress:
             self.progress[node].begins_anew(self._new_session(), self._log.last + 1)
 
     def feed(self, now: Instant, *, is_settled: bool) -> None:
-        """Whatever can be sent now."""
+        """Send everything that can be sent now."""
         if is_settled and self.reads.wants_round:
             self._broadcast(now)
         for node, progress in self.progress.items():
@@ -147,11 +146,11 @@ class Leading:
             progress.snapshot_over(sent.index, sent.ok)
 
     def config_changed(self, now: Instant) -> None:
-        """There is a newer configuration in the log: whoever is new in it is followed from now on."""
+        """Start replicating to the members that a new configuration adds."""
         self._meet(now)
 
     def config_committed(self, now: Instant) -> None:
-        """Whoever is of no configuration any more hears of it, and nothing after that."""
+        """Send removed members the configuration that removes them, then stop replicating to them."""
         for node in sorted(self.progress.keys() - self.config.members):
             progress = self.progress.pop(node)
             while progress.may_send and progress.state == "replicate" and progress.next <= self._log.last:
@@ -166,7 +165,7 @@ class Leading:
         return self._random.getrandbits(63) | 1
 
     def _broadcast(self, now: Instant) -> None:
-        """A round: a sign of life to all, and a question to those of whom it is not known how far they are."""
+        """Start a round: a heartbeat to every follower, or a probe if its position is unknown."""
         is_settled = self._log.term_at(self._commit) == self._term
         self.reads.begin(self._commit if is_settled else None)
         for node, progress in self.progress.items():
@@ -182,7 +181,7 @@ class Leading:
         while progress.may_send and (progress.next <= self._log.last or progress.state == "probe"):
             if self._log.term_at(progress.next - 1) is None or progress.next < self._log.first:
                 if not self._answers(progress, now):
-                    # Nothing is known of it, and a snapshot is large: first it has to answer.
+                    # A snapshot is large, so wait until the follower responds.
                     self._append_to(node, progress, (), now)
                     progress.sent(progress.next - 1, 0)
                     return
@@ -215,7 +214,7 @@ class Leading:
         self._send(node, append)
 
     def _agreeing(self, answer: Appended) -> int:
-        """Where its log and ours may agree at most (§3.5: it skips all of a term at once)."""
+        """Return the highest index at which the logs may match, skipping whole terms (§3.5)."""
         index = min(answer.hint_index, self._log.last)
         while (term := self._log.term_at(index)) is not None and index > 0 and term > answer.hint_term:
             index -= 1
@@ -225,7 +224,7 @@ class Leading:
         return progress.acked_at is not None and now - progress.acked_at < self._profile.election_min
 
     def _may_be_there(self, progress: Progress, now: Instant) -> bool:
-        """To whoever is silent no entries are sent again and again."""
+        """Return whether the follower is responsive or new. A silent one is probed without entries."""
         return self._answers(progress, now) or now - progress.since < self._profile.election_min
 
     # --- proposals and reads ------------------------------------------------------------------------------------------
@@ -243,7 +242,7 @@ class Leading:
         self._uncommitted_bytes -= sum(entry.size for entry in entries)
 
     def ready_reads(self) -> list[ConsensusEffect]:
-        """Answers to reads that a majority has made good."""
+        """Answer the reads that a quorum has confirmed."""
 
         def acked(node: NodeId) -> int:
             return self.reads.round if node == self._own else self.progress[node].acked_round
@@ -257,7 +256,7 @@ class Leading:
         return ready
 
     def end(self, why: str) -> None:
-        """It leads no more: whoever waits for a read has to ask another."""
+        """Fail all pending reads when stepping down."""
         for read in self.reads.drop():
             if read.asker is None:
                 self._do(Declined(id=read.id, code="not_leader", text=why))
@@ -267,27 +266,27 @@ class Leading:
     # --- changes ------------------------------------------------------------------------------------------------------
 
     def objection(self, wanted: ConfigWanted, own_durable: int, now: Instant) -> str:
-        """Why these cannot be the voters and learners now; empty: they can."""
+        """Return why this configuration change is not possible now, or an empty string."""
         old, new = self.config, wanted.voters
         if self._log.term_at(self._commit) != self._term:
             return "the leader has not committed anything yet"
         if old.is_joint or self._log.config_index > self._commit:
-            return "another change is under way"
+            return "another configuration change is in progress"
         if self.transfer is not None:
-            return "the leader is handing over"
+            return "a leadership transfer is in progress"
         if not new or new & wanted.learners:
-            return "no voters" if not new else "a node is either a voter or a learner"
+            return "the configuration has no voters" if not new else "a node cannot be both a voter and a learner"
         if new == old.voters and wanted.learners == old.learners:
-            return "that is so already"
+            return "the configuration is unchanged"
         for node in sorted(new - old.voters):
             follower = self.progress.get(node)
             if follower is None or node not in old.learners or not self._answers(follower, now):
-                return f"{node} is no learner that answers"
+                return f"{node} is not a responsive learner"
             if follower.match + self._profile.caught_up < self._commit:
-                return f"{node} lacks {self._commit - follower.match} entries yet"
+                return f"{node} is {self._commit - follower.match} entries behind"
         survivors, needed = len(new & old.voters), len(old.voters) // 2 + 1
         if survivors < needed:
-            # What a majority has committed may be with those who go, only.
+            # Some committed entries may exist only on the departing voters.
             for node in sorted(new):
                 if (own_durable if node == self._own else self.progress[node].durable) < self._commit:
                     return (
@@ -296,22 +295,22 @@ class Leading:
         return ""
 
     def begin_transfer(self, wanted: TransferWanted, now: Instant) -> str:
-        """Why not; empty: it has begun."""
+        """Start a leadership transfer. Return why it cannot start, or an empty string."""
         to = wanted.to or self.best_successor(now)
         if self.transfer is not None:
-            return "the leader is handing over already"
+            return "a leadership transfer is already in progress"
         if to is None:
-            return "no other voter answers"
+            return "no other voter responds"
         follower = self.progress.get(to)
         if to not in self.config.voters or follower is None:
-            return f"{to} is no other voter"
+            return f"{to} is not another voter"
         if not self._answers(follower, now):
-            return f"{to} does not answer"
+            return f"{to} does not respond"
         self.transfer = Transfer(wanted.id, to, Instant(now + self._profile.election_min))
         return ""
 
     def best_successor(self, now: Instant) -> NodeId | None:
-        """Of the other voters that answer, the one with most of the log."""
+        """Return the responsive voter with the longest matching log."""
         able = [node for node in self.config.voters - {self._own} if self._answers(self.progress[node], now)]
         return max(able, key=lambda node: (self.progress[node].match, node), default=None)
 

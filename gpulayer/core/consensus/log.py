@@ -1,6 +1,6 @@
-"""The replicated log as it is in memory: entries behind a snapshot, and the configurations among them.
+"""Hold the Raft log in memory: the entries after a snapshot, and the configurations among them.
 
-What is below the first entry is unknown, not empty: `term_at` says None there, and whoever needs more sends a snapshot.
+Entries before the first one are unknown. `term_at` returns None there, and a follower that needs them gets a snapshot.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec import Struct
 from gpulayer.core.consensus.configuration import Config
 
 EntryKind: TypeAlias = Literal["command", "config", "noop"]
-# What an entry costs beside its payload, on the wire and in memory.
+# The size of an entry without its payload, on the wire and in memory.
 ENTRY_OVERHEAD_BYTES = 64
 
 
@@ -22,9 +22,9 @@ class Entry(Struct, frozen=True, kw_only=True):
     term: int
     kind: EntryKind
     payload: bytes = b""
-    """Of a command; its meaning is others' business."""
+    """Set for kind `command`. Opaque to Raft."""
     config: Config | None = None
-    """Of kind `config`."""
+    """Set for kind `config`."""
 
     @property
     def size(self) -> int:
@@ -32,7 +32,7 @@ class Entry(Struct, frozen=True, kw_only=True):
 
 
 class Base(Struct, frozen=True, kw_only=True):
-    """What a snapshot stands for: everything up to `index`, and the configuration then."""
+    """The last index, term and configuration that a snapshot covers."""
 
     index: int = 0
     term: int = 0
@@ -40,8 +40,7 @@ class Base(Struct, frozen=True, kw_only=True):
 
 
 class Log:
-    """`base`: of the snapshot that the entries stand on. `entries`: some may be older; they are kept for followers a
-    little behind."""
+    """The entries after the snapshot `base`. Some older entries may be kept for followers that lag a little."""
 
     def __init__(self, base: Base, entries: Sequence[Entry] = ()) -> None:
         self._begin(base, entries)
@@ -63,7 +62,7 @@ class Log:
 
     @property
     def first(self) -> int:
-        """The index of the first entry there is, or would be."""
+        """The index of the first entry, even if the log is empty."""
         return self._before + 1
 
     @property
@@ -78,7 +77,7 @@ class Log:
 
     @property
     def config(self) -> Config:
-        """The newest, committed or not: it is used from the moment that it is in the log (§4.1)."""
+        """The latest configuration, which takes effect as soon as it is appended (§4.1)."""
         return self._configs[-1][1] if self._configs else self.base.config
 
     @property
@@ -86,13 +85,13 @@ class Log:
         return self._configs[-1][0] if self._configs else self.base.index
 
     def config_at(self, index: int) -> Config:
-        """The configuration as of this entry, which is not below the snapshot."""
+        """Return the configuration at an index that is not before the snapshot."""
         assert index >= self.base.index
         found = [config for at, config in self._configs if at <= index]
         return found[-1] if found else self.base.config
 
     def term_at(self, index: int) -> int | None:
-        """None: unknown here, be it too old or too new. Of index 0, before everything, it is 0."""
+        """Return the entry's term, or None if it is compacted or beyond the end. Index 0 has term 0."""
         if self._before < index <= self.last:
             return self._entries[index - self._before - 1].term
         if index == self.base.index:
@@ -105,7 +104,7 @@ class Log:
         return self._entries[index - self._before - 1]
 
     def slice(self, first: int, upto: int, bytes_max: int | None = None) -> tuple[Entry, ...]:
-        """Entries first to upto; with `bytes_max` as many of them as that takes, one at least."""
+        """Return the entries from `first` to `upto`, limited to `bytes_max` but at least one."""
         found: list[Entry] = []
         size = 0
         for entry in self._entries[first - self._before - 1 : upto - self._before]:
@@ -116,7 +115,7 @@ class Log:
         return tuple(found)
 
     def is_behind(self, last_term: int, last_index: int) -> bool:
-        """Whether a log that ends so holds all that this one does, as far as an election can tell (§3.6.1)."""
+        """Return whether a log with this last entry is at least as up to date as this one (§3.6.1)."""
         return (self.last_term, self.last) <= (last_term, last_index)
 
     def append(self, entry: Entry) -> None:
@@ -127,14 +126,14 @@ class Log:
             self._configs.append((entry.index, entry.config))
 
     def truncate(self, index: int) -> None:
-        """Entries from `index` on go."""
+        """Delete the entries from `index` on."""
         assert index > self.base.index, (index, self.base.index)
         del self._entries[index - self._before - 1 :]
         while self._configs and self._configs[-1][0] >= index:
             self._configs.pop()
 
     def compact(self, index: int, keep: int) -> None:
-        """There is a snapshot at `index`: entries up to `index - keep` go."""
+        """Move the base to a snapshot at `index`, and drop the entries up to `index - keep`."""
         term = self.term_at(index)
         assert term is not None
         assert self.base.index <= index <= self.last
@@ -143,12 +142,12 @@ class Log:
             self._term_before = self.term_at(upto)
             del self._entries[: upto - self._before]
             self._before = upto
-        # Those from before it are in it.
+        # The base covers earlier configurations.
         self._configs = [(at, config) for at, config in self._configs if at > index]
 
     def install(self, base: Base) -> bool:
-        """A snapshot from elsewhere takes the place of everything up to it; whether what follows it here stays, because
-        it is a continuation of it (§5.1)."""
+        """Install a leader's snapshot. Keep later entries only if they continue it (§5.1), and return whether they
+        do."""
         continues = self.term_at(base.index) == base.term and base.index <= self.last
         self._begin(base, self.slice(base.index + 1, self.last) if continues else ())
         return continues
@@ -156,5 +155,5 @@ class Log:
     def check(self) -> None:
         assert self.first <= self.base.index + 1
         assert self.last >= self.base.index, (self.last, self.base.index)
-        if self._entries:  # each was found to follow the one before when it came
+        if self._entries:  # append() has checked that they are consecutive
             assert (self._entries[0].index, self._entries[-1].index) == (self.first, self.last)

@@ -1,8 +1,8 @@
-"""What voters say to one another, what a machine of consensus is told, and what it wants done.
+"""Define Raft's messages, and the events and effects of the consensus core.
 
-Every message has its sender's term. That it is of this cluster and generation, and by whom, is known from the link that
-it came over. Sources: Ongaro, "Consensus: Bridging Theory and Practice" (2014), by section; Ongaro and Ousterhout, "In
-Search of an Understandable Consensus Algorithm" (2014).
+Every message carries its sender's term. The link establishes the sender, the cluster and the generation. Section
+numbers refer to Ongaro, "Consensus: Bridging Theory and Practice" (2014); see also Ongaro and Ousterhout, "In Search of
+an Understandable Consensus Algorithm" (2014).
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from gpulayer.model.ids import NodeId
 Role: TypeAlias = Literal["follower", "precandidate", "candidate", "leader"]
 
 
-# --- between voters ---------------------------------------------------------------------------------------------------
+# --- messages ---------------------------------------------------------------------------------------------------------
 
 
 class PreVoteAsked(Struct, frozen=True, kw_only=True):
-    """Would you vote for me in `ballot`? Nothing changes by it (§9.6). `term` is the sender's own."""
+    """A pre-vote request for term `ballot`, which changes no state (§9.6). `term` is the sender's current term."""
 
     term: int
     ballot: int
@@ -37,7 +37,7 @@ class PreVoteAnswered(Struct, frozen=True, kw_only=True):
 
 
 class VoteAsked(Struct, frozen=True, kw_only=True):
-    """RequestVote (§3.4). `is_transfer`: the leader itself has asked for this election (§3.10)."""
+    """RequestVote (§3.4). `is_transfer` means that the leader requested this election (§3.10)."""
 
     term: int
     last_index: int
@@ -51,20 +51,19 @@ class VoteAnswered(Struct, frozen=True, kw_only=True):
 
 
 class Append(Struct, frozen=True, kw_only=True):
-    """AppendEntries (§3.5). Without entries: a heartbeat. `prev_index` 0 goes with any log."""
+    """AppendEntries (§3.5), or a heartbeat if it has no entries. `prev_index` 0 matches any log."""
 
     term: int
     session: int
-    """Of the leader with this follower: drawn anew for every term and every time that it becomes a member. Answers to
-    another one say nothing about this log."""
+    """A random id, new for each term and each time the follower is added. Responses from other sessions are ignored."""
     round: int
-    """Of the leader's rounds in its term. An answer proves that it led after the round had begun (§6.4)."""
+    """The heartbeat round. A response proves that the sender was still leader after the round began (§6.4)."""
     prev_index: int
     prev_term: int
     entries: tuple[Entry, ...] = ()
     commit: int
     quorum_age: float
-    """Seconds since a majority last answered, as far as the leader knows."""
+    """Seconds since a quorum last responded to the leader."""
 
 
 class Appended(Struct, frozen=True, kw_only=True):
@@ -72,30 +71,30 @@ class Appended(Struct, frozen=True, kw_only=True):
     session: int
     round: int
     match: int = 0
-    """Up to here the follower's log is the leader's."""
+    """The follower's log matches the leader's up to this index."""
     durable: int = 0
-    """And up to here, no more than `match`, it is on its disk. Only this counts for a majority."""
+    """The matching log is on disk up to this index. Only this counts towards a commit."""
     rejected: int | None = None
-    """The prev_index that its log does not go with. Then it may go with (hint_index, hint_term)."""
+    """The `prev_index` that did not match. The logs may match at (hint_index, hint_term)."""
     hint_index: int = 0
     hint_term: int = 0
 
 
 class TimeoutNow(Struct, frozen=True, kw_only=True):
-    """Begin an election: the leader hands over (§3.10)."""
+    """Start an election at once, for a leadership transfer (§3.10)."""
 
     term: int
 
 
 class ReadAsked(Struct, frozen=True, kw_only=True):
-    """From which index on is a read, begun now, not stale? (§6.4)"""
+    """A request for the index at which a read is linearizable (ReadIndex, §6.4)."""
 
     term: int
     id: int
 
 
 class ReadAnswered(Struct, frozen=True, kw_only=True):
-    """`index` None: the one asked does not lead, or leads no more."""
+    """The read index, or None if the sender is not the leader."""
 
     term: int
     id: int
@@ -103,7 +102,7 @@ class ReadAnswered(Struct, frozen=True, kw_only=True):
 
 
 class Removed(Struct, frozen=True, kw_only=True):
-    """The receiver is of no configuration since the one at `config_index`, which is committed."""
+    """Tells the receiver that the committed configuration at `config_index` excludes it."""
 
     term: int
     config_index: int
@@ -123,7 +122,7 @@ Message: TypeAlias = (
 )
 
 
-# --- what it is told --------------------------------------------------------------------------------------------------
+# --- events -----------------------------------------------------------------------------------------------------------
 
 
 class Received(Struct, frozen=True, kw_only=True):
@@ -132,13 +131,13 @@ class Received(Struct, frozen=True, kw_only=True):
 
 
 class Persisted(Struct, frozen=True, kw_only=True):
-    """All that Persist and Install effects up to this `seq` have asked for is on stable storage."""
+    """All Persist and Install effects up to `seq` are durable."""
 
     seq: int
 
 
 class Proposed(Struct, frozen=True, kw_only=True):
-    """A command that was found good in `term`, behind all that was proposed before it."""
+    """A command that was validated in `term`, against the state after all earlier proposals."""
 
     id: int
     term: int
@@ -146,7 +145,7 @@ class Proposed(Struct, frozen=True, kw_only=True):
 
 
 class ProposedTogether(Struct, frozen=True, kw_only=True):
-    """One write and one message for all of them."""
+    """A batch of proposals that share one write and one message."""
 
     proposed: tuple[Proposed, ...]
 
@@ -156,7 +155,7 @@ class ReadWanted(Struct, frozen=True, kw_only=True):
 
 
 class ConfigWanted(Struct, frozen=True, kw_only=True):
-    """These shall be the voters and the learners. Only a leader can do it."""
+    """A request to change the configuration. Only the leader accepts it."""
 
     id: int
     voters: frozenset[NodeId]
@@ -164,20 +163,20 @@ class ConfigWanted(Struct, frozen=True, kw_only=True):
 
 
 class TransferWanted(Struct, frozen=True, kw_only=True):
-    """Somebody else shall lead. `to` None: whoever is best."""
+    """A request to transfer leadership to `to`, or to the best successor if it is None."""
 
     id: int
     to: NodeId | None = None
 
 
 class SnapshotMade(Struct, frozen=True, kw_only=True):
-    """Of our own state, and durable: it holds everything up to `index`."""
+    """A local snapshot up to `index` is durable."""
 
     index: int
 
 
 class SnapshotSent(Struct, frozen=True, kw_only=True):
-    """A SendSnapshot is over. `ok`: the other end has it all."""
+    """A SendSnapshot has ended. `ok` means that the follower received all of it."""
 
     to: NodeId
     session: int
@@ -186,7 +185,7 @@ class SnapshotSent(Struct, frozen=True, kw_only=True):
 
 
 class SnapshotArrived(Struct, frozen=True, kw_only=True):
-    """A whole one, of a leader. `handle`: what the shell calls it."""
+    """A complete snapshot from a leader. `handle` is the shell's reference to it."""
 
     source: NodeId
     term: int
@@ -196,20 +195,20 @@ class SnapshotArrived(Struct, frozen=True, kw_only=True):
 
 
 class Unreachable(Struct, frozen=True, kw_only=True):
-    """`refused`: our own connection to it was, so its daemon is not there; else everybody holds it dead."""
+    """A node refused a connection (`refused`), or gossip declared it dead."""
 
     node: NodeId
     refused: bool = False
 
 
 class Restarted(Struct, frozen=True, kw_only=True):
-    """Another run of this node speaks to us. One that does not vote is heard also where it has lost its log."""
+    """A new run of a peer has connected. A learner is accepted even if it has lost its log."""
 
     node: NodeId
 
 
 class Vouched(Struct, frozen=True, kw_only=True):
-    """Another voter has compared what this disk holds with what it remembers of us, and found it no older."""
+    """Another member has checked this node's disk against its high-water mark and found no rollback."""
 
 
 ConsensusEvent: TypeAlias = (
@@ -230,12 +229,14 @@ ConsensusEvent: TypeAlias = (
 )
 
 
-# --- what it wants done -----------------------------------------------------------------------------------------------
+# --- effects ----------------------------------------------------------------------------------------------------------
 
 
 class Persist(Struct, frozen=True, kw_only=True):
-    """In one transaction: entries from `truncate_from` on go, `entries` follow, term and vote are these. In the order
-    of `seq`, and answered by Persisted; a failure by nothing, ever: then this machine is over."""
+    """In one transaction, delete entries from `truncate_from` on, append `entries`, and store the term and vote.
+
+    Write in `seq` order and answer with Persisted. After a failure, never answer: stop the machine.
+    """
 
     seq: int
     term: int
@@ -245,8 +246,10 @@ class Persist(Struct, frozen=True, kw_only=True):
 
 
 class Install(Struct, frozen=True, kw_only=True):
-    """The snapshot that has arrived as `handle` takes the place of the state and, on the disk, of the log up to its
-    index; of the whole log, unless that holds base.index with base.term. Answered by Persisted."""
+    """Replace the state, and the stored log up to `base.index`, with the snapshot `handle`. Answer with Persisted.
+
+    Delete the whole log unless it has an entry at `base.index` with `base.term`.
+    """
 
     seq: int
     base: Base
@@ -259,7 +262,7 @@ class Send(Struct, frozen=True, kw_only=True):
 
 
 class SendSnapshot(Struct, frozen=True, kw_only=True):
-    """The newest there is, at `index` at least, as a stream of its own. Answered by SnapshotSent."""
+    """Stream the latest snapshot, which covers at least `index`. Answer with SnapshotSent."""
 
     to: NodeId
     term: int
@@ -268,14 +271,13 @@ class SendSnapshot(Struct, frozen=True, kw_only=True):
 
 
 class Apply(Struct, frozen=True, kw_only=True):
-    """Committed, and next after what was applied before."""
+    """The next committed entries."""
 
     entries: tuple[Entry, ...]
 
 
 class Taken(Struct, frozen=True, kw_only=True):
-    """A proposal has this place in the log. It is committed when the entry applied there is of this term, and never
-    when it is of another."""
+    """A proposal's position in the log. It has committed if the entry applied at `index` has this term."""
 
     id: int
     index: int
@@ -283,8 +285,7 @@ class Taken(Struct, frozen=True, kw_only=True):
 
 
 class Declined(Struct, frozen=True, kw_only=True):
-    """A proposal, read, change of voters or transfer is not to be had here; nothing of it was done. `code`: not_leader
-    (`leader`: who may be), transferring, too_much, refused."""
+    """A proposal, read, configuration change or transfer was refused and had no effect. `leader` is a hint."""
 
     id: int
     code: Literal["not_leader", "transferring", "too_much", "refused"]
@@ -293,7 +294,7 @@ class Declined(Struct, frozen=True, kw_only=True):
 
 
 class ReadReady(Struct, frozen=True, kw_only=True):
-    """It may be answered from a state that has applied `index`."""
+    """The read may be served once `index` is applied."""
 
     id: int
     index: int

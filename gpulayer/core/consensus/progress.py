@@ -1,7 +1,8 @@
-"""How far one follower's log is, as its leader knows, and how much more may be on its way to it.
+"""Track one follower's log position on the leader, with flow control. The states are etcd's:
 
-probe: where the logs agree is not known; one message at a time asks. replicate: messages follow one another without
-waiting. snapshot: what it lacks is not in the log any more. (The states are those that etcd's documentation describes.)
+- probe: the match point is unknown, so one message is in flight at a time.
+- replicate: messages are pipelined.
+- snapshot: the follower needs entries that are compacted.
 """
 
 from __future__ import annotations
@@ -17,33 +18,33 @@ FlowState: TypeAlias = Literal["probe", "replicate", "snapshot"]
 
 
 class Progress:
-    """`session`: answers to another one are of an earlier time. `next`: the first index to send."""
+    """One follower's progress. `next` is the next index to send. Responses from another `session` are stale."""
 
     def __init__(self, profile: Profile, session: int, next_index: int, now: Instant) -> None:
         self._profile = profile
         self.session = session
         self.next = next_index
         self.match = 0
-        """Up to here its log is ours. It falls where the follower starts again and has lost what it had not synced."""
+        """The last matching index. It decreases if the follower restarts and loses unsynced entries."""
         self.durable = 0
-        """And up to here it is on its disk: this never falls in a session."""
+        """The last matching index on the follower's disk. It never decreases within a session."""
         self.state: FlowState = "probe"
         self.snapshot_index = 0
-        """Of the snapshot on its way."""
+        """The index of the snapshot in flight."""
         self.acked_at: Instant | None = None
-        """When it last answered, in this session."""
+        """When the follower last responded in this session."""
         self.acked_round = 0
         self.told_commit = 0
         self.caught_up_since: Instant | None = None
         self.since = now
         self._waits = False
-        """Probing: one message is on its way."""
+        """Whether a probe is in flight."""
         self._inflight: deque[tuple[int, int]] = deque()
-        """(last index, bytes) of messages that were not answered."""
+        """The (last index, bytes) of each unacknowledged message."""
         self._inflight_bytes = 0
 
     def begins_anew(self, session: int, next_index: int) -> None:
-        """Nothing is known of its log, but that it is there."""
+        """Start a new session in which the follower's position is unknown."""
         self._become("probe")
         self.session, self.next = session, next_index
         self.match = self.durable = self.told_commit = 0
@@ -62,11 +63,11 @@ class Progress:
 
     @property
     def is_idle(self) -> bool:
-        """Nothing is on its way that would carry news."""
+        """Whether no message is in flight."""
         return not self._inflight and not self._waits
 
     def sent(self, upto: int, size: int) -> None:
-        """Entries up to `upto`."""
+        """Record that entries up to `upto` were sent."""
         if self.state == "probe":
             self._waits = True
         elif upto >= self.next:
@@ -75,11 +76,11 @@ class Progress:
             self._inflight_bytes += size
 
     def asks_again(self) -> None:
-        """What was sent to find out may be lost."""
+        """Allow another probe, because the last one may be lost."""
         self._waits = False
 
     def starts_over(self) -> None:
-        """What was sent is in the log no more, so nobody can ask whether it has arrived."""
+        """Probe again from the durable index, because the entries in flight are compacted."""
         self._become("probe")
         self.next = self.durable + 1
         self.match = self.durable
@@ -94,7 +95,7 @@ class Progress:
             self.next = max(self.match, index if ok else 0) + 1
 
     def heard(self, answer: Appended, now: Instant) -> None:
-        """An answer of this session that accepts."""
+        """Handle an acknowledgement from this session."""
         self._alive(answer, now)
         while self._inflight and self._inflight[0][0] <= answer.match:
             self._inflight_bytes -= self._inflight.popleft()[1]
@@ -102,7 +103,7 @@ class Progress:
         if answer.match > self.match:
             self.match = answer.match
             self.next = max(self.next, self.match + 1)
-        # A heartbeat that asked nothing proves nothing while probing: only what reaches the entry before `next` does.
+        # Probing ends only when the match reaches the entry before `next`; a plain heartbeat proves nothing.
         if (self.state == "probe" and self.match >= self.next - 1) or (
             self.state == "snapshot" and self.match >= self.snapshot_index
         ):
@@ -110,12 +111,12 @@ class Progress:
             self.next = self.match + 1
 
     def refused(self, answer: Appended, agreed: int, now: Instant) -> None:
-        """It lacks the entry before those that were sent; `agreed`: the highest index where it may go with our log."""
+        """Handle a rejected append. `agreed` is the highest index at which the logs may match."""
         self._alive(answer, now)
         assert answer.rejected is not None
         if answer.rejected <= self.durable:
-            return  # of long ago: since then it has taken more
-        # What was not on its disk may be gone with its process.
+            return  # stale: the follower has accepted more since
+        # A restart may have lost unsynced entries.
         self.match = min(self.match, answer.rejected - 1)
         if self.state == "replicate":
             self._become("probe")

@@ -1,8 +1,8 @@
-"""What the others have promised, remembered: a disk that holds less than its node has once said is wiped or set back.
+"""Track each peer's highest acknowledged term and index, to detect a wiped or rolled-back disk.
 
-Such a node would vote as if it had never promised anything, and committed entries could be lost (dragonboat #256). So a
-voter is heard only after its disk was compared with what is remembered here. A majority that is set back at once
-cannot be found out so.
+Such a node would vote as if it had acknowledged nothing, which could lose committed entries (dragonboat #256). A
+voter's messages are therefore accepted only after its disk is checked against these high-water marks. A rollback of a
+whole quorum at once cannot be detected.
 """
 
 from __future__ import annotations
@@ -16,40 +16,39 @@ from gpulayer.model.ids import NodeId
 
 
 class DiskHeld(Struct, frozen=True, kw_only=True):
-    """What a log's disk held when its node's run began."""
+    """What a node's disk held when its run began."""
 
     epoch: int
-    """Of that run."""
     generation: int
-    """Of the cluster: a log of an older one has no say in this one."""
+    """The cluster's generation. A log of an older generation is ignored."""
     term: int
     last_index: int
     is_lost: bool = False
-    """The node had a log, and it is not there."""
+    """The node had a log, which is now missing."""
     is_restored: bool = False
-    """It came out of a backup, and no other node has taken it over yet."""
+    """The log came from a backup, and no other node has replicated it yet."""
     is_led: bool = False
-    """Somebody leads the cluster by this log, or did a moment ago."""
+    """The log's cluster has a leader, or had one recently."""
 
     def is_needless_beside(self, other: DiskHeld) -> bool:
-        """A backup was restored, and the cluster that it is of goes on: it would lose all that it has done since."""
+        """Return whether this is a restored backup of a cluster that is still running, whose changes it would erase."""
         return self.is_restored and other.is_led and 0 < other.generation < self.generation
 
     def is_outdated_by(self, other: DiskHeld) -> bool:
-        """Whether the cluster was recovered without the log here: it is to be given up, before anything is said."""
+        """Return whether the cluster was recovered without this log, which must then be discarded."""
         return other.generation > self.generation > 0
 
 
 class Mark(Struct, frozen=True, kw_only=True):
-    """The most that a node has said it has on its disk: in `term` all up to `index`."""
+    """A peer's high-water mark: the highest term and index that it has acknowledged as durable."""
 
     epoch: int
     term: int = 0
     index: int = 0
 
 
-class Marks:
-    """Of every other member of the log."""
+class HighWaterMarks:
+    """The high-water marks of all other members."""
 
     def __init__(self, known: Mapping[NodeId, Mark] | None = None) -> None:
         self._marks = dict(known or {})
@@ -59,7 +58,7 @@ class Marks:
         return self._marks
 
     def heard(self, node: NodeId, epoch: int, message: Message) -> None:
-        """Of a node whose disk was found good. What these say is on the disk of whoever says it."""
+        """Raise a trusted peer's mark. These messages are sent only after their content is durable."""
         match message:
             case Appended(term=term, durable=index):
                 self._raise(node, epoch, term, index)
@@ -75,23 +74,23 @@ class Marks:
             self._marks[node] = Mark(epoch=epoch, term=most[0], index=most[1])
 
     def objection(self, node: NodeId, disk: DiskHeld, *, own: DiskHeld, is_elector: bool) -> str:
-        """Why this disk is not to be trusted; empty: it is, from now on in this run. `is_elector`: its vote counts."""
+        """Return why a peer's disk is not trusted, or an empty string if it is trusted for the rest of its run."""
         if disk.is_needless_beside(own):
-            return "its log came out of a backup, and the cluster goes on without"
+            return "its log was restored from a backup, but the cluster is still running"
         if disk.is_outdated_by(own):
-            return "its log is that of before the cluster was recovered"
+            return "its log predates the recovery of the cluster"
         if own.is_outdated_by(disk):
-            return "this node gives up its own log first"
+            return "the peer must first discard its own outdated log"
         mark = self._marks.get(node)
         if disk.is_lost and is_elector:
-            return "its log is lost, and it has promised what was in it"
+            return "its log is lost, including entries that it had acknowledged"
         if mark is not None and is_elector:
             if disk.epoch < mark.epoch:
-                return f"its disk is set back: it starts for the {disk.epoch}th time, after the {mark.epoch}th"
+                return f"its disk was rolled back: its start count is {disk.epoch}, but was already {mark.epoch}"
             if disk.epoch > mark.epoch and (disk.term, disk.last_index) < (mark.term, mark.index):
                 return (
-                    f"its disk is set back: it holds entry {disk.last_index} of term {disk.term}, and has promised to "
-                    f"keep entry {mark.index} of term {mark.term}"
+                    f"its disk was rolled back: it holds entry {disk.last_index} of term {disk.term}, but had "
+                    f"acknowledged entry {mark.index} of term {mark.term}"
                 )
         if mark is None or not is_elector:
             self._marks[node] = Mark(epoch=disk.epoch, term=disk.term, index=0)
@@ -100,5 +99,5 @@ class Marks:
         return ""
 
     def keep(self, members: Collection[NodeId]) -> None:
-        """Whoever is of the log no more may come back with an empty one."""
+        """Forget the marks of former members, which may return with an empty log."""
         self._marks = {node: mark for node, mark in self._marks.items() if node in members}

@@ -1,4 +1,4 @@
-"""The numbers of consensus. All voters of a cluster use the same; tests shorten some."""
+"""Define Raft's timeouts and limits. All voters of a cluster use the same values; tests shorten some."""
 
 from __future__ import annotations
 
@@ -6,28 +6,28 @@ from msgspec import Struct
 
 
 class Profile(Struct, frozen=True, kw_only=True):
-    """Seconds, unless a name says otherwise. For a local network."""
+    """Settings for a local network. Times are in seconds."""
 
     heartbeat: float = 0.25
-    """A follower's patience counts from the last one, so that fewer of them make no dead leader be noticed later: they
-    only leave less room for one that is late. Each costs both ends a fifth of a millisecond."""
+    """The election timeout counts from the last heartbeat, so a longer interval does not delay failover; it only leaves
+    less slack for a late heartbeat. Each costs both ends 0.2 ms."""
     election_min: float = 0.55
-    """T: a follower waits between T and 2 T for its leader; a leader that no majority answers for T is none."""
+    """T: a follower waits between T and 2 T for its leader, and a leader without a quorum for T steps down."""
     refused_jitter: float = 0.05
-    """Before an election, where the leader's host has refused us: most of the others see that too."""
+    """The longest delay before an election after the leader refuses a connection, which most voters notice at once."""
     late_wake: float = 0.3
-    """Later than this after its deadline, a step means that this process stood still."""
+    """A step that is this late means that the process was paused."""
     stall_quiet: float = 0.5
-    """A write that takes longer: nothing is promised meanwhile, not even to be here."""
+    """While a write takes longer than this, the node sends no acknowledgements or heartbeats."""
     stall_resign: float = 2.0
     append_bytes_max: int = 64 * 1024
     inflight_max: int = 64
     inflight_bytes_max: int = 1024 * 1024
-    """Of one follower, sent and not answered."""
+    """Unacknowledged data per follower."""
     uncommitted_bytes_max: int = 16 * 1024 * 1024
     uncommitted_max: int = 10_000
-    """Above these a leader takes no more: it may have lost its majority and not know yet."""
+    """Beyond these limits the leader refuses proposals, because it may have lost its quorum without knowing yet."""
     trailing: int = 10_000
-    """Entries kept behind a snapshot, for followers that are a little behind."""
+    """Entries kept before a snapshot, for followers that lag a little."""
     caught_up: int = 64
-    """A learner that lacks no more than so many committed entries may become a voter."""
+    """A learner may become a voter if it lacks at most this many committed entries."""

@@ -21,12 +21,12 @@ def protocols_overlap(ours: tuple[int, int], theirs: tuple[int, int]) -> bool:
 def check_identity(node: NodeId, advertise: str, peer_address: Address) -> None:
     """Raise InvalidRequest unless the node id, both IP addresses and the port are well-formed."""
     if not NODE_ID_PATTERN.fullmatch(node):  # gossip cannot encode any other id
-        raise InvalidRequest(f"{node!r:.100} is not the id of a node", hint="is this a gpulayer?")
+        raise InvalidRequest(f"{node!r:.100} is not a valid node id", hint="join with gpulayer up --join")
     for host in (advertise, peer_address.host):
         if _parse(host) is None:
-            raise InvalidRequest(f"{host!r:.100} is not an IP address", hint="name one with --advertise")
+            raise InvalidRequest(f"{host!r:.100} is not an IP address", hint="set an IP address with --advertise")
     if not 1 <= peer_address.port <= 65535:
-        raise InvalidRequest(f"{peer_address.port} is not a port", hint="--peer-port says which one")
+        raise InvalidRequest(f"{peer_address.port} is not a valid port", hint="set a port with --peer-port")
 
 
 def is_routable(peer_address: Address, *, source: str, leader: str) -> bool:

@@ -1,7 +1,7 @@
-"""What a leader owes its cluster, as long as it leads: plans, orders, who is let in, keys, who has the log.
+"""Run the leader's duties: placement, assignments, node loss, admission, key rotation and voter selection.
 
-Made anew for each term, when all that was agreed before is applied here; then it begins at once, without a grace
-period. What it does is committed or it is not done: one that leads no more, and does not know it yet, changes nothing.
+A new loop starts for each term, as soon as all earlier entries are applied, without a grace period. It acts only
+through commits, so a deposed leader that has not noticed yet changes nothing.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ from gpulayer.model.replica import ReplicaStatus
 from gpulayer.model.units import Duration
 from gpulayer.node.membership.admission import Admission
 from gpulayer.node.raft.proposals import Proposal
-from gpulayer.node.raft.raft_server import Voter
-from gpulayer.node.raft.reconfigure import Members
-from gpulayer.node.worker.orders import OrdersGiven
+from gpulayer.node.raft.raft_server import RaftServer
+from gpulayer.node.raft.reconfigure import VoterManager
+from gpulayer.node.worker.orders import AssignmentPublisher
 from gpulayer.runtime.drive import Inbox, drive, now
 from gpulayer.runtime.pki import x509
 from gpulayer.runtime.ticks import next_look
@@ -77,53 +77,61 @@ from gpulayer.wire.peer.messages import (
 
 log = structlog.get_logger()
 
-# A key that was replaced opens what was sealed with it for another day: for nodes that are away, and slow to hear.
+# A replaced gossip key still decrypts for a day, for nodes that are offline.
 OLD_KEY_SECONDS = 24 * 3600.0
 ROTATION_LOOKS_SECONDS = 1.0
 MARK_LOOKS_SECONDS = 0.5
 PLAN_PAUSE_SECONDS = 0.003
-# With a thousand jobs that wait a look at them takes 10 ms, and each that is submitted is a new state. While the loop
-# is late, states wait for so many times as long: the followers must hear of their leader, or they elect another.
+# Planning 1,000 queued jobs takes 10 ms, and each submission is a new state. When the event loop lags, planning pauses
+# for this multiple of the lag, so that heartbeats still reach the followers in time.
 PAUSE_PER_LATENESS = 4.0
 PLAN_PAUSE_SECONDS_MAX = 0.2
-# As many as one node passes on at a time; of all of them, a few are judged at once (Admission).
+# As many as one node forwards at a time. Admission validates only a few concurrently.
 FORWARDED_MAX = 64
-_BUSY = JoinRejected(code="no_leader", message=f"{FORWARDED_MAX} hosts are joining", hint="it is tried again")
-_ALONE = JoinRejected(code="no_leader", message="this node is alone for good", hint="join another one")
+_BUSY = JoinRejected(
+    code="no_leader", message=f"{FORWARDED_MAX} hosts are already joining", hint="the join is retried automatically"
+)
+_ALONE = JoinRejected(code="no_leader", message="this node is private and accepts no peers", hint="join another node")
 
 
-class Outside(Struct, frozen=True, kw_only=True):
-    """What a leader asks of the rest of its node. None of it waits, but `answers`."""
+class LeaderCallbacks(Struct, frozen=True, kw_only=True):
+    """The leader loop's callbacks into the rest of the node. The synchronous ones must not block."""
 
     table: Callable[[], Table]
     placeable: Callable[[], Mapping[NodeId, str]]
     leaving: Callable[[], Collection[NodeId]]
     distrusted: Callable[[], Collection[NodeId]]
     send: Callable[[NodeId, PeerFrame], None]
-    """This node included."""
-    tell_all: Callable[[PeerFrame], None]
+    """Also delivers to this node."""
+    broadcast: Callable[[PeerFrame], None]
     answers: Callable[[NodeId], Awaitable[bool]]
-    """Whether a run of that node is alive now, asked and not remembered."""
+    """Returns whether the node is currently alive."""
     keys_held: Callable[[], Mapping[NodeId, tuple[int, ...]]]
-    """Of each member that is not dead or gone: the gossip keys that it can open."""
+    """Returns the gossip key ids of each live member."""
     sights: Callable[[], Mapping[NodeId, Sight]]
     host_answers: Callable[[NodeId], Awaitable[bool]]
-    """Whether anything on the host of that node does, when it is tried from here."""
+    """Probes whether anything on the node's host responds."""
     daemon_answers: Callable[[NodeId], Awaitable[bool]]
-    """Whether the node itself does."""
-    tell_of_brake: Callable[[Braked], None]
-    tell_of_hosts: Callable[[], None]
-    """`hosts` has changed."""
+    """Probes whether the node's daemon responds."""
+    report_throttle: Callable[[Braked], None]
+    on_hosts_changed: Callable[[], None]
+    """Called when `hosts` has changed."""
 
 
-class Leading:
+class LeaderLoop:
     def __init__(
-        self, voter: Voter, *, observed_seconds: float, admission: Admission | None, planner: Planner, outside: Outside
+        self,
+        voter: RaftServer,
+        *,
+        observed_seconds: float,
+        admission: Admission | None,
+        planner: Planner,
+        callbacks: LeaderCallbacks,
     ) -> None:
-        """`admission`: None on a node that is alone for good."""
+        """`admission` is None on a private node."""
         self.voter = voter
         self.term = voter.term
-        self._outside = outside
+        self._callbacks = callbacks
         self._admission = admission
         self._leader = Leader(
             log_end=voter.state.value.index, observed_interval=Duration(observed_seconds), planner=planner
@@ -131,59 +139,63 @@ class Leading:
         self._inbox: Inbox[LeaderEvent] = Inbox()
         self._losses = Losses(voter.own, now())
         self._losses_inbox: Inbox[LossEvent] = Inbox()
-        self._given = OrdersGiven(send=outside.send, propose=voter.propose_nowait, state=lambda: voter.state.value)
-        self.members = Members(voter, table=outside.table, leaving=outside.leaving, distrusted=outside.distrusted)
+        self._given = AssignmentPublisher(
+            send=callbacks.send, propose=voter.propose_nowait, state=lambda: voter.state.value
+        )
+        self.members = VoterManager(
+            voter, table=callbacks.table, leaving=callbacks.leaving, distrusted=callbacks.distrusted
+        )
         self._forwarded = 0
-        """Requests to join that nodes have passed on, under way."""
+        """The number of forwarded join requests in progress."""
         self._plan_trouble = ""
-        """Why plans are not committed now: said once, not with every try."""
+        """The code of the last failure to commit a plan, so that it is logged only once."""
         self._nursery: trio.Nursery | None = None
         self.hosts = HostsJudged()
         self.scope = trio.CancelScope()
-        """Of all that it does."""
+        """Cancels the whole loop."""
 
-    # --- what it is told ------------------------------------------------------------------------------------------
+    # --- inputs ---------------------------------------------------------------------------------------------------
 
-    def node_said(
+    def node_reported(
         self, node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_heard: bool
     ) -> None:
-        """What a node says of itself, this one included, and whether it is alive."""
+        """Take a node's current record and liveness. This node's own record comes this way too."""
         self._inbox.put_nowait(said_by(node, facts, replicas, is_heard=is_heard))
 
     def members_changed(self) -> None:
-        """Somebody is doubted, or is not any more."""
-        self._losses_inbox.put_nowait(Looked(members=self._outside.sights()))
+        """Take note that a member's gossip state has changed."""
+        self._losses_inbox.put_nowait(Looked(members=self._callbacks.sights()))
 
     def host_answers(self, node: NodeId) -> bool:
-        """Whether something on the host of a node that is doubted, or dead, has answered since."""
+        """Return whether the host of a suspect or dead node has responded to a probe since."""
         return self._losses.host_answers(node)
 
     def placeable_changed(self) -> None:
-        self._inbox.put_nowait(PlaceableChanged(placeable=self._outside.placeable()))
+        self._inbox.put_nowait(PlaceableChanged(placeable=self._callbacks.placeable()))
 
     def link(self, node: NodeId, is_up: bool) -> None:
         if not is_up:
             self._given.node_gone(node)
 
     def from_peer(self, node: NodeId, frame: PeerFrame) -> bool:
-        """One frame of a node, whom its certificate has shown; whether it was for a leader."""
+        """Handle a frame from an authenticated node, and return whether it was meant for the leader."""
         match frame:
             case OrdersAsked():
-                assert self._nursery is not None, "it leads"
+                assert self._nursery is not None, "the loop is running"
                 self._nursery.start_soon(self._asked, node, frame)
             case OrdersHeard() | Reported() | Returned():
                 self._given.from_node(node, frame)
             case JoinForwarded():
-                assert self._nursery is not None, "it leads"
+                assert self._nursery is not None, "the loop is running"
                 if self._forwarded >= FORWARDED_MAX:
-                    self._outside.send(node, JoinForwardAnswered(serial=frame.serial, answer=_BUSY))
+                    self._callbacks.send(node, JoinForwardAnswered(serial=frame.serial, answer=_BUSY))
                 else:
                     self._forwarded += 1
                     self._nursery.start_soon(self._join, node, frame)
             case CertificateWanted():
                 self._certify(node, frame)
             case LeaseWanted(serial=serial):
-                assert self._nursery is not None, "it leads"
+                assert self._nursery is not None, "the loop is running"
                 self._nursery.start_soon(self._lease, node, serial)
             case HostTryAnswered(node=tried, has_answered=has_answered):
                 self._losses_inbox.put_nowait(HostTried(node=tried, by=node, has_answered=has_answered))
@@ -192,25 +204,25 @@ class Leading:
         return True
 
     async def _asked(self, node: NodeId, asked: OrdersAsked) -> None:
-        """Orders are current only if this node still led when it was asked for them."""
+        """Confirm leadership first: only then are the assignments in the response current."""
         try:
             await self.voter.read()
         except GpulayerError as error:
-            log.debug("orders.not_given", node=node, reason=error.message)  # it asks again
+            log.debug("orders.not_given", node=node, reason=error.message)  # the node retries
         else:
             self._given.from_node(node, asked)
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until it is cancelled, after end()."""
+        """Run until cancelled. Call `end` before cancelling."""
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(drive, self._leader, self._inbox, self._perform)
             self._nursery.start_soon(drive, self._losses, self._losses_inbox, self._perform_loss)
             self._nursery.start_soon(self._given.run)
             self._nursery.start_soon(self._follow_state)
-            self._nursery.start_soon(self._look_after_keys)
-            self._nursery.start_soon(self._look_after_marks)
+            self._nursery.start_soon(self._rotate_keys)
+            self._nursery.start_soon(self._expire_restrictions)
             self._given.led(self.term)
             self.placeable_changed()
             self.members_changed()
@@ -221,15 +233,15 @@ class Leading:
                 await trio.sleep_forever()
 
     def end(self, leader: NodeId | None) -> None:
-        """It leads no more: whoever took orders from it hears of it at once, and who does, if that is known."""
+        """Tell all subscribed nodes that this node is no longer the leader, and which node is, if known."""
         self._given.leadership_lost(leader)
 
     async def _follow_state(self) -> None:
-        """A new state goes to whoever works from it."""
+        """Pass each new state to the cores."""
         seen: ClusterState | None = None
         while True:
             await self.voter.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
-            # Whoever waits for an answer goes first, and what comes together is planned at once.
+            # Let pending responses go first, and batch the changes that arrive together.
             due_at = trio.current_time() + PLAN_PAUSE_SECONDS
             await trio.sleep_until(due_at)
             late_seconds = trio.current_time() - due_at
@@ -242,7 +254,7 @@ class Leading:
             self._losses_inbox.put_nowait(StateAdvanced(state=state))
             self._given.advanced(state)
             if ring_is_new:
-                self._outside.tell_all(KeyRingGiven(ring=state.key_ring))
+                self._callbacks.broadcast(KeyRingGiven(ring=state.key_ring))
 
     # --- plans ----------------------------------------------------------------------------------------------------
 
@@ -257,7 +269,7 @@ class Leading:
         unanswered = set()
 
         async def ask(node: NodeId) -> None:
-            if not await self._outside.daemon_answers(node):
+            if not await self._callbacks.daemon_answers(node):
                 unanswered.add(node)
 
         async with trio.open_nursery() as nursery:
@@ -279,11 +291,11 @@ class Leading:
                     log.warning("plan.not_committed", reason=error.message)
                 self._plan_trouble = error.code
             else:
-                # For good, and said already: nothing can be placed any more.
+                # The storage failure is permanent and already logged. Stop placing.
                 self.placeable_changed()
             self._inbox.put_nowait(ProposalFailed(command=proposal.command))
 
-    # --- who is lost ----------------------------------------------------------------------------------------------
+    # --- node loss ------------------------------------------------------------------------------------------------
 
     def _perform_loss(self, effect: LossEffect) -> None:
         assert self._nursery is not None
@@ -291,7 +303,7 @@ class Leading:
             case TryHost(node=node, by=by) if by == self.voter.own:
                 self._nursery.start_soon(self._try_host, node)
             case TryHost(node=node, by=by):
-                self._outside.send(by, HostTryWanted(node=node))
+                self._callbacks.send(by, HostTryWanted(node=node))
             case Propose(command=command):
                 if isinstance(command, MarkLost):
                     log.warning(
@@ -299,26 +311,26 @@ class Leading:
                     )
                 self._nursery.start_soon(self._loss_answered, self.voter.propose_nowait(command))
             case GiveLease(node=node, serial=serial):
-                self._outside.send(node, LeaseGiven(serial=serial))
+                self._callbacks.send(node, LeaseGiven(serial=serial))
             case Braked():
-                self._outside.tell_of_brake(effect)
+                self._callbacks.report_throttle(effect)
             case HostsJudged():
                 self.hosts = effect
-                self._outside.tell_of_hosts()
+                self._callbacks.on_hosts_changed()
             case _:
                 assert_never(effect)
 
     async def _lease(self, node: NodeId, serial: int) -> None:
-        """Only while nobody else can have given its work to another node."""
+        """Confirm leadership before a lease is granted, so that no other leader can have moved the node's work."""
         try:
             await self.voter.read()
         except GpulayerError as error:
-            log.debug("lease.not_given", node=node, reason=error.message)  # it asks again
+            log.debug("lease.not_given", node=node, reason=error.message)  # the node retries
         else:
             self._losses_inbox.put_nowait(LeaseAsked(node=node, serial=serial))
 
     async def _try_host(self, node: NodeId) -> None:
-        has_answered = await self._outside.host_answers(node)
+        has_answered = await self._callbacks.host_answers(node)
         self._losses_inbox.put_nowait(HostTried(node=node, by=self.voter.own, has_answered=has_answered))
 
     async def _loss_answered(self, proposal: Proposal) -> None:
@@ -328,22 +340,22 @@ class Leading:
             log.info("node.not_given_up", reason=error.message)
             self._losses_inbox.put_nowait(ProposalFailed(command=proposal.command))
 
-    # --- who is let in --------------------------------------------------------------------------------------------
+    # --- admission ------------------------------------------------------------------------------------------------
 
     async def _join(self, node: NodeId, frame: JoinForwarded) -> None:
         try:
             answer = _ALONE if self._admission is None else await self._admission.admit(frame.request, frame.observed)
         finally:
             self._forwarded -= 1
-        self._outside.send(node, JoinForwardAnswered(serial=frame.serial, answer=answer))
+        self._callbacks.send(node, JoinForwardAnswered(serial=frame.serial, answer=answer))
 
     def _certify(self, node: NodeId, wanted: CertificateWanted) -> None:
-        """A member's new certificate, for the names that are its own."""
+        """Issue a member's new certificate, without any name that belongs to another node."""
         state = self.voter.state.value
         if node not in state.nodes or state.authority is None:
             return
         others = {name for other in state.nodes.values() if other.id != node for name in (other.name, other.advertise)}
-        others.discard(state.nodes[node].advertise)  # as when it joined: two may listen on one host
+        others.discard(state.nodes[node].advertise)  # two nodes may share a host
         try:
             names = tuple(name for name in x509.checked_names(wanted.names) if name not in others)
             pem = x509.issue(
@@ -353,12 +365,12 @@ class Leading:
             log.warning("certificate.refused", node=node, reason=error.message)
             return
         log.info("certificate.issued", node=node, names=names)
-        self._outside.send(node, CertificateGiven(certificate_pem=pem))
+        self._callbacks.send(node, CertificateGiven(certificate_pem=pem))
 
-    # --- marks of nodes -------------------------------------------------------------------------------------------
+    # --- node restrictions ----------------------------------------------------------------------------------------
 
-    async def _look_after_marks(self) -> None:
-        """A block ends; what of a drained node has no other place is stopped when a person's patience is over."""
+    async def _expire_restrictions(self) -> None:
+        """End expired blocks, and stop the replicas that remain on a drained node after its deadline."""
         while True:
             await self.voter.state.wait_for(
                 lambda state: any(node.drained_by_utc is not None or node.blocks for node in state.nodes.values())
@@ -374,8 +386,8 @@ class Leading:
 
     # --- gossip keys ----------------------------------------------------------------------------------------------
 
-    async def _look_after_keys(self) -> None:
-        """The steps of a rotation that a person has begun (`gpulayer cluster rotate-keys`)."""
+    async def _rotate_keys(self) -> None:
+        """Advance a key rotation that `gpulayer cluster rotate-keys` has started."""
         while True:
             await self.voter.state.wait_for(lambda state: bool(state.key_ring.rotation))
             command = self._next_step()
@@ -390,7 +402,7 @@ class Leading:
         ring = self.voter.state.value.key_ring
         if ring.rotation == "installing":
             newest = ring.keys[-1].id
-            lacking = [node for node, keys in self._outside.keys_held().items() if newest not in keys]
+            lacking = [node for node, keys in self._callbacks.keys_held().items() if newest not in keys]
             return UseKey(key_id=newest) if not lacking else None
         if ring.rotation == "using" and self.voter.now_utc() >= ring.changed_at_utc + OLD_KEY_SECONDS:
             return RetireKey(key_id=ring.keys[-1].id)

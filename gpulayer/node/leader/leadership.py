@@ -20,15 +20,14 @@ from gpulayer.core.orders.messages import (
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.node.config import Config
-from gpulayer.node.leader.leader_loop import Leading
-from gpulayer.node.leader.leader_loop import Outside as LeadersOutside
+from gpulayer.node.leader.leader_loop import LeaderCallbacks, LeaderLoop
 from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.leader.planning import Planning
 from gpulayer.node.membership.admission import Admission
 from gpulayer.node.membership.membership_file import MembershipFile
 from gpulayer.node.node_context import Place
-from gpulayer.node.raft.raft_server import Standing
-from gpulayer.node.worker.node_events import OwnEvents
+from gpulayer.node.raft.raft_server import RaftStatus
+from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.wire.peer.messages import (
     CertificateWanted,
@@ -40,9 +39,9 @@ from gpulayer.wire.peer.messages import (
 
 log = structlog.get_logger()
 
-# One election. Whoever does not take over by then finds out by itself that this node is gone.
+# One election. After that, the other voters notice by themselves that this node is gone.
 HAND_OVER_SECONDS = 0.5
-# What nodes ask of a leader between its election and its first commit: one question each.
+# Requests held between this node's election and its first commit: about one per node.
 EARLY_MAX = 8192
 
 
@@ -55,7 +54,7 @@ class Leadership:
         config: Config,
         *,
         own_record: OwnRecord,
-        own_events: OwnEvents,
+        own_events: NodeEvents,
         planning: Planning,
         placeable: Placeable,
         membership_file: MembershipFile,
@@ -69,8 +68,8 @@ class Leadership:
         self._registry_heard: RegistryLearned | None = None
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Leads when it is its turn, and follows whoever does else. For good."""
-        voter, seen = self._place.voter, Standing(why="not looked at yet")
+        """Run the leader loop whenever this node is the leader, until cancelled."""
+        voter, seen = self._place.voter, RaftStatus(why="not checked yet")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_state)
             task_status.started()
@@ -87,30 +86,30 @@ class Leadership:
                 self._place.session.agreed(standing.leader if standing.role in ("leader", "follower") else None)
                 mesh = self._place.mesh
                 if standing.role == "none" and mesh is not None and mesh.peers.leader == self._node:
-                    mesh.follow(None)  # it led once, and its log is lost, or no longer its own
+                    mesh.follow(None)  # a former leader whose log was lost or discarded
                 self._own_record.say()
 
     async def _lead(self, task_status: trio.TaskStatus[None]) -> None:
         voter, place = self._place.voter, self._place
-        leading = Leading(
+        leading = LeaderLoop(
             voter,
             observed_seconds=self._config.observed_seconds,
             admission=self._admission() if place.mesh is not None else None,
             planner=self._planning.planner,
-            outside=LeadersOutside(
+            callbacks=LeaderCallbacks(
                 table=self._table,
                 placeable=self._placeable.now,
                 leaving=self._placeable.leaving,
-                distrusted=lambda: self._place.log_links.distrusted if self._place.log_links is not None else (),
+                distrusted=lambda: self._place.raft_peers.distrusted if self._place.raft_peers is not None else (),
                 send=place.send,
-                tell_all=place.tell_all,
+                broadcast=place.broadcast,
                 answers=place.answers,
                 keys_held=place.keys_held,
                 sights=place.sights,
                 host_answers=place.host_answers,
                 daemon_answers=place.daemon_answers,
-                tell_of_brake=self._own_events.tell_of_brake,
-                tell_of_hosts=self._own_record.say,
+                report_throttle=self._own_events.report_throttle,
+                on_hosts_changed=self._own_record.say,
             ),
         )
         with leading.scope:
@@ -121,11 +120,11 @@ class Leadership:
                 self._own_record.tell_leader()
                 if place.mesh is not None:
                     self.sync_registry()
-                    place.mesh.expel_strangers()
+                    place.mesh.expel_non_members()
                     place.mesh.keys.set_ring(place.state.key_ring, from_leader=True)
-                    self._own_events.tell_kept(place.mesh.peers.name_of)
+                    self._own_events.report_kept(place.mesh.peers.name_of)
                     if len(voter.last_known.nodes) > 1:
-                        self._own_events.tell_of_lead(leading.term)
+                        self._own_events.report_election(leading.term)
                     for node in place.mesh.gossip.members():
                         self.record_changed(node)
                 self._placeable.look()
@@ -135,13 +134,13 @@ class Leadership:
                 task_status.started()
 
     async def _follow_state(self) -> None:
-        """A newer state of the log that lies here."""
+        """Pass each new state's registry and key ring to the mesh."""
         seen = None
         while True:
             before = seen
             seen = state = await self._place.voter.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
             if self._place.leads and (before is None or before.nodes is not state.nodes):
-                self._own_record.say()  # which tells everybody of the marks
+                self._own_record.say()  # the leader's record carries the node restrictions
             self.sync_registry()
             mesh = self._place.mesh
             if mesh is not None and state.nodes:
@@ -164,7 +163,7 @@ class Leadership:
         self.sync_registry()
 
     def sync_registry(self) -> None:
-        """The later of the leader's word and this node's log. Of a leader that is no member here no log is taken."""
+        """Give the mesh the later of two registries: the leader's and the local log's."""
         mesh, state, heard = self._place.mesh, self._place.state, self._registry_heard
         if mesh is None:
             return
@@ -189,7 +188,7 @@ class Leadership:
         )
 
     async def hand_over(self) -> None:
-        """So that nobody notices that this daemon is restarted."""
+        """Transfer leadership before a restart, to avoid an election timeout."""
         voter = self._place.voter
         if self._place.leads and not voter.is_alone:
             voter.hand_over()
@@ -206,11 +205,11 @@ class Leadership:
             return
         if self._place.leading is not None:
             self._place.leading.members_changed()
-            self._own_events.tell_of_member(
+            self._own_events.report_member(
                 change, mesh.peers.name_of, host_answers=self._place.leading.host_answers(node)
             )
-        elif self._place.leader in (None, node, self._node):  # it has been elected, and begins in a moment
-            self._own_events.keep_of_member(change)
+        elif self._place.leader in (None, node, self._node):  # this node may be about to lead
+            self._own_events.keep_member_change(change)
 
     def record_changed(self, node: NodeId) -> None:
         leading, mesh = self._place.leading, self._place.mesh
@@ -218,23 +217,27 @@ class Leadership:
             member, record = mesh.gossip.member(node), mesh.peers.record(node)
             is_heard = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
             statuses = {attempt: said.status for attempt, said in record.replicas.items()}
-            leading.node_said(node, record.facts, statuses, is_heard=is_heard)
+            leading.node_reported(node, record.facts, statuses, is_heard=is_heard)
             self._placeable.look()
 
     def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
         standing = self._place.voter.standing.value
         if standing.role == "leader" and len(self._early) < EARLY_MAX:
-            self._early.append((node, frame))  # it begins in a moment
+            self._early.append((node, frame))  # the leader loop is about to start
             return
         leader = self._place.leader
         match frame:
             case OrdersAsked(serial=serial):
                 self._place.send(node, OrdersDenied(serial=serial, leader=leader))
             case Reported(serial=serial):
-                text = "this node does not lead"
+                text = "this node is not the leader"
                 self._place.send(node, ReportAnswered(serial=serial, code="unreachable", message=text))
             case JoinForwarded(serial=serial):
-                answer = JoinRejected(code="no_leader", message="who was asked leads no more", hint="it is tried again")
+                answer = JoinRejected(
+                    code="no_leader",
+                    message="the contacted node is no longer the leader",
+                    hint="the join is retried automatically",
+                )
                 self._place.send(node, JoinForwardAnswered(serial=serial, answer=answer))
             case CertificateWanted():
-                pass  # it asks again
+                pass  # the node retries

@@ -1,6 +1,6 @@
-"""Where the leader may place something now, and why not elsewhere. Of the node that leads; any other knows none.
+"""Track which nodes the leader may place replicas on, and why the others are excluded.
 
-What changes it is looked at as it happens; what ends by itself, once a second.
+Changes are checked as they happen, and expiries once a second.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ class Placeable:
     def __init__(self, node: NodeId, place: Place, table: Callable[[], Table]) -> None:
         self._node, self._place, self._table = node, place, table
         self._kept_empty: dict[NodeId, float] = {}
-        """Until when."""
+        """When each node's exclusion ends."""
         self._told: tuple[int, Mapping[NodeId, str]] | None = None
-        """And in which term."""
+        """The term and the result last sent to the leader loop."""
 
     def now(self) -> Mapping[NodeId, str]:
-        """Per node why nothing may be placed there; empty text: it may."""
+        """Return the reason why each node is excluded from placement; an empty string means that it is not."""
         if not self._place.has_log:
             return {}
         if trouble := self._place.voter.trouble:
@@ -35,7 +35,7 @@ class Placeable:
         now = trio.current_time()
         found = {self._node: ""}
         for node in self._table().nodes.values():
-            # One that is away is kept empty too, while it is removed: it is not leaving.
+            # An unreachable node is also kept empty while it is removed, but its state is the better reason.
             is_kept_empty = self._kept_empty.get(node.id, 0.0) > now
             found[node.id] = why_closed(node) or ("it is about to leave" if is_kept_empty else "")
         return found
@@ -45,19 +45,19 @@ class Placeable:
         self.look()
 
     def leaving(self) -> Collection[NodeId]:
-        """Who is about to leave, and is to have no vote then."""
+        """Return the nodes that are about to leave and should give up their votes."""
         now = trio.current_time()
         return {node for node, until in self._kept_empty.items() if until > now}
 
     def look(self) -> None:
-        """Tells the leader what has changed."""
+        """Notify the leader loop if anything has changed."""
         leading = self._place.leading
         if leading is not None and (now := (leading.term, self.now())) != self._told:
             self._told = now
             leading.placeable_changed()
 
     async def run(self) -> None:
-        """For good: what comes to an end by itself, as a node that was to be kept empty and did not leave."""
+        """Expire the exclusions of nodes that did not leave after all."""
         while True:
             await next_look(LOOKS_SECONDS)
             now = trio.current_time()

@@ -1,8 +1,6 @@
-"""The one planner of this node, kept warm: it plans where this node leads, explains to whoever asks, and looks over
-what another leader has planned.
+"""Keep this node's planner warm. It plans on the leader, explains placements, and audits other leaders' plans.
 
-The last of these is a watch, not a gate: it comes after the plan is applied, takes a small part of the time, and what
-it has no time for is left out.
+The audit is best-effort: it runs after a plan is applied, within a time budget, and skips plans when it is behind.
 """
 
 from __future__ import annotations
@@ -15,19 +13,19 @@ from gpulayer.core.leader.plan_check import can_be_checked, difference
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.plan import Planner
 from gpulayer.core.replicated_state import PlanMade
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.raft_server import RaftServer
 
-# Of a plan so many placements are made again, which takes some 10 ms with 2,000 nodes: the loop has other things to do.
+# Placements to recompute per plan. This takes about 10 ms with 2,000 nodes.
 PLACEMENTS_CHECKED_MAX = 32
-# At most this part of the time goes into it.
+# The largest share of time that audits may take.
 TIME_PART_MAX = 0.05
 
 
 class Planning:
-    """`run` it; `planner` may be used at any time, in the loop's thread."""
+    """Owns `planner`, which may be used at any time from the event loop's thread."""
 
-    def __init__(self, voter: Voter, *, tell: Callable[[str], None]) -> None:
-        """`tell` hears what is not as it should be."""
+    def __init__(self, voter: RaftServer, *, tell: Callable[[str], None]) -> None:
+        """`tell` receives a description of each plan that differs."""
         self.planner = Planner()
         self._voter, self._tell = voter, tell
         self._newest: PlanMade | None = None
@@ -37,8 +35,8 @@ class Planning:
     def counters(self) -> Mapping[str, int]:
         return self._counts
 
-    def look_over(self, plan: PlanMade) -> None:
-        """Soon, unless a newer one comes before that."""
+    def audit(self, plan: PlanMade) -> None:
+        """Queue a plan for audit, replacing any plan that still waits."""
         if self._newest is not None or not can_be_checked(plan):
             self._counts["plans_not_checked"] += 1
         if can_be_checked(plan):
@@ -46,7 +44,6 @@ class Planning:
             self._wanted.set()
 
     async def run(self) -> None:
-        """For good."""
         await self._warm_up()
         while True:
             await self._wanted.wait()
@@ -63,7 +60,7 @@ class Planning:
             await trio.sleep((trio.current_time() - began) / TIME_PART_MAX)
 
     async def _warm_up(self) -> None:
-        """What is free on thousands of nodes takes a fifth of a second to put together: beside the loop, once."""
+        """Build the capacity index once in a thread, because it takes 0.2 s for thousands of nodes."""
         state = await self._voter.state.wait_for(lambda state: bool(state.nodes))
         index = Index()
         await trio.to_thread.run_sync(index.follow, state)

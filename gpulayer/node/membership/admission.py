@@ -1,6 +1,7 @@
-"""Who is let in: the voter's side of join.py. One request, one commit, one certificate.
+"""Handle a join request on the leader: probe the node, commit it to the registry, and issue its certificate.
 
-Until the token has been found good nothing is done for whoever asks: nobody can make a node connect somewhere, or wait.
+The rules are in core/membership/joining.py and core/cluster/registry.py. The token is checked first, so that an
+unauthenticated request cannot make the leader connect anywhere or wait.
 """
 
 from __future__ import annotations
@@ -32,33 +33,33 @@ from gpulayer.wire.peer.messages import PROTOCOL, JoinAccepted, JoinRejected, Jo
 log = structlog.get_logger()
 
 REACH_SECONDS = 2.0
-# A daemon that has ended is taken for alive until gossip is sure of it, and whoever set up its host anew asks by then.
+# Long enough for gossip to notice that a reinstalled host's former daemon is dead.
 DOUBT_SECONDS = 8.0
 AT_A_TIME_MAX = 16
-# Told to a host that joins: more than enough to meet everybody.
+# Peers listed in the response. Gossip discovers the rest.
 PEERS_TOLD_MAX = 16
-# No route to there from here, no matter how long is waited. (EHOSTUNREACH may be a host that is slow to answer ARP.)
+# Errors that mean there is no route at all. EHOSTUNREACH is not one: the host may be slow to answer ARP.
 _UNROUTABLE = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EINVAL})
 
 
 class Admission(Struct, frozen=True, kw_only=True):
-    """What the voter needs to let somebody in."""
+    """The leader's handler for join requests."""
 
     voter: NodeId
     voter_name: str
     advertise: str
-    """The voter's own address."""
+    """The leader's own address."""
     state: Callable[[], ClusterState]
     propose: Callable[[Command], Awaitable[Accepted]]
-    """Raises the error that fits a Rejected, or StorageFailed."""
+    """Raises the command's rejection, or StorageFailed."""
     answers: Callable[[NodeId], Awaitable[bool]]
-    """Whether a run of this node is alive now, asked and not remembered."""
+    """Returns whether the node is currently alive."""
     peers: Callable[[], tuple[tuple[NodeId, Address], ...]]
-    """Where the members are reached, the voter first."""
+    """Returns each member's address, the leader's first."""
     limiter: trio.CapacityLimiter = msgspec.field(default_factory=lambda: trio.CapacityLimiter(AT_A_TIME_MAX))
 
     async def admit(self, request: JoinRequest, observed: Address) -> JoinAccepted | JoinRejected:
-        """`observed`: where the request came from. Never raises for what a joiner may have got wrong."""
+        """Accept or reject a request that came from `observed`. A bad request never raises."""
         async with self.limiter:
             try:
                 answer = await self._judge(request, observed)
@@ -83,7 +84,7 @@ class Admission(Struct, frozen=True, kw_only=True):
         foreseen = join_node(self.state(), command).result
         if isinstance(foreseen, Rejected):
             return _of(foreseen)
-        self._certificate(request, foreseen.name)  # a use is not spent on a key that is none
+        self._certificate(request, foreseen.name)  # do not spend a token use on an invalid key
         if request.node in self.state().nodes and await self._stays(request.node):
             return _cloned(request, self.state().nodes[request.node].name)
         namesake = await self._live_at(request)
@@ -95,7 +96,7 @@ class Admission(Struct, frozen=True, kw_only=True):
             return JoinRejected(
                 code="unreachable",
                 message=trouble,
-                hint="start it with --bind, and with --advertise ADDRESS, one that the other nodes reach it at",
+                hint="start the node with --bind, and --advertise an address that the other nodes can reach",
             )
         accepted = await self.propose(command)
         state = self.state()
@@ -114,10 +115,7 @@ class Admission(Struct, frozen=True, kw_only=True):
         )
 
     def _certificate(self, request: JoinRequest, name: str) -> str:
-        """As of the present state. InvalidRequest.
-
-        It names the node as it will be called. What other nodes are called by is left out of it: clients would take the
-        one for the other. Its own address may be another's too, who listens on another port of one host."""
+        """Issue the node's certificate as of the current state. Raise InvalidRequest."""
         state = self.state()
         assert state.authority is not None, "a join token without an authority"
         requested = x509.checked_names((*request.api_names, request.advertise))
@@ -132,19 +130,19 @@ class Admission(Struct, frozen=True, kw_only=True):
         )
 
     async def _live_at(self, request: JoinRequest) -> JoinRejected | None:
-        """A refusal, where another member answers at its address."""
+        """Return a rejection if another live member has the same address."""
         for node, address in self.peers():
             if node != request.node and address == request.peer_address and await self._stays(node):
                 known = self.state().nodes.get(node)
                 return JoinRejected(
                     code="refused",
-                    message=f"{address} is where {known.name if known else node} is reached, and it answers there",
-                    hint="give this node an address of its own with --advertise, or another --peer-port",
+                    message=f"{address} is already in use by the running node {known.name if known else node}",
+                    hint="give this node its own address with --advertise, or another --peer-port",
                 )
         return None
 
     async def _stays(self, node: NodeId) -> bool:
-        """Whether it answers, and not only until it is missed."""
+        """Return whether the node stays alive for longer than gossip needs to detect a failure."""
         with trio.move_on_after(DOUBT_SECONDS):
             while await self.answers(node):  # noqa: ASYNC110 (nobody tells when it does not)
                 await trio.sleep(0.2)
@@ -152,22 +150,21 @@ class Admission(Struct, frozen=True, kw_only=True):
         return True
 
     def _away_at(self, request: JoinRequest) -> str:
-        """What is to be done about members that were where this one is now: mostly its host, before it was set up
-        anew."""
+        """Return a warning about former members at the same address, usually this host before a reinstall."""
         gone = {node for node, address in self.peers() if address == request.peer_address} - {request.node}
         names = sorted(node.name for node in self.state().nodes.values() if node.id in gone)
         if not names:
             return ""
         return (
-            f"{', '.join(names)} was reached at {request.peer_address} before: if it was this host, set up anew, then "
-            f"gpulayer node remove {names[0]} takes the old entry out of the list"
+            f"{', '.join(names)} previously used {request.peer_address}; if that was this host before a "
+            f"reinstall, delete the old entry with gpulayer node remove {names[0]}"
         )
 
     async def _trouble_reaching(self, request: JoinRequest, observed: Address) -> tuple[str, bool]:
-        """A sentence where its peer port does not answer from here, and whether it never will."""
+        """Return why the node's peer port is unreachable (or an empty string), and whether that is permanent."""
         there = request.peer_address
         if not is_routable(there, source=observed.host, leader=self.advertise):
-            return f"no other host can reach {there}, which it advertises", True
+            return f"the node advertises {there}, which other hosts cannot reach", True
         reason, is_final = await _refusal_to_connect(there)
         return (f"{self.voter_name} cannot reach {there}: {reason}" if reason else ""), is_final
 
@@ -181,7 +178,7 @@ _CODES = frozenset(
 
 
 def _command(request: JoinRequest) -> JoinNode:
-    """InvalidRequest for what makes no sense; a text that is no token has the code of one that nobody knows."""
+    """Build the JoinNode command, or raise InvalidRequest. A malformed token gets the code of an unknown one."""
     check_identity(request.node, request.advertise, request.peer_address)
     try:
         token = parse_join_token(request.token)
@@ -209,29 +206,33 @@ def _another_protocol(request: JoinRequest) -> JoinRejected:
     low, high = request.protocol
     return JoinRejected(
         code="protocol",
-        message=f"gpulayer {request.gpulayer_version} speaks protocol {low} to {high} with other nodes, this cluster "
-        f"{PROTOCOL[0]} to {PROTOCOL[1]}",
-        hint="install the version of the cluster's nodes: gpulayer --version tells it",
+        message=(
+            f"gpulayer {request.gpulayer_version} supports peer protocols {low} to {high}, but this cluster supports "
+            f"{PROTOCOL[0]} to {PROTOCOL[1]}"
+        ),
+        hint="install the version that gpulayer --version shows on the cluster's nodes",
     )
 
 
 def _cloned(request: JoinRequest, name: str) -> JoinRejected:
     return JoinRejected(
         code="duplicate_id",
-        message=f"node {request.node} is a member under the name {name}, and it is alive",
-        hint="this data directory is a copy of its one, as in a cloned disk image: start here with --abandon-state, "
-        "and make images without a data directory",
+        message=f"node {request.node} is already a running member, named {name}",
+        hint=(
+            "this data directory is a clone, as from a disk image: start with --abandon-state, and build images "
+            "without a data directory"
+        ),
     )
 
 
 async def _refusal_to_connect(there: Address) -> tuple[str, bool]:
-    """Why a connection is not possible, if it is not, and whether that is for good."""
+    """Try to connect. Return the reason for a failure (or an empty string), and whether it is permanent."""
     family = socket.AF_INET6 if ":" in there.host else socket.AF_INET
     try:
         with trio.fail_after(REACH_SECONDS), trio.socket.socket(family, socket.SOCK_STREAM) as sock:
             await sock.connect((there.host, there.port))
     except trio.TooSlowError:
-        return f"no answer within {REACH_SECONDS:g} s; is a firewall between them?", False
+        return f"no response within {REACH_SECONDS:g} s; check for a firewall between them", False
     except OSError as error:
         return error.strerror or str(error), error.errno in _UNROUTABLE
     return "", False

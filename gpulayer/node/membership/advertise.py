@@ -1,9 +1,11 @@
-"""At which address the others reach this node, where it listens on all that its host has and is told none.
+"""Choose the address to advertise when the node binds a wildcard and none is configured.
 
-That of its last start, while the host has it: there the others look for this node, and there its replicas listen. Else
-the one on the way to other nodes, as when it joined: the default route may lead into another network, and what it shows
-is a guess, which is not held on to. Where there is no network at all it goes on with what it had, for its replicas are
-to be looked after (P10); mesh.py says so meanwhile.
+In order of preference:
+
+1. The previous run's address, if the host still has it: peers and replicas already use it.
+2. The source address of the route to other nodes.
+3. The default route's source address. This is only a guess, so the next start does not prefer it.
+4. The previous address even if it is gone, so that replicas stay supervised (P10). network_warnings.py reports that.
 """
 
 from __future__ import annotations
@@ -27,45 +29,44 @@ log = structlog.get_logger()
 
 _FILE = "address"
 _GUESS = " guessed"
-# To other nodes, that are looked up.
+# The most peers to look up routes for.
 WAYS_MAX = 64
 
 
 async def own_address(config: Config, data_dir: Path) -> str:
-    """InvalidRequest: nothing tells."""
+    """Return the address to advertise. Raise InvalidRequest if none can be found."""
     last, is_guess = _noted(data_dir)
     if not last or not Address(last, 1).is_usable_elsewhere or not shares_family(config.bind, last):
         last = ""
     if last and not is_guess and is_here(last):
         return last
-    # Where all have new addresses those that a person names are the only ones that are right.
+    # Seeds come first: if every node's address has changed, only they are current.
     found = _on_the_way_to(await _seeds(config), config.bind) or _on_the_way_to(_known(data_dir), config.bind)
     by_default = default_source(config.bind)
     found = found or by_default or last
     if not found:
         raise InvalidRequest(
-            f"advertise: bind is {config.bind}, and this host has no default route that would tell which of its "
-            "addresses the others reach",
-            hint="name it with --advertise",
+            f"advertise: cannot choose an address, because bind is {config.bind} and this host has no default route",
+            hint="set the address with --advertise",
         )
     if found != last:
-        # The way to others that are not there any more is the default route, too.
+        # The route to a peer on a former network is also just the default route.
         note_own_address(found, data_dir, is_guess=found == by_default)
     return found
 
 
 def note_own_address(address: str, data_dir: Path, *, is_guess: bool = False) -> None:
-    """For the next start."""
+    """Store the address for the next start."""
     if _noted(data_dir) == (address, is_guess):
         return
     try:
         atomic_write(data_dir / _FILE, f"{address}{_GUESS * is_guess}\n".encode())
-    except OSError as error:  # on a full disk too replicas are looked after (P10)
+    except OSError as error:  # a full disk must not stop supervision (P10)
         log.warning("address.not_written", path=str(data_dir / _FILE), reason=error.strerror)
 
 
 def _noted(data_dir: Path) -> tuple[str, bool]:
-    """Empty: none that can be used. And whether it was a guess."""
+    """Return the stored address (empty if there is no valid one) and whether it was a guess."""
     try:
         text = (data_dir / _FILE).read_bytes()[:64].decode("ascii").strip()
         return str(ip_address(text.removesuffix(_GUESS))), text.endswith(_GUESS)
@@ -89,6 +90,6 @@ def _known(data_dir: Path) -> list[Address]:
 
 
 def _on_the_way_to(others: list[Address], bind: str) -> str:
-    """The one that most of them see; empty where none sees any."""
+    """Return the source address that most of these peers would see, or an empty string."""
     shown = Counter(host for host in map(shown_to, others[:WAYS_MAX]) if host and shares_family(bind, host))
     return shown.most_common(1)[0][0] if shown else ""

@@ -1,7 +1,6 @@
-"""This node's certificate while it runs: in time a new one, also when the node is called by another name.
+"""Renew this node's certificate before it expires, and when the node's names change.
 
-The leader issues them; the founder of a cluster its first one. The key pair stays; what is served changes with the
-file.
+The leader issues certificates; the node that bootstraps a cluster issues its own. A renewal keeps the key pair.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from gpulayer.wire.peer.messages import CertificateGiven, CertificateWanted
 log = structlog.get_logger()
 
 LOOKS_SECONDS = 6 * 3600.0
-# And twice as long each time: a name that is another node's is never given.
+# Doubles with each retry, because a name that belongs to another node is never granted.
 ASKED_AGAIN_SECONDS = 1.0
 
 
@@ -39,7 +38,7 @@ class Certificates:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """What others call this node, for its certificate."""
+        """The names that the certificate should contain."""
         names = [self._config.advertise, self._config.name]
         if not ip_address(self._config.bind).is_unspecified:
             names.append(self._config.bind)
@@ -47,7 +46,7 @@ class Certificates:
 
     @property
     def ca_pem(self) -> str:
-        """Of the cluster's authority; empty where it has none yet."""
+        """The cluster's CA certificate, or an empty string if there is none yet."""
         if not self.files.exist:
             return ""
         try:
@@ -56,13 +55,13 @@ class Certificates:
             return ""
 
     def api_tls(self) -> SSLContext:
-        """What the API is served with now. StorageFailed."""
+        """Return the API's current TLS context. Raise StorageFailed."""
         if self._tls is None:
             self._tls = self.files.server_context(ask_for_client_certificate=False)
         return self._tls
 
     async def run(self) -> None:
-        """Looks for good whether there has to be a new one, once the node has its place."""
+        """Check periodically whether the certificate needs renewal."""
         pause = ASKED_AGAIN_SECONDS
         while True:
             try:
@@ -78,14 +77,13 @@ class Certificates:
             await trio.sleep(LOOKS_SECONDS)
 
     async def _ask(self) -> None:
-        """As soon as somebody leads."""
+        """Request a new certificate as soon as there is a leader."""
         while (leader := self._place.leader) is None:
             await next_look(ASKED_AGAIN_SECONDS)
         self._place.send(leader, CertificateWanted(public_key_pem=self.files.public_key_pem(), names=self.names))
 
     def certify_self(self, state: ClusterState) -> None:
-        """Where the log lies here and nobody else votes on it: its own certificate, where there is none yet or it does
-        not do any more. StorageFailed."""
+        """Issue the sole voter's own certificate if it is missing or outdated. Raise StorageFailed."""
         authority = state.authority
         assert authority is not None
         if self.files.exist:
@@ -106,7 +104,7 @@ class Certificates:
         )
 
     async def take(self, given: CertificateGiven) -> None:
-        """By the leader, as asked."""
+        """Install a certificate that the leader has issued."""
         try:
             await trio.to_thread.run_sync(self.files.replace_certificate, given.certificate_pem)
             await self._use()
@@ -115,7 +113,7 @@ class Certificates:
             log.warning("certificate.not_taken", reason=error.message)
 
     async def _use(self) -> None:
-        """What the files hold now, from the next handshake on."""
+        """Use the stored certificate from the next handshake on."""
         contexts = await trio.to_thread.run_sync(self.files.contexts)
         if self._place.mesh is not None:
             self._place.mesh.contexts = contexts

@@ -39,8 +39,8 @@ ANSWER_SECONDS = 0.6
 PINGS = 3
 POLL_SECONDS = 0.02
 _HINT = (
-    "start here as a node of its own with --abandon-state, and make images of disks without a data directory; "
-    "if that other one is the copy, stop it first"
+    "start with --abandon-state to make this a separate node, and build disk images without a data directory; "
+    "if the other daemon is the clone, stop it first"
 )
 
 
@@ -83,7 +83,7 @@ class CloneCheck:
                         nursery.start_soon(self._ask, addresses, answers)
             result = conclusion(answers)
             if result == "clone":
-                raise Refused(f"this data directory is a copy: {answers[CLONE]}", hint=_HINT, code=CLONE)
+                raise Refused(f"this data directory is a clone: {answers[CLONE]}", hint=_HINT, code=CLONE)
             if result != "undecided":
                 return result == "unique"
             log.info("duplicate.undecided", reason=answers[UNDECIDED])
@@ -111,10 +111,12 @@ class CloneCheck:
         link = self._links.links.get(known.id)
         code = verdict(known.run, replied=replied, linked=link.run if link is not None else None)
         if code == CLONE:
-            return Goodbye(code=CLONE, message=f"node {known.id} runs already, at {known.addresses[0]}", hint=_HINT)
+            return Goodbye(
+                code=CLONE, message=f"node {known.id} is already running at {known.addresses[0]}", hint=_HINT
+            )
         if code == UNDECIDED:
-            message = f"node {known.id} does not answer at {known.addresses[0]}, and is not known to have ended there"
-            return Goodbye(code=UNDECIDED, message=message, hint="it is asked again")
+            message = f"node {known.id} does not respond at {known.addresses[0]}, but may still be running there"
+            return Goodbye(code=UNDECIDED, message=message, hint="the check is retried automatically")
         return None
 
     async def _ping(self, known: Member) -> bool:

@@ -1,7 +1,7 @@
-"""How a host becomes a node of a cluster that is there already: whom it asks, how often, what it keeps of the answer.
+"""Join an existing cluster: contact the seeds, retry, and store the response. admission.py is the leader's side.
 
-The other side is admission.py. The request is shown only to a cluster whose authority the token names by its pin. While
-nobody answers it is tried again, for ever, since hosts start in any order; a refusal ends it at once, with its words.
+The request is sent only to a cluster whose CA matches the token's pin. Hosts start in any order, so the join is retried
+indefinitely while no node answers. A rejection ends it at once.
 """
 
 from __future__ import annotations
@@ -40,30 +40,30 @@ from gpulayer.wire.peer.messages import PROTOCOL, JoinAccepted, JoinRejected, Jo
 
 log = structlog.get_logger()
 
-# Of one name. More than two of each family would be a name for something else.
+# Per host name.
 ADDRESSES_MAX = 8
 RESOLVE_SECONDS = 5.0
-# To connect takes a second where somebody is; admission tries our port (2 s) and waits for a disk.
+# Connecting takes up to a second; the leader then probes this node's port (2 s) and commits.
 ASK_SECONDS = 20.0
 DELAY_MIN, DELAY_MAX = 1.0, 30.0
-# A name that is not there yet costs nobody anything to look up: a host that boots before its DNS joins soon after it.
+# DNS lookups are cheap, so a host that boots before its DNS server retries sooner.
 DELAY_MAX_UNRESOLVED = 4.0
 SAID_SECONDS = 60.0
 
 _HINT = (
-    "it is tried again until somebody answers; a firewall there has to let this host in at the port for other nodes "
-    f"({PEER_PORT}, TCP and UDP)"
+    f"retrying until a node responds; check that its firewall allows this host on the peer port ({PEER_PORT}, "
+    "TCP and UDP)"
 )
 
 _HINT_LEADERLESS = (
-    "it is tried again until the cluster has a leader: gpulayer cluster status, on that node, says what is in the way"
+    "retrying until the cluster has a leader; run gpulayer cluster status on that node to see why it has none"
 )
 
 WayIn: TypeAlias = Literal["found", "join", "return"]
 
 
 class Applicant(WithSecrets, frozen=True, kw_only=True):
-    """What a host says of itself when it asks to be let in."""
+    """The details of a host that wants to join."""
 
     secrets: ClassVar = ("keys",)
 
@@ -71,11 +71,10 @@ class Applicant(WithSecrets, frozen=True, kw_only=True):
     name: str
     name_is_derived: bool
     advertise: str
-    """Empty: the address that the way to whoever is asked shows."""
+    """Empty: use the source address of the route to the seed."""
     peer_port: int
-    """Listens already: it is tried from the other side."""
+    """Must be listening already, because the leader probes it."""
     bind: str = "::"
-    """On which address."""
     api_names: tuple[str, ...] = ()
     """Further IP addresses and DNS names for its certificate."""
     capabilities: Capabilities
@@ -85,33 +84,36 @@ class Applicant(WithSecrets, frozen=True, kw_only=True):
 class Joined(Struct, frozen=True, kw_only=True):
     accepted: JoinAccepted
     advertise: str
-    """Under which address it was let in."""
+    """The address under which the node was admitted."""
 
 
 Ask: TypeAlias = Callable[[Address, str, JoinRequest], Awaitable[JoinAccepted | JoinRejected]]
-"""Asks whoever is at the address, if the pinned authority has certified it. Raises GpulayerError."""
+"""Sends a join request to an address whose certificate the pinned CA has signed. Raises GpulayerError."""
 
 
 def way_in(config: Config, data: DataDir) -> WayIn:
-    """Whether this start makes a cluster, joins one, or comes back to the one that the data directory is of.
+    """Return whether this start bootstraps a cluster, joins one, or returns to the data directory's cluster.
 
-    Refused: it is of a cluster and is told to join another (code `other_cluster`), or others would not reach it there
-    (`unreachable`). InvalidRequest: a token without an address, or an address without a token."""
+    Raise Refused if the token is for another cluster (`other_cluster`) or peers could not reach this node
+    (`unreachable`), and InvalidRequest for a token without a seed or a seed without a token.
+    """
     member = membership(data.path)
     if member is None:
         if not config.seeds:
             if config.join_token is not None:
                 raise InvalidRequest(
-                    "a join token is given, and no node of the cluster that it is for",
-                    hint="add --join HOST:PORT; without the token this host makes a cluster of its own",
+                    "a join token was given without a node to join",
+                    hint="add --join HOST:PORT, or omit the token to bootstrap a new cluster",
                 )
             return "found"
         if config.join_token is None:
             raise InvalidRequest(
                 f"--join {config.seeds[0]} needs a join token"
-                + (f", and there is no file {config.join_token_file}" if config.join_token_file else ""),
-                hint="gpulayer token create --join, on a node of that cluster, prints one; give it in a file with "
-                "--token-file, or in $GPULAYER_JOIN_TOKEN",
+                + (f", and the token file {config.join_token_file} does not exist" if config.join_token_file else ""),
+                hint=(
+                    "run gpulayer token create --join on a member of that cluster, and pass the token with "
+                    "--token-file or $GPULAYER_JOIN_TOKEN"
+                ),
             )
         return "join"
     _refuse_loopback_among_others(config, data)
@@ -120,42 +122,40 @@ def way_in(config: Config, data: DataDir) -> WayIn:
             log.warning(
                 "join.not_asked",
                 seeds=[str(seed) for seed in config.seeds],
-                reason=f"this host has a cluster of its own ({member.cluster_id}), and no other node is of it",
-                hint="to join another cluster give its token, and --abandon-state, which puts aside what is here",
+                reason=f"this host already has its own single-node cluster ({member.cluster_id})",
+                hint="to join another cluster, pass its token and --abandon-state, which sets the current state aside",
             )
         return "return"
     own_pin = _own_pin(data)
     if own_pin != config.join_token.pin:
-        whose = (
-            "is for another cluster"
-            if own_pin
-            else "cannot be compared with it, for its authority (trust/ca.pem) is lost"
-        )
+        whose = "is for another cluster" if own_pin else "cannot be checked against it, because trust/ca.pem is missing"
         raise Refused(
-            f"data directory {data.path} is that of a node of cluster {member.cluster_id}, and the join token {whose}; "
-            "what one cluster has ordered would run beside the work of another",
-            hint="leave out --join to go on there; or choose another --data-dir, or give up what it has with "
-            "--abandon-state",
+            f"data directory {data.path} belongs to cluster {member.cluster_id}, and the join token {whose}; "
+            "joining would mix the workloads of two clusters",
+            hint=(
+                "omit --join to stay in that cluster, choose another --data-dir, or discard the state with "
+                "--abandon-state"
+            ),
             code="other_cluster",
         )
-    # Whoever has the log alone certifies itself: nobody else could.
+    # A node with the only copy of the log issues its own certificate.
     if (member.copies or not member.is_voter) and not _is_certified(data, member):
         return "join"
-    log.info("join.ignored", cluster=member.cluster_id, reason="this node is a member of that cluster already")
+    log.info("join.ignored", cluster=member.cluster_id, reason="this node is already a member of that cluster")
     return "return"
 
 
 def _refuse_loopback_among_others(config: Config, data: DataDir) -> None:
-    """Its own links would work from there; but its endpoints, and its requests for the log, would lead nowhere."""
+    """Refuse a loopback address in a multi-host cluster: outgoing links would work, but nothing inbound."""
     if not config.advertise or Address(config.advertise, 1).is_usable_elsewhere:
         return
     peers = PeerCache(data.path / "peers.json").peers
     away = next((peer for peer in peers for address in peer.addresses if address.is_usable_elsewhere), None)
     if away is not None:
         raise Refused(
-            f"no other host can reach {config.advertise}, which this node advertises, and its cluster has nodes on "
-            f"other hosts, such as {away.name or away.id}",
-            hint="start it with --bind, as when it joined; or put bind into /etc/gpulayer/gpulayer.toml",
+            f"this node advertises {config.advertise}, which other hosts cannot reach, but its cluster has nodes "
+            f"on other hosts, such as {away.name or away.id}",
+            hint="start it with the --bind that it joined with, or set bind in /etc/gpulayer/gpulayer.toml",
             code="unreachable",
         )
 
@@ -163,8 +163,11 @@ def _refuse_loopback_among_others(config: Config, data: DataDir) -> None:
 async def join(
     applicant: Applicant, seeds: Iterable[Seed], token: JoinTokenText, *, rng: Random, ask: Ask = ask_to_join
 ) -> Joined:
-    """Ask until somebody answers. Raises PermissionDenied or Refused with the words of a rejection, and
-    PermissionDenied (code `wrong_authority`) where only another cluster answers."""
+    """Retry until a node accepts or rejects the join.
+
+    Raise PermissionDenied or Refused on rejection, and PermissionDenied (`wrong_authority`) if only other clusters
+    answer.
+    """
     seeds = tuple(seeds)
     tries, said_at = 0, -math.inf
     while True:
@@ -183,20 +186,20 @@ async def join(
 
 
 def _told(error: GpulayerError) -> str:
-    if error.code == "bad_frame":  # of the cluster, as its certificate says, and no peer port
-        return f"what listens there is not for nodes; is it the port of the API? They join at {PEER_PORT} (--peer-port)"
+    if error.code == "bad_frame":  # the certificate is the cluster's, but this is not a peer port
+        return f"this is not a peer port and may be the API port; nodes join on port {PEER_PORT} (--peer-port)"
     return error.message
 
 
 class _Round:
-    """Every seed and every address of its name once, all at the same time. The first answer that decides ends it."""
+    """One concurrent attempt at every address of every seed. The first acceptance or rejection ends it."""
 
     def __init__(self, applicant: Applicant, token: JoinTokenText, ask: Ask) -> None:
         self.failures: dict[str, str] = {}
-        """What was tried -> why nothing came of it."""
+        """The reason for each failed address."""
         self.is_unresolved = False
         self.is_heard = False
-        """Somebody of the cluster has answered, and cannot let anybody in now."""
+        """Whether a member responded but cannot admit nodes now."""
         self._applicant = applicant
         self._token = token
         self._ask = ask
@@ -210,7 +213,7 @@ class _Round:
         if isinstance(self._decided, GpulayerError):
             raise self._decided
         if self._decided is None and self._wrong and len(self._wrong) == len(self.failures):
-            raise self._wrong[0]  # everybody has answered, and nobody was of that cluster
+            raise self._wrong[0]  # every seed responded, and all belong to other clusters
         return self._decided
 
     async def _try_seed(self, seed: Seed, nursery: trio.Nursery) -> None:
@@ -227,23 +230,24 @@ class _Round:
         advertise, bind = self._applicant.advertise or shown_to(address), self._applicant.bind
         if advertise and not shares_family(bind, advertise):
             self.failures[str(address)] = (
-                f"this host is seen there as {advertise}, and listens on {bind} alone: --bind :: is for IPv4 and IPv6"
+                f"the route there uses {advertise}, but this node listens only on {bind}; use --bind :: for IPv4 "
+                "and IPv6"
             )
             return
         if not advertise:
             self.failures[str(address)] = (
-                "the way there shows no address of this host that others reach: name one with --advertise (127.0.0.1 "
-                "for a second node on one host), or another node with --join"
+                "the route there has no source address that other hosts can reach; set one with --advertise "
+                "(127.0.0.1 for a second node on one host), or --join another node"
             )
             return
         if address == Address(advertise, self._applicant.peer_port):
-            self.failures[str(address)] = "that is this host itself: --join takes a node that is of the cluster"
+            self.failures[str(address)] = "that is this node's own address; --join needs a member of the cluster"
             return
         try:
             with trio.fail_after(ASK_SECONDS):
                 answer = await self._ask(address, self._token.pin, self._request(advertise))
         except trio.TooSlowError:
-            self.failures[str(address)] = f"no answer within {ASK_SECONDS:g} s"
+            self.failures[str(address)] = f"no response within {ASK_SECONDS:g} s"
             return
         except GpulayerError as error:
             self.failures[str(address)] = _told(error)
@@ -282,16 +286,16 @@ class _Round:
 
 
 def keep(data: DataDir, joined: Joined, keys: KeyPair) -> None:
-    """What makes this node a member, durable: certificate and keys, whom to look for, and last the cluster itself.
+    """Durably store the certificate, the keys, the peers, and last the membership itself.
 
-    Refused: it was of another cluster before. StorageFailed, PermissionDenied: see TrustFiles.write. OSError."""
+    Raise Refused if the directory belongs to another cluster, and StorageFailed, PermissionDenied or OSError.
+    """
     accepted = joined.accepted
     before = membership(data.path)
     if before is not None and before.cluster_id != accepted.cluster_id:
         raise Refused(
-            f"data directory {data.path} is that of a node of cluster {before.cluster_id}, "
-            f"not of {accepted.cluster_id}",
-            hint="choose another --data-dir, or give up what it has with --abandon-state",
+            f"data directory {data.path} belongs to cluster {before.cluster_id}, not to {accepted.cluster_id}",
+            hint="choose another --data-dir, or discard the state with --abandon-state",
             code="other_cluster",
         )
     failpoint("join.before_keep")
@@ -307,7 +311,7 @@ def keep(data: DataDir, joined: Joined, keys: KeyPair) -> None:
     cache.update(CachedPeer(id=node, name="", addresses=(address,)) for node, address in accepted.peers)
     cache.write()
     failpoint("join.before_membership")
-    # A member that comes in again may have the log.
+    # A member that joins again may already have the log.
     member = before or Membership(cluster_id=accepted.cluster_id, is_voter=False)
     note_membership(data, replace(member, name=accepted.name, voter=accepted.voter))
     files.has_joined()
@@ -317,7 +321,7 @@ def keep(data: DataDir, joined: Joined, keys: KeyPair) -> None:
 
 
 def _own_pin(data: DataDir) -> str:
-    """Of the cluster that it is of; empty where that is not known here."""
+    """Return the pin of this node's CA, or an empty string if it is unreadable."""
     try:
         return x509.pin(TrustFiles(data.path).ca_path.read_text("ascii"))
     except (OSError, ValueError, GpulayerError):
@@ -334,24 +338,24 @@ def _is_certified(data: DataDir, member: Membership) -> bool:
 
 
 async def resolved(seed: Seed) -> list[Address]:
-    """The addresses of its name now. OSError: there are none, or nobody can be asked."""
+    """Resolve a seed. Raise OSError if it has no addresses or the lookup fails."""
     try:
         return [Address(str(ip_address(seed.host)), seed.port)]
     except ValueError:
         pass
     with trio.move_on_after(RESOLVE_SECONDS):
-        # In a thread of trio's, which is left behind if it hangs.
+        # Runs in a trio thread, which is abandoned if it hangs.
         found = await trio.socket.getaddrinfo(seed.host, seed.port, type=socket.SOCK_STREAM)
         hosts = dict.fromkeys(str(entry[4][0]) for entry in found)
         addresses = [Address(str(ip_address(host)), seed.port) for host in hosts if "%" not in host]
         if not addresses:
-            raise OSError(None, "the name has no address that could be used")
+            raise OSError(None, "the name has no usable address")
         return addresses[:ADDRESSES_MAX]
-    raise OSError(None, f"the name could not be looked up within {RESOLVE_SECONDS:g} s")
+    raise OSError(None, f"the name was not resolved within {RESOLVE_SECONDS:g} s")
 
 
 def shown_to(address: Address) -> str:
-    """What is advertised to the cluster of whoever is there; empty where nothing usable is."""
+    """Return the source address of the route to `address`, or an empty string if other hosts could not use it."""
     source = source_towards(address)
     return source if source is not None and Address(source, 1).is_usable_elsewhere else ""
 

@@ -52,7 +52,7 @@ class KeySync:
     def offered(self, node: NodeId, ring: KeyRing, *, has_leader: bool) -> None:
         peers, is_member = self._peers, self._access.is_member(node)
         if not is_usable(ring):
-            log.warning("keys.not_taken", node=node, version=ring.version, reason="nothing can be sealed with them")
+            log.warning("keys.not_taken", node=node, version=ring.version, reason="the key ring is invalid")
         elif trust := trust_in(node, own=peers.own, leader=peers.leader, has_leader=has_leader, is_member=is_member):
             self.set_ring(ring, from_leader=trust == "leader")
 

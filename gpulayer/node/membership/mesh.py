@@ -263,7 +263,7 @@ class Mesh:
         self.links.keep([leader] if leader is not None and leader != self._own_run.node else [])
         self.peers.changed()
 
-    def expel_strangers(self) -> None:
+    def expel_non_members(self) -> None:
         """Close links to non-members. A new leader calls this: as a follower it admitted any newer certificate."""
         for node in list(self.links.links):
             if not self._access.accepts_datagrams(node, is_leader=self._is_leader):
@@ -291,7 +291,7 @@ class Mesh:
         addresses = self.peers.addresses(node)
         if not addresses:
             name = self.peers.name_of(node)
-            raise Unreachable(f"no address of node {name} is known here", hint="see gpulayer node list")
+            raise Unreachable(f"no address is known for node {name}", hint="run gpulayer node list")
         began = trio.current_time()
         try:
             stream = await self.links.open_stream(node, addresses, use=use)
@@ -391,7 +391,7 @@ class Mesh:
             await self._on_bulk(run, stream)
         else:
             log.warning("bulk.refused", node=run.node)
-            await stream.aclose(Goodbye(code="not_a_member", message=f"node {run.node} is not in the registry here"))
+            await stream.aclose(Goodbye(code="not_a_member", message=f"node {run.node} is not in this node's registry"))
 
     def _hello(self, use: Use) -> Hello:
         return Hello(

@@ -16,7 +16,7 @@ from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, IMPAIRED
 from gpulayer.model.units import format_duration
-from gpulayer.node.active_warnings import LASTS_SECONDS, Warnings
+from gpulayer.node.active_warnings import LASTS_SECONDS, ActiveWarnings
 from gpulayer.node.membership.peer_directory import PeerDirectory
 from gpulayer.runtime.net.handshake import Refusal
 from gpulayer.runtime.net.source_address import is_here
@@ -48,7 +48,7 @@ class NetworkWarnings:
     ) -> None:
         self.removal_reports = RemovalReports()
         self._gossip, self._peers, self._access, self._set_flag = gossip, peers, access, set_flag
-        self._active = Warnings()
+        self._active = ActiveWarnings()
         self._lost_address = ""
         self._unreached_since: dict[NodeId, float] = {}
 
@@ -63,17 +63,16 @@ class NetworkWarnings:
             return ""
         host = min(address.host for address in self.removal_reports.reporters)
         return (
-            f"this node is no member of its cluster any more, says the one at {host}: "
-            "it was removed, or was lost for three days"
+            f"this node is no longer a member of its cluster, according to the node at {host}: it was removed, "
+            "or was lost for three days"
         )
 
     def _address_loss(self) -> str:
         if not self._lost_address:
             return ""
         return (
-            f"this host does not have the address {self._lost_address}, at which others look for this node and its "
-            "services: nothing new is placed here. Start the daemon again, with the new address if bind or advertise "
-            "names the old one"
+            f"this host no longer has its advertised address {self._lost_address}, so it gets no new replicas. "
+            "Restart the daemon; if bind or advertise names the old address, update it first"
         )
 
     def _isolation(self) -> str:
@@ -81,8 +80,9 @@ class NetworkWarnings:
         if alone_for < ISOLATION_SECONDS or not self._peers.is_isolated or len(self._access.registry or ()) < 2:
             return ""
         return (
-            f"this node has heard no other one for {format_duration(round(alone_for))}: they are down, or the network "
-            "is cut, or all have new addresses; then start it with --join ADDRESS, that of another (no token is needed)"
+            f"this node has not reached any other node for {format_duration(round(alone_for))}: they are down, "
+            "the network is partitioned, or every address has changed. If addresses changed, restart it with "
+            "--join ADDRESS of another node (no token is needed)"
         )
 
     async def watch_own_address(self) -> None:
@@ -107,8 +107,8 @@ class NetworkWarnings:
         if trio.current_time() - self._unreached_since.setdefault(node, began) >= UNREACHED_SECONDS:
             self._warn(
                 ("unreached", node),
-                f"{self._peers.name_of(node)} is heard, and no connection to {address} can be opened from here: "
-                "is a firewall there, or is it another host's address?",
+                f"{self._peers.name_of(node)} is alive, but connections to {address} time out: check for a "
+                "firewall, and that the address belongs to that host",
             )
 
     def connected(self, node: NodeId) -> None:
@@ -135,12 +135,12 @@ class NetworkWarnings:
 
     def duplicate(self, node: NodeId, at: Address) -> None:
         is_own = node == self._peers.own
-        advice = "End the copy, or start it with --abandon-state"
+        advice = "Stop the clone, or start it with --abandon-state"
         if is_own:
-            advice = "End the copy, then restart this daemon: before that nothing new is placed here"
+            advice = "Stop the clone, then restart this daemon; until then this node gets no new replicas"
         text = (
-            f"two processes say that they are node {self._peers.name_of(node)} ({node}), one of them at {at}: "
-            f"one has a copied data directory. {advice}"
+            f"two daemons claim to be node {self._peers.name_of(node)} ({node}), one of them at {at}: one has a "
+            f"cloned data directory. {advice}"
         )
         if self._warn(("duplicate", node), text, is_permanent=is_own):
             log.error("member.duplicate", node=node, at=str(at), text=text)

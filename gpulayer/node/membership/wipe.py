@@ -1,6 +1,6 @@
-"""What a node that was let go removes from its data directory: all that it has of its cluster, keys and secrets too.
+"""Delete a cluster's data, including keys and secrets, from the data directory of a node that has left it.
 
-One rename says that it has left, also on a full disk. What a crash keeps it from removing then, the next start does.
+One rename records the departure, which works on a full disk too. After a crash, the next start finishes the deletion.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS_NAME
 
 
 def note_left(data_dir: Path) -> None:
-    """The next start makes a new cluster, or joins one. Durable on return. OSError."""
+    """Durably record that the node has left, so that its next start bootstraps or joins a cluster. Raise OSError."""
     if not has_left(data_dir):
         (data_dir / "cluster.json").replace(data_dir / LEFT_NAME)
     sync_directory(data_dir)
 
 
 def has_left(data_dir: Path) -> bool:
-    """And what it has of that cluster is still to be removed."""
+    """Return whether the node has left and the cluster's data is not deleted yet."""
     return (data_dir / LEFT_NAME).is_file()
 
 
 def forget_cluster_if_left(data_dir: Path) -> None:
-    """With the log closed. StorageFailed."""
+    """Delete the cluster's data if the node has left. The log must be closed. Raise StorageFailed."""
     if not has_left(data_dir):
         return
     try:
@@ -41,6 +41,6 @@ def forget_cluster_if_left(data_dir: Path) -> None:
         sync_directory(data_dir)
     except OSError as error:
         raise StorageFailed(
-            f"this node has left its cluster, and cannot remove what it has of it in {data_dir}: {error}",
-            hint="look at the disk; the next start tries again",
+            f"this node has left its cluster but cannot delete the cluster's data in {data_dir}: {error}",
+            hint="check the disk; the next start retries",
         ) from error

@@ -96,8 +96,8 @@ async def load_log(
     missing = ""
     if promised is not None and resumed.lost_entries:
         missing = (
-            f"its disk has lost {counted(resumed.lost_entries, 'change')} that this node had acknowledged "
-            f"(the end of {path}, up to entry {promised.index})"
+            f"this node's disk has lost {counted(resumed.lost_entries, 'acknowledged change')} (the end of "
+            f"{path}, up to entry {promised.index})"
         )
     cluster_id = hard.cluster_id or state.cluster_id
     return LoadedLog(agreement=agreement, generation=resumed.generation, cluster_id=cluster_id, missing=missing)
@@ -119,23 +119,23 @@ def _first_admitted(entries: list[core_log.Entry]) -> NodeId | None:
 
 
 def set_log_aside(path: Path) -> None:
-    # One that could not be read was not closed either: a part of it is in its write-ahead log.
+    # An unreadable log was not closed, so part of it is still in the write-ahead log.
     for suffix in ("", "-wal"):
         with suppress(FileNotFoundError):
             Path(f"{path}{suffix}").replace(path.with_name(f"log-given-up.db{suffix}"))
 
 
 def unlink_log(path: Path) -> None:
-    """All files of one that is closed. OSError."""
+    """Delete all files of a closed log. Raise OSError."""
     for suffix in ("", "-wal", "-shm", "-journal", PROMISED):
         Path(f"{path}{suffix}").unlink(missing_ok=True)
 
 
 def encode_command(entry: LogEntry) -> bytes:
-    """ValueError: the log cannot hold it."""
+    """Encode an entry. Raise ValueError if it is too large."""
     payload = encode(entry)
     if len(payload) > ENTRY_BYTES_MAX:
-        raise ValueError(f"it has {len(payload)} bytes, an entry {ENTRY_BYTES_MAX} at most")
+        raise ValueError(f"the entry has {len(payload)} bytes; the limit is {ENTRY_BYTES_MAX}")
     return payload
 
 
@@ -155,11 +155,11 @@ def _entry_of(path: Path, stored: Entry) -> core_log.Entry:
                 raise _unreadable(path, f"entry {stored.index}", error) from error
             return core_log.Entry(index=stored.index, term=stored.term, kind="config", config=config)
         case _:
-            raise _unreadable(path, f"entry {stored.index}", ValueError(f"it is of kind {stored.kind!r}"))
+            raise _unreadable(path, f"entry {stored.index}", ValueError(f"unknown entry kind {stored.kind!r}"))
 
 
 def _unreadable(path: Path, what: str, error: Exception) -> StorageFailed:
     return StorageFailed(
         f"{path}: {what} cannot be read: {error}",
-        hint="it was written by another version of gpulayer, or damaged; start that version, or restore a backup",
+        hint="the log is damaged or was written by another version of gpulayer; run that version, or restore a backup",
     )

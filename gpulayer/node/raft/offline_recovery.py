@@ -1,5 +1,4 @@
-"""What is done to a data directory whose daemon does not run: its log becomes that of a cluster that goes on from it
-alone, or comes out of a backup."""
+"""Recover a cluster from a stopped daemon's log, or restore a backup into a data directory."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.node.membership.wipe import forget_cluster_if_left, has_left
-from gpulayer.node.raft.raft_server import Outside, Voter
+from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from gpulayer.runtime.storage.data_dir import (
     DataDir,
     Membership,
@@ -29,12 +28,12 @@ from gpulayer.runtime.storage.raft_store import HardState, open_store
 from gpulayer.wire.backup import Backup
 from gpulayer.wire.codec import encode_large
 
-# More than anybody recovers a cluster: what is restored outranks what has become of it since the backup.
+# Added to a backup's generation, so that it outranks recoveries made since the backup.
 GENERATIONS = 1_000_000
 
 
 class Stopped(Struct, frozen=True, kw_only=True):
-    """What the log of a stopped daemon has."""
+    """The content of a stopped daemon's log."""
 
     node: NodeId
     name: str
@@ -42,36 +41,38 @@ class Stopped(Struct, frozen=True, kw_only=True):
 
 
 def look_at_stopped(path: Path) -> Stopped:
-    """Refused: a daemon runs there, no log lies there, or its node has left."""
+    """Read the log. Raise Refused if a daemon is running, there is no log, or the node has left."""
     return trio.run(_with_log, path, False)
 
 
 def recover_stopped(path: Path) -> Stopped:
-    """Its next start leads, alone. Refused as look_at_stopped()."""
+    """Make this node the sole voter from its next start. Raise Refused like look_at_stopped()."""
     return trio.run(_with_log, path, True)
 
 
 async def _with_log(path: Path, is_confirmed: bool) -> Stopped:
     if not (path / "log.db").exists():
-        raise Refused(f"no copy of a cluster's log lies in {path}", hint="run it on a node that votes, or stands by")
-    # Whoever confirms it says that nothing else goes on with it, an original of this copy either.
+        raise Refused(f"{path} contains no cluster log", hint="run this on a voter or a standby")
+    # By confirming, the operator asserts that no other copy of this directory is in use.
     with open_data_dir(path, if_copied="take" if is_confirmed else "look") as data:
         if has_left(path):
             raise Refused(
-                f"the node of {path} has left its cluster: its next start removes what it still has of the log",
-                hint="run it on a node that votes, or stands by; where none is left, see gpulayer cluster restore",
+                f"the node in {path} has left its cluster, and its next start deletes the remaining log",
+                hint="run this on a voter or a standby; if none is left, use gpulayer cluster restore",
             )
         member = membership(path)
-        voter = Voter(
+        voter = RaftServer(
             path / "log.db",
             own=data.node_id,
             epoch=data.epoch,
             cluster_id=member.cluster_id if member is not None else "",
-            outside=Outside(now_utc=time.time, on_events=lambda events: None, before_snapshot=trio.lowlevel.checkpoint),
+            callbacks=RaftCallbacks(
+                now_utc=time.time, on_events=lambda events: None, before_snapshot=trio.lowlevel.checkpoint
+            ),
             snapshot_every=1,
             disk_free_min_mib=0,
         )
-        await voter.open(founds=False)
+        await voter.open(may_bootstrap=False)
         try:
             if is_confirmed:
                 await voter.recover()
@@ -85,12 +86,17 @@ async def _with_log(path: Path, is_confirmed: bool) -> Stopped:
 
 
 def restore(path: Path, backup: Backup, name: str) -> NodeId:
-    """`path`, which is of no cluster yet, gets the log of the backup, and its node is the only voter. It takes the
-    place of the node of that name, if there was one: others know it then. Refused."""
+    """Restore a backup into a directory that belongs to no cluster, as the sole voter, or raise Refused.
+
+    If the backup has a node with this name, the restored node takes its id, so that the other nodes recognise it.
+    """
     if membership(path) is not None or ((path / "log.db").exists() and not has_left(path)):
         raise Refused(
-            f"data directory {path} is of a cluster already",
-            hint="restore into a new one with --data-dir; gpulayer cluster recover goes on from a log that is there",
+            f"data directory {path} already belongs to a cluster",
+            hint=(
+                "restore into a new directory with --data-dir, or run gpulayer cluster recover to continue from the "
+                "existing log"
+            ),
         )
     return trio.run(_restore, path, backup, name)
 
@@ -99,13 +105,12 @@ async def _restore(path: Path, backup: Backup, name: str) -> NodeId:
     lost = next((node.id for node in backup.state.nodes.values() if node.name == name), None)
     if lost is not None and known_node_id(path) not in (None, lost):
         raise Refused(
-            f"data directory {path} is that of another node than {name}, and cannot take its place",
-            hint="restore into a new one with --data-dir",
+            f"data directory {path} belongs to another node and cannot replace {name}",
+            hint="restore into a new directory with --data-dir",
         )
     with open_data_dir(path, successor_of=lost) as data:
         forget_cluster_if_left(path)
         pin_level(path, backup.state.feature_level)
-        # Above what the cluster may have come to since, by recoveries.
         state = gone_on_from(backup.state, data.node_id, backup.state.generation + GENERATIONS)
         store, _ = await open_store(path / "log.db", node_id=data.node_id, disk_free_min_bytes=0)
         try:

@@ -1,7 +1,7 @@
-"""Between this node's copy of the log and the other members': who is heard, and when there is a copy here at all.
+"""Connect the Raft server to the other members, and create or discard the local log as membership changes.
 
-A leader that wants this node to have the log begins to send it, and so it is made; it is thrown away when this node is
-no member any more. A node whose disk was set back is not listened to, and hears so.
+The log is created when a leader starts replicating to this node, and discarded when the node is no longer a member. A
+peer whose disk was rolled back is ignored, and told why.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from msgspec.structs import asdict, replace
 
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.messages import Append, Appended, Message, SendSnapshot
-from gpulayer.core.consensus.rollback_guard import DiskHeld, Mark, Marks
+from gpulayer.core.consensus.rollback_guard import DiskHeld, HighWaterMarks, Mark
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.net.raft_links import Outside, VoterLinks
 from gpulayer.runtime.storage.data_dir import atomic_write
@@ -32,29 +32,31 @@ from gpulayer.wire.peer.messages import SnapshotTold
 log = structlog.get_logger()
 
 LOOKS_SECONDS = 5.0
-# A leader speaks to each member four times a second. Whoever has heard of another leader and none of its entries for so
-# long, and has no vote, was taken out while it was away.
+# A leader sends four heartbeats a second. A non-voter that has a leader but gets no heartbeat for this long was removed
+# from the configuration while it was offline.
 UNHEARD_SECONDS = 30.0
-# For so long after its last leader a cluster counts as going on: it may be electing the next.
+# A cluster counts as live for this long after its last leader, because an election may be in progress.
 LED_SECONDS = 30.0
 
 
 def cluster_lives() -> Refused:
     return Refused(
-        "this node was restored from a backup, and the cluster that it is of goes on, with all it has done since",
-        hint="it can join again like a new host: gpulayer token create --join, on a member, prints the command; add "
-        "--abandon-state to it. If nobody leads there, gpulayer cluster recover on a member loses least; here, it "
-        "goes on from the backup all the same, and what was done since is lost",
+        "this node was restored from a backup, but its cluster is still running and has newer state",
+        hint=(
+            "rejoin as a new host: run gpulayer token create --join on a member, and add --abandon-state to the "
+            "command that it prints. If the cluster has no leader, gpulayer cluster recover on a member loses the "
+            "least. Running it here continues from the backup and loses all later changes"
+        ),
         code="cluster_lives",
     )
 
 
-class LogLinks:
-    """`run` it once there are peers."""
+class RaftPeers:
+    """The Raft links to other members, with the rollback guard."""
 
     def __init__(
         self,
-        voter: Voter,
+        voter: RaftServer,
         *,
         path: Path,
         open_stream: Callable[[NodeId], Awaitable[FrameStream]],
@@ -64,31 +66,34 @@ class LogLinks:
         is_restored: bool = False,
         note_needless: Callable[[], None] = lambda: None,
     ) -> None:
-        """`path`: where what others have promised is remembered. `note`: makes it durable that there is a log here (or
-        not), and how many other nodes have it. `has_leader`: whether this node's orders are current. `heard`: is told
-        whose message has come. `is_restored`: the log here came out of a backup, and nobody else has it.
-        `note_needless`: makes it durable that its cluster goes on without it."""
+        """`path` stores the peers' high-water marks. `has_leader` returns whether this node's assignments are current,
+        and `heard` is called for each message. `is_restored` means that the log came from a backup and has no other
+        copy.
+
+        `note` durably records whether this node has a log and how many others do. `note_needless` records that the
+        backup's cluster is still running.
+        """
         self._voter, self._path, self._note, self._has_leader = voter, path, note, has_leader
         self._tell_heard = heard
-        self._marks = Marks(_read(path))
+        self._marks = HighWaterMarks(_read(path))
         self._written = dict(self._marks.known)
         self._is_restored, self._note_needless = is_restored, note_needless
         self._is_needless = trio.Event()
-        """The cluster that the backup is of goes on."""
+        """Set when the backup's cluster turns out to be running."""
         self._looks_unheard = 0
-        """In a row, with a leader and no word of its log. Not seconds, in which this process may have stood still."""
+        """Consecutive polls with a leader but no heartbeat. Counting polls ignores time that the process was paused."""
         self._looks_unled = math.inf
-        """Since it last had a leader."""
+        """Polls since this node last had a leader."""
         self._was_member = False
         self._is_opening = False
         self.distrusted: dict[NodeId, str] = {}
-        """Whose disk is not to be believed, and why."""
+        """The reason for each peer whose disk is not trusted."""
         self._spoken_in = 0
-        """The generation that the links which stand were opened in."""
+        """The generation in which the current links were opened."""
         self._generation = 0
-        """Of the cluster, by the word of whoever sends us the log."""
+        """The highest cluster generation that a peer has reported."""
         self._epochs: dict[NodeId, int] = {}
-        """Of the runs that were heard last."""
+        """The epoch of each peer's latest run."""
         self._runs = trio.Event()
         self._nursery: trio.Nursery | None = None
         self.links = VoterLinks(
@@ -104,7 +109,6 @@ class LogLinks:
         )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """For good."""
         async with trio.open_nursery() as self._nursery:
             await self._nursery.start(self.links.run)
             if self._voter.agreement is not None:
@@ -121,7 +125,7 @@ class LogLinks:
                     await self._voter.discard()
 
     async def serve(self, run: Run, stream: FrameStream) -> None:
-        """A link that another member has opened, perhaps before this runs; until its end."""
+        """Serve a link that another member opened, waiting first for `run` to start."""
         await self._runs.wait()
         await self.links.serve(run, stream)
 
@@ -131,16 +135,18 @@ class LogLinks:
         raise cluster_lives()
 
     def may_refuse(self, generation: int) -> bool:
-        """Whether the log here may outlast one of that later generation, which could be a backup's. Their greeting
-        settles it; to obey its orders before would end what the backup does not know."""
+        """Return whether to ignore assignments of a later generation, which may come from a restored backup.
+
+        The Raft handshake settles which log wins. Obeying earlier would stop replicas that the backup does not know.
+        """
         own = self._disk()
         return own.is_led and 0 < own.generation < generation
 
     def members_changed(self, config: Config, has_log: bool) -> None:
-        """Of the log, as it stands in it."""
+        """Follow a new Raft configuration."""
         own, generation = self._voter.own, self._voter.disk.generation
         if self._spoken_in and generation and generation != self._spoken_in:
-            self.links.drop()  # those that stand are of before, and nobody would ask again
+            self.links.drop()  # repeat the handshakes, which were for the old generation
         self._spoken_in = generation
         if own in config.members:
             self._was_member = True
@@ -159,7 +165,7 @@ class LogLinks:
         is_unheard = self._looks_unheard * LOOKS_SECONDS > UNHEARD_SECONDS
         return agreement.is_surplus(was_member=self._was_member, is_unheard=is_unheard)
 
-    # --- what others say ----------------------------------------------------------------------------------------------
+    # --- peer messages ------------------------------------------------------------------------------------------------
 
     def _objection(self, run: Run, disk: DiskHeld) -> str:
         text = self._judged(run, disk)
@@ -184,7 +190,7 @@ class LogLinks:
         if disk.is_needless_beside(own):
             return self._marks.objection(run.node, disk, own=own, is_elector=False)
         if own.is_outdated_by(disk):
-            assert self._nursery is not None, "it runs"
+            assert self._nursery is not None, "the links are running"
             log.warning("voter.outdated", reason="the cluster was recovered without this node's log")
             self._nursery.start_soon(partial(self._voter.discard, keeps_copy=True, older_than=disk.generation))
         self._generation = max(self._generation, disk.generation)
@@ -197,20 +203,20 @@ class LogLinks:
         if self._has_leader():
             self._looks_unled = 0
         if isinstance(message, Appended):
-            self._is_restored = False  # another one has it now
+            self._is_restored = False  # another node has the log now
         if isinstance(message, Append):
             self._looks_unheard = 0
             if not self._voter.has_log and not self._is_opening:
-                assert self._nursery is not None, "it runs"
+                assert self._nursery is not None, "the links are running"
                 self._is_opening = True
                 self._nursery.start_soon(self._open)
         self._voter.hear(run.node, message)
 
     async def _open(self) -> None:
-        """An empty log, for a leader that wants this node to have it."""
+        """Create an empty log for a leader that has started replicating to this node."""
         try:
-            self._note(True, 1)  # durable before anything is promised
-            await self._voter.open(founds=False, generation=self._generation)
+            self._note(True, 1)  # must be durable before any acknowledgement
+            await self._voter.open(may_bootstrap=False, generation=self._generation)
             log.info("voter.follows_the_log")
         except GpulayerError as error:
             log.error("voter.not_opened", reason=error.message, hint=error.hint)
@@ -225,7 +231,7 @@ class LogLinks:
         told = SnapshotTold(term=wanted.term, session=wanted.session, size=len(blob))
         return await self.links.send_snapshot(wanted.to, told, blob)
 
-    # --- what is remembered -------------------------------------------------------------------------------------------
+    # --- high-water marks ---------------------------------------------------------------------------------------------
 
     async def _remember(self) -> None:
         known = dict(self._marks.known)
@@ -240,7 +246,7 @@ class LogLinks:
 
 
 def _read(path: Path) -> dict[NodeId, Mark]:
-    """Who forgets what others have promised is only less strict with them."""
+    """Read the stored high-water marks. Losing them only makes the rollback guard less strict."""
     try:
         return {NodeId(node): Mark(**mark) for node, mark in json.loads(path.read_bytes()).items()}
     except FileNotFoundError:

@@ -29,7 +29,7 @@ from gpulayer.core.replicated_state import (
 from gpulayer.model import errors
 from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused
 
-# Commands that are accepted on a full disk too: with them people and nodes get rid of what fills it.
+# Commands that are accepted on a nearly full disk, because they help to free it.
 ENDING = (
     StopJob,
     ReplicaEnded,
@@ -44,13 +44,14 @@ ENDING = (
     ForgetJobs,
     RevokeToken,
 )
-# An election takes one second, and what an old leader has left is decided by the next one at once.
+# An election takes a second, and the new leader settles pending entries at once.
 DECIDED_SECONDS_MAX = 10.0
+RETRY_HINT = "the request may still commit; check its result before retrying"
 
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """A command on its way into the log."""
+    """A command that waits to be committed."""
 
     command: Command
     _done: trio.Event = field(default_factory=trio.Event)
@@ -61,28 +62,27 @@ class Proposal:
         self._done.set()
 
     async def wait(self) -> Accepted:
-        """The answer, or its error; NotKnown where there is none in time. A caller that is cancelled loses the answer,
-        not the commit."""
+        """Return the result or raise its error; OutcomeUnknown on timeout. Cancelling does not withdraw the command."""
         with trio.move_on_after(DECIDED_SECONDS_MAX):
             await self._done.wait()
         if self._answer is None:
-            raise NotKnown(
-                f"no majority of the voters has answered for {DECIDED_SECONDS_MAX:g} s",
-                hint="it may still be done; look before you ask again. gpulayer cluster status shows who is missing",
+            raise OutcomeUnknown(
+                f"no quorum of voters has responded for {DECIDED_SECONDS_MAX:g} s",
+                hint=f"{RETRY_HINT} (gpulayer cluster status shows the missing voters)",
             )
         if isinstance(self._answer, GpulayerError):
             raise self._answer
         return self._answer
 
 
-class NotKnown(errors.Unreachable):
-    """It was asked for, and may be done or not."""
+class OutcomeUnknown(errors.Unreachable):
+    """The request may or may not commit."""
 
     default_code = "no_answer"
 
 
 class NotLeader(errors.Unreachable):
-    """This node cannot commit anything; nothing was done."""
+    """This node cannot commit the request, and nothing was changed."""
 
     default_code = "no_leader"
 
@@ -120,13 +120,13 @@ class PendingProposals:
 def _not_decided(answer: NotDecided) -> GpulayerError:
     match answer.code:
         case "unknown":
-            return NotKnown(answer.text, hint="look whether it is done before you ask again")
+            return OutcomeUnknown(answer.text, hint=RETRY_HINT)
         case "refused":
-            return Refused(answer.text, hint="try again later")
+            return Refused(answer.text, hint="retry later")
         case "too_much":
-            return NotLeader(answer.text, hint="try again in a moment", code="busy")
+            return NotLeader(answer.text, hint="retry in a moment", code="busy")
         case _:
-            return NotLeader(answer.text, hint="ask again")
+            return NotLeader(answer.text, hint="retry the request")
 
 
 def error_of(rejected: Rejected) -> GpulayerError:

@@ -1,8 +1,8 @@
-"""This node's copy of the log and its part in agreeing on it: core/replicated_state.py with a disk and links.
+"""Run this node's Raft server: core/replicated_state.py with a disk and links.
 
-Nothing is acted on before it is committed. A node that is no member of the log has an empty one, and gets it when
-a leader wants to have it there; one that was taken out of the members throws it away. The first write that fails ends
-all of this for good, and nothing else of the node: its replicas run on, others vote (lifecycle of a voter's disk, P10).
+Nothing is acted on before it is committed. A node that is neither voter nor standby has no log until a leader starts
+replicating to it. The first failed write stops Raft on this node until a restart, and nothing else: its replicas keep
+running and the other voters carry on (P10).
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ from gpulayer.model.event import Event
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.node.raft.log_files import decode_state, load_log, replay, set_log_aside, stored_entry, unlink_log
-from gpulayer.node.raft.proposals import ENDING, NotKnown, NotLeader, PendingProposals, Proposal
+from gpulayer.node.raft.proposals import ENDING, RETRY_HINT, NotLeader, OutcomeUnknown, PendingProposals, Proposal
 from gpulayer.node.raft.proposals import error_of as error_of
 from gpulayer.node.raft.snapshots import TRAILING_ENTRIES, Snapshots
 from gpulayer.runtime.drive import Inbox, drive, now
@@ -77,41 +77,40 @@ from gpulayer.wire.codec import DecodeError, digest, encode_large
 
 log = structlog.get_logger()
 
-# A disk that has not answered for so long is taken for one that has failed.
+# A disk that has not responded for this long counts as failed.
 HUNG_SECONDS = 10.0
 DISK_LOOKS_SECONDS = 1.0
 
 
-class Standing(Struct, frozen=True, kw_only=True):
-    """What this node is in its cluster's agreement now."""
+class RaftStatus(Struct, frozen=True, kw_only=True):
+    """This node's current Raft role."""
 
     role: str = "none"
-    """none (it has no log), follower, precandidate, candidate, leader, failed."""
+    """One of none (no log), follower, precandidate, candidate, leader and failed."""
     term: int = 0
     leader: NodeId | None = None
-    """As far as it is known here."""
     is_settled: bool = False
-    """It leads, and all that was agreed before is applied."""
+    """Whether this node is the leader and has applied all earlier entries."""
     why: str = ""
 
 
-class Outside(Struct, frozen=True, kw_only=True):
-    """What a log asks of the rest of its node. None of it waits but `before_snapshot` and `send_snapshot`."""
+class RaftCallbacks(Struct, frozen=True, kw_only=True):
+    """The Raft server's callbacks into the rest of the node. The synchronous ones must not block."""
 
     now_utc: Callable[[], float]
     on_events: Callable[[tuple[Event, ...]], None]
     before_snapshot: Callable[[], Awaitable[None]]
-    """Makes the events durable that could not be derived again."""
+    """Flushes the events that could not be derived again after a snapshot."""
     send: Callable[[NodeId, Message], None] = lambda node, message: None
     send_snapshot: Callable[[SendSnapshot, bytes], Awaitable[bool]] | None = None
     on_plan: Callable[[PlanMade], None] = lambda plan: None
-    """Another node has planned."""
+    """Called for each plan that another node made."""
     on_members: Callable[[Config, bool], None] = lambda config, has_log: None
-    """Who is of the log, as agreed, and whether this node is."""
+    """Called with each new configuration, and whether this node is in it."""
 
 
-class Voter:
-    """`state` and `standing` may be read by anyone at any time. `run` it once."""
+class RaftServer:
+    """This node's Raft log and replicated state. Call `run` once; `state` and `standing` may be read at any time."""
 
     def __init__(
         self,
@@ -120,36 +119,36 @@ class Voter:
         own: NodeId,
         epoch: int,
         cluster_id: str,
-        outside: Outside,
+        callbacks: RaftCallbacks,
         snapshot_every: int,
         disk_free_min_mib: int,
         profile: Profile | None = None,
     ) -> None:
-        self.own, self.outside = own, outside
+        self.own, self.callbacks = own, callbacks
         self._opened_at: int | None = None
         """The index of the snapshot that the log was opened with."""
         self.state: Watch[ClusterState] = Watch(ClusterState(cluster_id=cluster_id))
-        self.standing: Watch[Standing] = Watch(Standing())
+        self.standing: Watch[RaftStatus] = Watch(RaftStatus())
         self.failed: StorageFailed | None = None
         self.store: LogStore | None = None
         self.agreement: Agreement | None = None
         self.disk = DiskHeld(epoch=epoch, generation=0, term=0, last_index=0)
-        """At the start of this run."""
+        """What the disk held at the start of this run."""
         self.objections: dict[NodeId, str] = {}
-        """What other members have against this disk."""
+        """Why each peer distrusts this node's disk."""
         self.missing = ""
-        """What had been acknowledged and was not on the disk any more when the log was opened, in a sentence."""
+        """A description of the acknowledged entries that were missing when the log was opened."""
         self._path, self._cluster_id = path, cluster_id
         self._profile = profile or Profile(trailing=TRAILING_ENTRIES)
         self._disk_free_min_mib = disk_free_min_mib
         self._inbox: Inbox[AgreementEvent] = Inbox()
         self._changing = trio.Lock()
-        """Held while the log is opened, thrown away or recovered."""
+        """Held while the log is opened, discarded or recovered."""
         self._wanted: list[CommandWanted] = []
         self._pending = PendingProposals()
         self._snapshots = Snapshots(snapshot_every)
         self._stamped_utc, self._stamped_at = 0.0, now()
-        """The newest time that was agreed on, and when it came."""
+        """The latest committed timestamp, and when it arrived."""
         self._members: tuple[Config, bool] | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -159,23 +158,29 @@ class Voter:
     def has_log(self) -> bool:
         return self.agreement is not None
 
-    async def open(self, *, founds: bool, is_lost: bool = False, generation: int = 0) -> None:
-        """Reads the log at its path, or makes an empty one. `founds`: a log that nobody has told us of is the first one
-        of its cluster, and this node its voter. `is_lost`: there was one. `generation`: of the cluster, for a new log.
-        StorageFailed for whatever the disk holds that is not a log of this node."""
+    async def open(self, *, may_bootstrap: bool, is_lost: bool = False, generation: int = 0) -> None:
+        """Open the log or create an empty one. Raise StorageFailed if the disk holds something else.
+
+        With `may_bootstrap`, a new log starts a cluster with this node as its voter. `is_lost` means that an earlier
+        log was lost. `generation` is the cluster's, for a new log."""
         async with self._changing:
             if self.agreement is None:
-                await self._open(founds=founds, is_lost=is_lost, generation=generation)
+                await self._open(may_bootstrap=may_bootstrap, is_lost=is_lost, generation=generation)
 
-    async def _open(self, *, founds: bool, is_lost: bool = False, generation: int = 0) -> None:
-        self._inbox.take_nowait(len(self._inbox))  # of a log before this one
+    async def _open(self, *, may_bootstrap: bool, is_lost: bool = False, generation: int = 0) -> None:
+        self._inbox.take_nowait(len(self._inbox))  # drop events for the previous log
         self._wanted = []
         store, recovered = await open_store(
             self._path, node_id=self.own, disk_free_min_bytes=self._disk_free_min_mib * 2**20
         )
         try:
             loaded = await load_log(
-                self._path, recovered, own=self.own, may_bootstrap=founds, generation=generation, profile=self._profile
+                self._path,
+                recovered,
+                own=self.own,
+                may_bootstrap=may_bootstrap,
+                generation=generation,
+                profile=self._profile,
             )
         except BaseException:
             with trio.CancelScope(shield=True):
@@ -192,7 +197,7 @@ class Voter:
         self._snapshots.start_from(state)
         self._publish(state)
         log.info("voter.recovered", index=index, term=term, snapshot=state.index, digest=digest(state)[:16])
-        self._inbox.put_nowait(CommandsWanted())  # the loop sleeps by what there was before
+        self._inbox.put_nowait(CommandsWanted())  # wake the loop, whose deadline is stale
 
     async def close(self) -> None:
         if self.store is not None:
@@ -200,42 +205,45 @@ class Voter:
 
     @property
     def last_known(self) -> ClusterState:
-        """`state`, to be shown. After a start only a leader can say what is committed: until then, all of the log."""
+        """The state to display. After a start this includes uncommitted entries, until a leader commits some."""
         state = self.state.value
         return self.agreement.tip if self.agreement is not None and state.index == self._opened_at else state
 
     @property
     def cluster_id(self) -> str:
-        """By the log that lies here, also by what is not known to be committed yet; empty where it does not say."""
+        """The cluster id in the local log, committed or not; empty if there is none."""
         return self.agreement.tip.cluster_id if self.agreement is not None else ""
 
     async def discard(self, *, is_lost: bool = False, keeps_copy: bool = False, older_than: int | None = None) -> None:
-        """The log, which others go on with. `is_lost`: what it had promised is gone. `keeps_copy`: it may have what the
-        others lack, so that it is put aside. `older_than`: only if it is of an earlier generation."""
+        """Delete the local log; the other members carry on.
+
+        `is_lost` means that acknowledged entries are gone. `keeps_copy` sets the files aside, because they may hold
+        entries that the others lack. With `older_than`, only a log of an earlier generation is discarded.
+        """
         async with self._changing:
             if older_than is None or 0 < self.disk.generation < older_than:
                 await self._discard(is_lost=is_lost, keeps_copy=keeps_copy)
 
     async def _discard(self, *, is_lost: bool, keeps_copy: bool) -> None:
         store, self.store, self.agreement = self.store, None, None
-        # What was on its way may be with the others.
-        self._pending.fail_all(
-            NotKnown("this node has no log any more", hint="look whether it is done before you ask again")
-        )
+        # Pending proposals may have reached other voters.
+        self._pending.fail_all(OutcomeUnknown("this node no longer has a Raft log", hint=RETRY_HINT))
         self.state.set(ClusterState(cluster_id=self._cluster_id))
-        self.standing.set(Standing(why="it is no member of the log"))
+        self.standing.set(RaftStatus(why="this node is not a Raft member"))
         self.disk = DiskHeld(epoch=self.disk.epoch, generation=0, term=0, last_index=0, is_lost=is_lost)
         if store is not None:
             await store.close()
         if keeps_copy:
             await trio.to_thread.run_sync(set_log_aside, self._path)
         await trio.to_thread.run_sync(unlink_log, self._path)
-        self._tell_members(Config(voters=frozenset()), False)
+        self._notify_members(Config(voters=frozenset()), False)
         log.info("voter.discarded")
 
     async def recover(self) -> None:
-        """What lies here becomes the whole log, with this node as its only voter, in a new generation. What others had
-        agreed on beyond it is lost. NotLeader: there is none. StorageFailed: it is as it was, or fails for good."""
+        """Make this node the sole voter of a new generation. Entries that only other nodes have are lost.
+
+        Raise NotLeader if there is no log, and StorageFailed if the write fails.
+        """
         async with self._changing:
             await self._recover_alone()
 
@@ -244,28 +252,26 @@ class Voter:
         if self.failed is not None:
             raise _again(self.failed)
         if agreement is None or store is None:
-            raise NotLeader("this node has no log", hint="recover the cluster on one that has")
-        # From here on it promises nothing to those that it agreed with.
+            raise NotLeader("this node has no Raft log", hint="recover the cluster on a voter or a standby")
+        # From here on, acknowledge nothing to the former peers.
         self.agreement = None
-        self._pending.fail_all(
-            NotKnown("the cluster is recovered from this node's log", hint="look whether it is done")
-        )
-        self.standing.set(Standing(term=agreement.consensus.term, why="the cluster is recovered"))
+        self._pending.fail_all(OutcomeUnknown("the cluster is being recovered from this node's log", hint=RETRY_HINT))
+        self.standing.set(RaftStatus(term=agreement.consensus.term, why="the cluster is being recovered"))
         await replay(agreement)
         generation = recovery_generation(self.disk.generation, secrets.SystemRandom())
         state = gone_on_from(agreement.tip, self.own, generation)
         try:
             blob = await trio.to_thread.run_sync(encode_large, state)
-            # One write: it has the generation and the voter, or it is as before.
+            # One atomic write sets both the generation and the voter.
             await store.save_snapshot(state.index, state.term, blob, keep_entries=0)
         except StorageFailed as error:
-            self._latch(error)
+            self._fail(error)
             raise
         await store.close()
-        await self._open(founds=False)
+        await self._open(may_bootstrap=False)
         log.warning("cluster.recovered", generation=generation, index=state.index)
 
-    # --- what is asked of it ----------------------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
@@ -273,33 +279,32 @@ class Voter:
 
     @property
     def electors(self) -> frozenset[NodeId]:
-        """Whose votes count, by its copy of the log; empty where it has none."""
+        """The voters according to the local log; empty if there is none."""
         return frozenset() if self.agreement is None else self.agreement.consensus.config.electors
 
     @property
     def is_elector(self) -> bool:
-        """Whether its vote counts."""
+        """Whether this node's vote counts."""
         return self.own in self.electors
 
     @property
     def is_alone(self) -> bool:
-        """Whether it is the only one that votes."""
+        """Whether this node is the only voter."""
         return self.electors == {self.own}
 
     @property
     def age_seconds(self) -> float:
-        """How old the state here is at most, as a copy of what was agreed: since a leader was heard; before that, since
-        its last entry was made."""
+        """An upper bound on the local state's staleness: the time since the last heartbeat, or else the last entry."""
         age = self.agreement.consensus.age(now()) if self.agreement is not None else math.inf
-        return age if age < math.inf else max(0.0, self.outside.now_utc() - self.last_known.time_utc)
+        return age if age < math.inf else max(0.0, self.callbacks.now_utc() - self.last_known.time_utc)
 
     @property
     def trouble(self) -> str:
-        """Why nothing can be written into the log here; empty while it can."""
+        """Why the log cannot be written, or an empty string."""
         if self.failed is not None:
-            return "its storage failed, and a placement has to be written down"
+            return "the leader's storage has failed, so placements cannot be committed"
         if self.store is not None and self.store.disk_low:
-            return "its disk is nearly full, and a placement has to be written down"
+            return "the leader's disk is nearly full, so placements cannot be committed"
         return ""
 
     @property
@@ -307,18 +312,19 @@ class Voter:
         return self.standing.value.term
 
     def now_utc(self) -> float:
-        """Cluster time. Where the host's clock was set back since something was agreed on, it goes on by the monotonic
-        one: else a block of an hour would last until the clock has caught up."""
-        return max(self.outside.now_utc(), self._stamped_utc + now() - self._stamped_at)
+        """Return cluster time. If the wall clock was set back, it advances monotonically, so that timeouts still
+        expire."""
+        return max(self.callbacks.now_utc(), self._stamped_utc + now() - self._stamped_at)
 
     async def propose(self, command: Command) -> Accepted:
-        """Commit a command. Returns once it is durable with a majority, and applied here.
+        """Commit a command, and return once it is durable on a quorum and applied locally.
 
-        Raises what a Rejected says, NotLeader or StorageFailed (nothing was done), NotKnown (it may be)."""
+        Raise the command's rejection, NotLeader or StorageFailed (not committed), or OutcomeUnknown (outcome unknown).
+        """
         return await self.propose_nowait(command).wait()
 
     def propose_nowait(self, command: Command) -> Proposal:
-        """The order of the calls is the order in the log. The answer is the proposal's to tell."""
+        """Propose a command without waiting. Commands enter the log in call order."""
         proposal = Proposal(command)
         refused = self.refusal(ends_something=isinstance(command, ENDING))
         if refused is not None:
@@ -327,41 +333,41 @@ class Voter:
             id = self._pending.add(proposal)
             self._wanted.append(CommandWanted(id=id, command=command, at_utc=self.now_utc()))
             if len(self._wanted) == 1:
-                # With what comes until it is looked at.
+                # Commands that arrive before the next step join this batch.
                 self._inbox.put_nowait(CommandsWanted())
         return proposal
 
     def refusal(self, *, ends_something: bool) -> GpulayerError | None:
-        """Why nothing is taken here now."""
+        """Return the error with which a command would be refused now, if any."""
         if self.failed is not None:
             return _again(self.failed)
         if self.store is None:
-            return NotLeader("this node has no log", hint="ask the leader")
+            return NotLeader("this node has no Raft log", hint="send the request to the leader")
         full = self.store.refusal(ends_something=ends_something)
         nodes = self.state.value.nodes
         if full is not None and len(nodes) > 1 and self.own in nodes:
-            # Whoever asked elsewhere would look at the disk there: the path is the same on every host.
+            # Name the node, because the path is the same on every host.
             return StorageFailed(
-                f"on {nodes[self.own].name}, which leads: {full.message}", hint=full.hint, code=full.code
+                f"on the leader {nodes[self.own].name}: {full.message}", hint=full.hint, code=full.code
             )
         return full
 
     async def read(self) -> None:
-        """Until the state here is at least as new as this call (§6.4 of Raft). NotLeader, NotKnown."""
+        """Wait until the local state is at least as new as this call (Raft §6.4). Raise NotLeader or OutcomeUnknown."""
         await self._ask(lambda id: ReadWanted(id=id))
 
     async def when_placed(self, attempt: AttemptId) -> tuple[Verdict, ...] | None:
-        """What each node said then; None: the log has forgotten it."""
+        """Return each node's verdict when the attempt was placed, or None if those entries are compacted."""
         if self.agreement is None:
             return None
         return await self._snapshots.when_placed(attempt, self.agreement, self.state.value.index)
 
     async def change_members(self, voters: frozenset[NodeId], learners: frozenset[NodeId]) -> None:
-        """Returns when the change is in the log for good. Refused: it cannot be, now."""
+        """Commit a configuration change. Raise Refused if it is not possible now."""
         await self._ask(lambda id: ConfigWanted(id=id, voters=voters, learners=learners))
 
     def hand_over(self, to: NodeId | None = None) -> None:
-        """Somebody else shall lead. What comes of it is told by `standing`."""
+        """Start a leadership transfer. `standing` shows the result."""
         if self.agreement is not None:
             self._inbox.put_nowait(TransferWanted(id=self._pending.next_id(), to=to))
 
@@ -369,12 +375,12 @@ class Voter:
         if self.failed is not None:
             raise _again(self.failed)
         if self.store is None:
-            raise NotLeader("this node has no log", hint="ask the leader")
-        question = Proposal(ForgetJobs())  # of which only the answer matters
+            raise NotLeader("this node has no Raft log", hint="send the request to the leader")
+        question = Proposal(ForgetJobs())  # a placeholder; only the result is used
         self._inbox.put_nowait(event(self._pending.add(question)))
         await question.wait()
 
-    # --- what it is told --------------------------------------------------------------------------------------------
+    # --- peer events ------------------------------------------------------------------------------------------------
 
     def hear(self, node: NodeId, message: Message) -> None:
         if self.agreement is not None and self.failed is None:
@@ -385,12 +391,12 @@ class Voter:
             self._inbox.put_nowait(Unreachable(node=node, refused=refused))
 
     def restarted(self, node: NodeId) -> None:
-        """Before anything is heard of this run of it."""
+        """Take note of a peer's new run. Call this before passing on its messages."""
         if self.agreement is not None and self.failed is None:
             self._do(Restarted(node=node))
 
     def judged(self, node: NodeId, objection: str) -> None:
-        """Another member of the log has looked at what this disk held."""
+        """Record a peer's verdict on this node's disk. An empty objection vouches for it."""
         if objection:
             self.objections[node] = objection
         else:
@@ -399,7 +405,7 @@ class Voter:
                 self._inbox.put_nowait(Vouched())
 
     async def take_snapshot(self, node: NodeId, term: int, session: int, blob: bytes) -> bool:
-        """A whole state that a leader has sent; whether it can be read."""
+        """Queue a snapshot from the leader, and return whether it was accepted."""
         try:
             state = await decode_state(blob)
             check(state)
@@ -413,28 +419,29 @@ class Voter:
         self._inbox.put_nowait(StateArrived(source=node, term=term, session=session, state=state, handle=handle))
         return True
 
-    # --- life -------------------------------------------------------------------------------------------------------
+    # --- event loop -------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """For good."""
         async with trio.open_nursery() as self._nursery:
-            self._nursery.start_soon(self._look_at_disk)
+            self._nursery.start_soon(self._watch_disk)
             await drive(self, self._inbox, self._perform)
 
-    async def _look_at_disk(self) -> None:
-        """Consensus gives up leading on a disk that hangs within seconds. One that hangs for good may come back with
-        anything: nothing of it is believed then before a restart has read it."""
+    async def _watch_disk(self) -> None:
+        """Treat a long disk hang as a failure: the disk's content is then untrusted until a restart reads it."""
         late = 0
         while self.failed is None:
             await next_look(DISK_LOOKS_SECONDS)
             is_late = self.store is not None and self.store.stats().oldest_pending_seconds > HUNG_SECONDS
-            # Once may be this process, which stood still itself.
+            # A single late poll may mean that this process was paused.
             late = late + 1 if is_late else 0
             if late >= 2:
-                self._latch(
+                self._fail(
                     StorageFailed(
-                        f"voter: storage failed: {self._path} has not answered for {HUNG_SECONDS:g} s",
-                        hint="this node votes no more until it is restarted; look at the disk first. Replicas go on",
+                        f"voter: storage failed: {self._path} has not responded for {HUNG_SECONDS:g} s",
+                        hint=(
+                            "check the disk, then restart this node; until then it cannot vote, but its replicas "
+                            "keep running"
+                        ),
                     )
                 )
 
@@ -452,8 +459,7 @@ class Voter:
         return agreement.step(event, now)
 
     def _do(self, event: AgreementEvent) -> None:
-        """At once, unless others wait before it: each turn of the loop is a tenth of a millisecond, and a commit needs
-        one of these on every node."""
+        """Step at once unless events are queued. This saves a 0.1 ms loop turn on every node for each commit."""
         if len(self._inbox) or self._nursery is None:
             self._inbox.put_nowait(event)
             return
@@ -476,16 +482,16 @@ class Voter:
                     Persisted(seq=seq),
                 )
             case Send(to=to, message=message):
-                self.outside.send(to, message)
+                self.callbacks.send(to, message)
             case SendSnapshot():
                 assert self._nursery is not None
                 self._nursery.start_soon(self._send_snapshot, effect)
             case Advanced(state=state, events=events, plan=plan):
                 failpoint("voter.after_append")
                 self._publish(state)
-                self.outside.on_events(events)
+                self.callbacks.on_events(events)
                 if plan is not None:
-                    self.outside.on_plan(plan)
+                    self.callbacks.on_plan(plan)
                 if self._snapshots.is_due(state):
                     self._snapshots.is_saving = True
                     assert self._nursery is not None
@@ -497,7 +503,7 @@ class Voter:
                     log.info(
                         f"voter.{'leads' if role == 'leader' else 'follows'}", term=term, leader=leader, reason=why
                     )
-                self._stand(why)
+                self._update_status(why)
 
     @property
     def _store(self) -> LogStore:
@@ -508,24 +514,24 @@ class Voter:
         if state.time_utc > self._stamped_utc:
             self._stamped_utc, self._stamped_at = state.time_utc, now()
         self.state.set(state)
-        self._stand("")
+        self._update_status("")
         agreement = self.agreement
         if agreement is not None:
             config = agreement.consensus.log.config
-            self._tell_members(config, self.own in config.members)
+            self._notify_members(config, self.own in config.members)
 
-    def _tell_members(self, config: Config, has_log: bool) -> None:
+    def _notify_members(self, config: Config, has_log: bool) -> None:
         if self._members != (config, has_log):
             self._members = config, has_log
-            self.outside.on_members(config, has_log)
+            self.callbacks.on_members(config, has_log)
 
-    def _stand(self, why: str) -> None:
+    def _update_status(self, why: str) -> None:
         agreement = self.agreement
         if agreement is None:
             return
         consensus, before = agreement.consensus, self.standing.value
         is_settled = consensus.is_settled and agreement.state.term == consensus.term
-        found = Standing(
+        found = RaftStatus(
             role=consensus.role,
             term=consensus.term,
             leader=consensus.leader,
@@ -535,7 +541,7 @@ class Voter:
         if found != before:
             self.standing.set(found)
 
-    # --- the disk ---------------------------------------------------------------------------------------------------
+    # --- storage ----------------------------------------------------------------------------------------------------
 
     def _persist(self, wanted: Persist) -> None:
         hard = HardState(
@@ -557,48 +563,47 @@ class Voter:
     ) -> None:
         def done(error: StorageFailed | ValueError | None) -> None:
             if isinstance(error, ValueError):
-                raise error  # our mistake: the log would not be one any more
+                raise error  # a bug that would corrupt the log
             if error is not None:
-                self._latch(error)
+                self._fail(error)
             elif self.failed is None:
                 self._do(then)
 
         try:
             begin(done)
         except StorageFailed as error:
-            self._latch(error)
+            self._fail(error)
 
-    def _latch(self, error: StorageFailed) -> None:
-        """Nobody knows what is on the disk now: this node promises nothing any more."""
+    def _fail(self, error: StorageFailed) -> None:
+        """Stop Raft after a storage failure, because the disk's content is now unknown."""
         if self.failed is not None:
             return
         self.failed = error
         log.error("voter.storage_failed", reason=error.message, hint=error.hint)
-        # Other voters may have it, and so may this disk.
-        self._pending.fail_all(NotKnown(error.message, hint="look whether it is done before you ask again"))
-        self.standing.set(Standing(role="failed", term=self.standing.value.term, why=error.message))
+        # Pending proposals may have reached other voters, or this disk.
+        self._pending.fail_all(OutcomeUnknown(error.message, hint=RETRY_HINT))
+        self.standing.set(RaftStatus(role="failed", term=self.standing.value.term, why=error.message))
 
     async def _snapshot(self) -> None:
-        """The whole state, so that old entries can go."""
+        """Write a snapshot, so that old entries can be dropped."""
         try:
-            # Events of entries that the snapshot replaces could not be derived again.
-            await self.outside.before_snapshot()
+            await self.callbacks.before_snapshot()
             state = self.state.value
             if await self._snapshots.save(state, lambda: self.store):
                 self._inbox.put_nowait(SnapshotMade(index=state.index))
         except StorageFailed as error:
-            self._latch(error)
+            self._fail(error)
         finally:
             self._snapshots.is_saving = False
 
     async def _send_snapshot(self, wanted: SendSnapshot) -> None:
         ok = False
-        if self.outside.send_snapshot is not None:
+        if self.callbacks.send_snapshot is not None:
             blob = await trio.to_thread.run_sync(encode_large, self.state.value)
-            ok = await self.outside.send_snapshot(wanted, blob)
+            ok = await self.callbacks.send_snapshot(wanted, blob)
         self._inbox.put_nowait(SnapshotSent(to=wanted.to, session=wanted.session, index=wanted.index, ok=ok))
 
 
 def _again(error: StorageFailed) -> StorageFailed:
-    """A new exception with the same words, because one raised twice collects both callers' tracebacks."""
+    """Copy the exception, because one that is raised twice collects both tracebacks."""
     return StorageFailed(error.message, hint=error.hint, code=error.code)

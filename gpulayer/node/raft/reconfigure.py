@@ -1,5 +1,4 @@
-"""Who has the log, looked after by the leader: what core/leader/voter_selection.py finds due is asked of consensus, and
-nothing else is."""
+"""Apply the voter changes that core/leader/voter_selection.py chooses, while this node is the leader."""
 
 from __future__ import annotations
 
@@ -27,13 +26,13 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import MemberState
 from gpulayer.model.node_view import NodeSeen, NodeState, Table
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.ticks import next_look
 
 log = structlog.get_logger()
 
-# A joint configuration is left behind as soon as it is committed: two rounds.
+# A change takes two commits: the joint configuration and the final one.
 CHANGED_SECONDS_MAX = 10.0
 LOOKS_SECONDS_MIN = 0.1
 _BY_GOSSIP: Mapping[NodeState, MemberState] = {
@@ -46,27 +45,26 @@ _BY_GOSSIP: Mapping[NodeState, MemberState] = {
 }
 
 
-class Members:
-    """`run` it while this node leads."""
+class VoterManager:
+    """Maintains the set of voters and standbys."""
 
     def __init__(
         self,
-        voter: Voter,
+        voter: RaftServer,
         *,
         table: Callable[[], Table],
         leaving: Callable[[], Collection[NodeId]],
         distrusted: Callable[[], Collection[NodeId]],
     ) -> None:
-        """`leaving`: who is about to leave the cluster. `distrusted`: whose disk holds less than it has promised."""
+        """`leaving` returns the nodes about to leave, and `distrusted` those whose disk was wiped or rolled back."""
         self._voter, self._table, self._leaving, self._distrusted = voter, table, leaving, distrusted
         self._core: Voters | None = None
 
     def explain(self) -> Mapping[NodeId, str]:
-        """Of each node that does not vote, why; of each voter that should not be one, what keeps it."""
+        """Return why each non-voter does not vote, and why each unwanted voter still does."""
         return self._core.explain() if self._core is not None else {}
 
     async def run(self) -> None:
-        """For good."""
         self._core = core = Voters(self._voter.own, now())
         while True:
             view = self._view()
@@ -90,12 +88,12 @@ class Members:
                     )
                 )
         except (GpulayerError, trio.TooSlowError) as error:
-            log.info("members.not_changed", reason=str(error) or "it takes too long")
+            log.info("members.not_changed", reason=str(error) or "timed out")
             return ChangeDeclined()
         return ChangeCommitted()
 
     def _hand_over_if_in_trouble(self, view: View) -> None:
-        """A leader whose disk takes nothing more leaves it to another one whose disk does."""
+        """Transfer leadership to a healthy voter if this node's disk accepts no more writes."""
         trouble = self._voter.trouble
         able = [
             node.id

@@ -1,7 +1,7 @@
-"""Requests between nodes over bulk links: asked here, answered there, one at a time on a link.
+"""Carry HTTP requests between nodes over bulk links, one request at a time per link.
 
-BulkRequests asks, and keeps links for the next question. PeerApi answers: it runs the application of this process as
-the HTTP server would. What is asked, and who may, is api/http/to_leader.py's and api/http/application.py's.
+BulkRequests is the client and pools links. PeerApi is the server and runs the ASGI application. api/http/to_leader.py
+and api/http/application.py define the requests and their permissions.
 """
 
 from __future__ import annotations
@@ -25,37 +25,37 @@ from gpulayer.wire.peer.messages import Goodbye, RequestHead, ResponseHead, Resp
 
 log = structlog.get_logger()
 
-# As the clients have it: the daemon commits a write within milliseconds; half a minute covers a disk that stalls.
+# The same as the client's timeout. A write commits in milliseconds; 30 s covers a stalled disk.
 ANSWER_SECONDS_MAX = 30.0
-# A stream that has nothing to say says so every 15 s; three times missing is a peer that is gone.
+# An idle stream sends a heartbeat every 15 s. After three missed ones the peer is gone.
 SILENCE_SECONDS_MAX = 45.0
-# A handshake costs more than most requests; a kept link costs a descriptor at both ends.
+# A handshake costs more than most requests, but a pooled link holds a descriptor at both ends.
 KEPT_SECONDS = 60.0
 KEPT_PER_NODE_MAX = 8
 KEPT_MAX = 128
-# Below what a peer takes of one node (64), so that it is said here, and at once, what the matter is.
+# Below the peer's limit per node (64), so that the error is raised here, at once.
 UNDER_WAY_PER_NODE_MAX = 60
-# No stream is begun beside so many: it may last for days, and a status or a cancel has to get through.
+# Streams may last for days, so they must leave room for a status or cancel request.
 STREAMS_PER_NODE_MAX = 56
-# A client may rest while it reads (`| less`), and with it all that is between it and the source. The other ends of
-# links that are dead are found by gossip, and by the kernel where something waits to be sent.
+# A client may pause while it reads (`| less`), which stalls the whole chain. Dead peers are detected by gossip, and by
+# the kernel when data is waiting.
 READER_RESTS_SECONDS_MAX = 3600.0
 PART_BYTES_MAX = 256 * 1024
 
 
 class BulkRequests:
-    """Asks other nodes. Fulfils facade.ask()."""
+    """Sends requests to other nodes over pooled links."""
 
     def __init__(self, open_stream: Callable[[NodeId], Awaitable[FrameStream]]) -> None:
-        """`open_stream`: a new bulk link to a node; LinkEnded where there is none."""
+        """`open_stream` opens a new bulk link to a node, or raises LinkEnded."""
         self._open_stream = open_stream
         self._kept: list[_Kept] = []
-        """The one that was used last is the last."""
+        """Idle links, the most recently used last."""
         self._under_way: Counter[NodeId] = Counter()
         self._has_kept = trio.Event()
 
     async def run(self) -> None:
-        """Closes what nobody has used for a while; at its end, all."""
+        """Close links that stay idle, and all links when cancelled."""
         try:
             while True:
                 await self._has_kept.wait()
@@ -70,11 +70,11 @@ class BulkRequests:
 
     @asynccontextmanager
     async def ask(self, node: NodeId, head: RequestHead) -> AsyncIterator[_Answer]:
-        """As NodeFacade.ask()."""
+        """Send a request to a node and yield its response."""
         if self._under_way[node] >= (STREAMS_PER_NODE_MAX if _is_stream(head) else UNDER_WAY_PER_NODE_MAX):
             raise Unreachable(
-                f"{self._under_way[node]} requests to {node} are under way, no more are begun",
-                hint="try again, or ask that node itself",
+                f"too many requests to {node} are in progress ({self._under_way[node]})",
+                hint="retry, or send the request to that node directly",
             )
         self._under_way[node] += 1
         try:
@@ -85,7 +85,7 @@ class BulkRequests:
                 if answer.is_over:
                     self._keep(node, answer.stream)
                 else:
-                    # Without a goodbye, which would be waited for: the other side ends its work.
+                    # Skip the goodbye, which would block. The peer cancels its handler.
                     answer.stream.close()
         finally:
             self._under_way[node] -= 1
@@ -96,7 +96,7 @@ class BulkRequests:
             try:
                 return await _asked(node, kept, head)
             except Unreachable:
-                # It may have been closed there in this moment. Only what may be done twice is asked twice.
+                # The peer may just have closed the pooled link. Retry only idempotent requests.
                 if not _is_repeatable(head):
                     raise
         return await _asked(node, await self._open_stream(node), head)
@@ -134,14 +134,14 @@ class _Kept(Struct, frozen=True, eq=False):
 
 
 class _Answer:
-    """Fulfils facade.PeerAnswer."""
+    """A peer's response; implements PeerAnswer."""
 
     def __init__(self, node: NodeId, stream: FrameStream, head: ResponseHead) -> None:
         self.stream = stream
         self.status = head.status
         self.headers = head.headers
         self.is_over = False
-        """All of it has been read: the link is good for the next one."""
+        """Whether the whole body was read, so that the link can be reused."""
         self._node = node
 
     async def parts(self) -> AsyncIterator[bytes]:
@@ -155,34 +155,36 @@ class _Answer:
             frame = await self.stream.receive_frame()
             if isinstance(frame, ResponsePart):
                 return frame
-            raise _broken(self._node, f"it sent a {type(frame).__name__}")
-        raise _broken(self._node, f"nothing came for {SILENCE_SECONDS_MAX:g} s")
+            raise _broken(self._node, f"unexpected {type(frame).__name__} frame")
+        raise _broken(self._node, f"no data for {SILENCE_SECONDS_MAX:g} s")
 
 
 def _broken(node: NodeId, why: str) -> Unreachable:
-    return Unreachable(f"the answer of {node} broke off: {why}", hint="ask again", code="no_answer")
+    return Unreachable(f"the response from {node} was interrupted: {why}", hint="retry the request", code="no_answer")
 
 
 async def _asked(node: NodeId, stream: FrameStream, head: RequestHead) -> _Answer:
-    """Once its answer has begun."""
+    """Send a request and return once the response head has arrived."""
     try:
         with trio.move_on_after(ANSWER_SECONDS_MAX):
             await stream.send_frame(head)
             frame = await stream.receive_frame()
             if isinstance(frame, ResponseHead):
                 return _Answer(node, stream, frame)
-            raise _broken(node, f"it sent a {type(frame).__name__}")
+            raise _broken(node, f"unexpected {type(frame).__name__} frame")
     except LinkEnded as error:
         stream.close()
         raise Unreachable(
-            f"{node} did not answer: {error.message}", hint="see its daemon's log", code="no_answer"
+            f"{node} did not respond: {error.message}", hint="check the daemon log on that node", code="no_answer"
         ) from error
     except BaseException:
         stream.close()
         raise
     stream.close()
     raise Unreachable(
-        f"{node} did not answer within {ANSWER_SECONDS_MAX:g} s", hint="see its daemon's log", code="no_answer"
+        f"{node} did not respond within {ANSWER_SECONDS_MAX:g} s",
+        hint="check the daemon log on that node",
+        code="no_answer",
     )
 
 
@@ -191,25 +193,25 @@ def _is_stream(head: RequestHead) -> bool:
 
 
 def _is_repeatable(head: RequestHead) -> bool:
-    # Questions of a node's own change nothing.
+    # A node's own requests are read-only.
     has_key = any(name == "idempotency-key" for name, _ in head.headers)
     return head.method in ("GET", "HEAD") or head.role == "node" or has_key
 
 
-# --- the other side -------------------------------------------------------------------------------------------------
+# --- server ---------------------------------------------------------------------------------------------------------
 
 
 class PeerApi:
-    """Answers what other nodes ask. `app`: of api.app.make_peer_app(); `shutdown`: set when the daemon stops."""
+    """Serves other nodes' requests with the app from make_peer_app(). `shutdown` is set when the daemon stops."""
 
     def __init__(self, app: ASGIApp, shutdown: trio.Event) -> None:
         self._app = app
         self._shutdown = shutdown
 
     async def serve(self, run: Run, stream: FrameStream) -> None:
-        """The requests on one link, until its end or that of the daemon. Only links of admitted nodes come here."""
+        """Serve one link until it closes or the daemon stops. The caller must have admitted the peer."""
         stream.give_up_after(READER_RESTS_SECONDS_MAX)
-        # One may be there while the answer before it is just ending; more would be another protocol.
+        # One request may arrive while the previous response is ending. More is a protocol violation.
         sender, heads = trio.open_memory_channel[RequestHead](1)
         gone = trio.Event()
         try:
@@ -238,7 +240,7 @@ async def _read(stream: FrameStream, sender: trio.MemorySendChannel[RequestHead]
 
 
 class _Exchange:
-    """One request, as ASGI."""
+    """Adapts one request to ASGI."""
 
     def __init__(self, run: Run, stream: FrameStream, head: RequestHead, gone: trio.Event) -> None:
         self._run = run
@@ -249,7 +251,7 @@ class _Exchange:
         self._is_whole = False
 
     async def answer(self, app: ASGIApp, shutdown: trio.Event) -> bool:
-        """Whether all of it was sent, and the link is good for the next one."""
+        """Run the app, and return whether the response was complete so that the link can be reused."""
         try:
             await app(self._scope(shutdown), self._receive, self._send)
         except LinkEnded as error:

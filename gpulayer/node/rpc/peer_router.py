@@ -58,7 +58,7 @@ class PeerRouter:
         self._peers_served.set()
 
     def route_frame(self, run: Run, frame: PeerFrame) -> None:
-        """What another node says, or this one to itself."""
+        """Handle a frame from a peer, or one that this node sent to itself."""
         is_of_leader = run.node == self._place.leader
         match frame:
             case CertificateGiven() if is_of_leader:
@@ -76,10 +76,10 @@ class PeerRouter:
                 self._leadership.defer_or_refuse(run.node, frame)
             case Orders(stamp=stamp) | OrdersDelta(stamp=stamp) | OrdersConfirmed(stamp=stamp) if (
                 run.node != self._node
-                and self._place.log_links is not None
-                and self._place.log_links.may_refuse(stamp.generation)
+                and self._place.raft_peers is not None
+                and self._place.raft_peers.may_refuse(stamp.generation)
             ):
-                log.debug("orders.of_another_generation", node=run.node)  # asked for again
+                log.debug("orders.of_another_generation", node=run.node)  # requested again later
             case _:
                 leading = self._place.leading
                 if not self._place.session.from_peer(run.node, frame) and not (
@@ -88,7 +88,7 @@ class PeerRouter:
                     log.debug("peer.frame_unexpected", node=run.node, frame=type(frame).__name__)
 
     async def _try_host(self, leader: NodeId, node: NodeId) -> None:
-        """For a leader that doubts it."""
+        """Probe a suspect node's host for the leader."""
         has_answered = await self._place.host_answers(node)
         self._place.send(leader, HostTryAnswered(node=node, has_answered=has_answered))
 
@@ -106,8 +106,8 @@ class PeerRouter:
 
     async def serve_stream(self, run: Run, stream: FrameStream) -> None:
         if stream.hello is not None and stream.hello.use == "raft":
-            assert self._place.log_links is not None
-            await self._place.log_links.serve(run, stream)
+            assert self._place.raft_peers is not None
+            await self._place.raft_peers.serve(run, stream)
             return
         await self._peers_served.wait()
         assert self._peer_api is not None

@@ -1,4 +1,4 @@
-"""The loop that the agent runs in, with a word after each step: what it has heard may have changed what others read."""
+"""Drive the agent core, and notify readers of its state after each step."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from gpulayer.runtime.drive import Inbox, drive
 
 
 class AgentLoop:
-    """Takes events from the start; `run` it once what it begins with has been put."""
+    """Queues events from the start. Call `run` after putting the initial ones."""
 
     def __init__(self, agent: Agent, *, perform: Callable[[AgentEffect], None], on_stepped: Callable[[], None]) -> None:
-        """Neither of the two waits."""
+        """Neither callback may block."""
         self._agent, self._perform, self._on_stepped = agent, perform, on_stepped
         self._inbox: Inbox[AgentEvent] = Inbox()
         self._waits_since = 0.0
@@ -27,11 +27,10 @@ class AgentLoop:
         self._inbox.put_nowait(event)
 
     async def run(self) -> None:
-        """For good."""
         await drive(self, self._inbox, self._perform)
 
     def waits_seconds(self) -> float:
-        """For how long no step was taken, though there is something to take one for."""
+        """Return how long events have been waiting without a step."""
         return trio.current_time() - self._waits_since if len(self._inbox) else 0.0
 
     @property

@@ -1,7 +1,7 @@
-"""What happens on one node, in the feed of the node that keeps the cluster's: each event once, in order per source.
+"""Forward this node's events to the leader's feed, exactly once and in order.
 
-The events are durable where they happen. The keeper says up to which number it has them; the rest is sent to it, a
-batch at a time, again after every new link. So neither a cut nor a restart of either loses or doubles one.
+Events are durable on their source node. The leader acknowledges a position, and the rest is sent in batches, starting
+over on each new link. A partition or a restart therefore neither loses nor duplicates an event.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from gpulayer.wire.peer.messages import EventsKept, EventsOffered, EventsTold
 
 log = structlog.get_logger()
 
-# A batch is far below the megabyte that a frame may have.
+# Keeps a batch far below the 1 MiB frame limit.
 BATCH_EVENTS = 200
-# Without an answer it is said again.
+# An unacknowledged batch is sent again after this time.
 ANSWER_SECONDS = 5.0
 
 
 class EventRelay:
-    """The side where events happen. `run` it; everything else never waits."""
+    """The sending side. Only `run` blocks."""
 
     def __init__(self, events: EventStore, own: NodeId, send: Callable[[EventsOffered | EventsTold], None]) -> None:
-        """`send`: to the keeper; dropping it is allowed."""
+        """`send` delivers to the leader, and may drop the frame."""
         self._events, self._own, self._send = events, own, send
         self._kept: tuple[int, int] | None = None
-        """The keeper has everything up to this; None: it has not said so since the link stands."""
+        """The leader's acknowledged (epoch, seq), or None if it has sent none on this link."""
         self._is_linked = False
         self._turn = trio.CancelScope()
-        """Of what is done about the two above as they are: a batch for one keeper would leave a gap at the next."""
+        """Cancelled when the link or the position changes: a batch for one leader would leave a gap at the next."""
 
     def link(self, is_up: bool) -> None:
         self._is_linked, self._kept = is_up, None
@@ -46,7 +46,6 @@ class EventRelay:
         self._turn.cancel()
 
     async def run(self) -> None:
-        """For good."""
         while True:
             with trio.CancelScope() as self._turn:
                 if not self._is_linked:
@@ -61,7 +60,7 @@ class EventRelay:
                 await trio.sleep(ANSWER_SECONDS)
 
     async def _next_batch(self, kept: tuple[int, int]) -> EventsTold:
-        """As soon as there is one."""
+        """Wait for events after `kept`, and return a batch."""
         while True:
             written = self._events.written
             if batch := await self._events.read_source(self._own, kept, BATCH_EVENTS):
@@ -70,7 +69,7 @@ class EventRelay:
 
 
 def keep_events(events: EventStore, node: NodeId, told: EventsOffered | EventsTold) -> EventsKept:
-    """The keeper's answer to a node, after taking what it has told. Nobody speaks for another source."""
+    """Store a node's events on the leader and return the acknowledgement. Events of other sources are ignored."""
     if isinstance(told, EventsTold):
         events.add(_own(told.events, node))
     epoch, seq = events.last(node)

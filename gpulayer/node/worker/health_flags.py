@@ -15,14 +15,14 @@ from gpulayer.runtime.ticks import next_look
 
 log = structlog.get_logger()
 
-# Supervision that has not turned for so long gets nothing new.
+# A node whose supervision has stalled for this long gets no new replicas.
 SLUGGISH_SECONDS = 5.0
 SLUGGISH_LOOKS_SECONDS = 1.0
 DISK_LOOKS_SECONDS = 1.0
 
 
 async def watch_supervision(mesh: Mesh, agent_loop: AgentLoop, supervisor: Supervisor) -> None:
-    """Gossip that is alive must not hide a supervision that stands still."""
+    """Flag stalled supervision, which healthy gossip would otherwise hide."""
     was_sluggish = False
     while True:
         await next_look(SLUGGISH_LOOKS_SECONDS)
@@ -35,12 +35,12 @@ async def watch_supervision(mesh: Mesh, agent_loop: AgentLoop, supervisor: Super
 
 
 async def watch_disk(mesh: Mesh, path: Path, free_min_mib: int) -> None:
-    """What cannot even be prepared fails at once, so that a node without room would take all that is queued."""
+    """Flag a nearly full disk. Replicas would fail there at once, so the node would drain the whole queue."""
     was_low = False
     while True:
         await next_look(DISK_LOOKS_SECONDS)
         free_mib = disk_free_mib(path)
-        # A quarter more until it is well again, so that what comes and goes is not told each time.
+        # 25% hysteresis, so that the flag does not flap.
         least_mib = free_min_mib * (1.25 if was_low else 1.0)
         is_low = free_mib is not None and free_mib < least_mib
         if is_low != was_low:

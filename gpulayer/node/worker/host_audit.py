@@ -1,7 +1,7 @@
-"""Does the host run what the log says, and nothing else? Read from /proc, cgroups, sockets and sandboxes.
+"""Check that the host runs exactly what the log assigns, by reading /proc, cgroups, sockets and sandboxes.
 
-It does not believe the daemon's own tables: what they claim (an endpoint) is compared with the host too. Whatever is in
-the middle of changing looks wrong for a moment, so only what is found twice, a moment apart, is a difference.
+The daemon's own claims, such as endpoints, are checked too. A replica in transition looks wrong for a moment, so only a
+difference that two scans find is reported.
 """
 
 from __future__ import annotations
@@ -31,29 +31,29 @@ from gpulayer.runtime.process.shim_link import lock_holders
 from gpulayer.shim import notes, tree
 from gpulayer.shim.tree import ProcessStat
 
-# Longer than a step of any life cycle that is on its way: exec to report, exit to the note.
+# Longer than any lifecycle transition, such as from exec to its report.
 SECOND_LOOK_SECONDS = 0.4
 
 
 @dataclass(slots=True)
 class _Sandbox:
-    """One attempt as its directory and the processes of the host show it."""
+    """One attempt, as its directory and the host's processes show it."""
 
     shim: ProcessStat | None
     tree: dict[int, ProcessStat] = field(default_factory=dict)
-    """Descendants of the living shim."""
+    """Descendants of the running shim."""
     marked: dict[int, ProcessStat] = field(default_factory=dict)
-    """Processes that carry its environment or are in its cgroup, wherever they hang in the process tree."""
+    """Processes with the attempt's environment or cgroup, anywhere in the process tree."""
     run: notes.RunRecord | None = None
 
 
 _Found: TypeAlias = tuple[AttemptId | None, Difference]
-# What names a difference, so that the second look knows it from the first.
+# Identifies a difference across the two scans.
 _Key: TypeAlias = tuple[str, AttemptId | None, tuple[int, ...]]
 
 
 class _Host(Struct, frozen=True):
-    """One look: what the log orders, what the daemon says of it, and what is there."""
+    """One scan: the assignments, the daemon's claims, and the host's actual state."""
 
     orders: Mapping[AttemptId, Order]
     claimed: Mapping[AttemptId, ReplicaStatus]
@@ -74,46 +74,48 @@ class _Host(Struct, frozen=True):
         return sum(len(sandbox.tree) + (sandbox.shim is not None) for sandbox in self.sandboxes.values())
 
     def _strays(self) -> Iterator[_Found]:
-        """What runs, and nobody ordered."""
+        """Find processes that have no assignment."""
         for attempt, sandbox in self.sandboxes.items():
             shim_pid = {sandbox.shim.pid} if sandbox.shim else set()
             if attempt not in self.orders and sandbox.shim is not None:
                 yield _difference(
                     "stray_supervisor",
                     attempt,
-                    f"{attempt} is not assigned here, but its supervisor runs (pid {sandbox.shim.pid})",
+                    f"{attempt} is not assigned to this node, but its shim is running (pid {sandbox.shim.pid})",
                     shim_pid | set(sandbox.tree),
-                    "the daemon ends it within seconds; if it stays, report it",
+                    "the daemon should stop it within seconds; report a bug if it stays",
                 )
             for pid, stat in sandbox.marked.items():
                 if pid not in sandbox.tree and pid not in shim_pid and not stat.is_zombie:
                     yield _difference(
                         "stray_process",
                         attempt,
-                        f"pid {pid} ({stat.comm}) belongs to {attempt}, but not to the tree of its supervisor",
+                        f"pid {pid} ({stat.comm}) belongs to {attempt} but is outside its shim's process tree",
                         {pid},
-                        f"look at it with ps -fp {pid}; end it with kill {pid}",
+                        f"inspect it with ps -fp {pid}; stop it with kill {pid}",
                     )
 
     def _missing(self) -> Iterator[_Found]:
-        """What is ordered, or said to run, and does not."""
+        """Find replicas that are assigned or reported as running, but do not run."""
         for attempt in self.orders:
             status, sandbox = self.claimed.get(attempt), self.sandboxes.get(attempt)
             if status is None:
                 yield _difference(
-                    "not_supervised", attempt, f"{attempt} is assigned here, but the daemon does not follow it"
+                    "not_supervised",
+                    attempt,
+                    f"{attempt} is assigned to this node, but the daemon does not supervise it",
                 )
             elif status.state not in ("ready", "unready"):
                 continue
             elif sandbox is None or sandbox.shim is None:
-                text = f"{attempt} is said to be {status.state}, but no supervisor process runs"
+                text = f"{attempt} is reported as {status.state}, but its shim is not running"
                 yield _difference("no_supervisor", attempt, text)
             elif not sandbox.tree:
-                text = f"{attempt} is said to be {status.state}, but no process of it runs"
+                text = f"{attempt} is reported as {status.state}, but has no running process"
                 yield _difference("no_process", attempt, text)
 
     def _port_troubles(self) -> Iterator[_Found]:
-        """Others on a replica's port, and an endpoint that is listed without the replica behind it."""
+        """Find foreign listeners on a replica's ports, and listed endpoints that the replica does not serve."""
         for attempt, order in self.orders.items():
             status, sandbox = self.claimed.get(attempt), self.sandboxes.get(attempt)
             if status is None or sandbox is None or sandbox.run is None or sandbox.run.exit is not None:
@@ -137,10 +139,10 @@ class _Host(Struct, frozen=True):
         return _difference(
             "foreign_listener",
             attempt,
-            f"port {socket.port} is {order.job_name}.{attempt.replica.index}'s, but "
-            f"{', '.join(names) or 'a process that cannot be seen'} listens on it",
+            f"port {socket.port} belongs to {order.job_name}.{attempt.replica.index}, but "
+            f"{', '.join(names) or 'an unknown process'} listens on it",
             holders,
-            "end that process, or `gpulayer job restart` the replica to give it another port",
+            "stop that process, or run `gpulayer job restart` to give the replica another port",
         )
 
     def _is_served(self, endpoint: Endpoint, owned: Container[int]) -> bool:
@@ -171,10 +173,10 @@ class _Host(Struct, frozen=True):
                 yield _difference(reason.code, attempt, reason.text, {each.pid for each in found}, hint)
 
     def _zombies(self) -> Iterator[_Found]:
-        """Children of this daemon that it has not reaped."""
+        """Find children of this daemon that it has not reaped."""
         for stat in self.processes.values():
             if stat.ppid == os.getpid() and stat.is_zombie:
-                text = f"pid {stat.pid} ({stat.comm}) has ended and the daemon has not reaped it"
+                text = f"pid {stat.pid} ({stat.comm}) has exited and the daemon has not reaped it"
                 yield _difference("zombie", None, text, {stat.pid})
 
 
@@ -197,7 +199,7 @@ async def audit_host(
     now_utc: Callable[[], float],
     gpu_processes: Callable[[], Sequence[GpuProcess]] = tuple,
 ) -> AuditReport:
-    """Two looks; what both show is reported. The reading of /proc is done in a thread."""
+    """Scan the host twice, in a thread, and report the differences that both scans find."""
 
     async def look() -> tuple[dict[_Key, Difference], _Host]:
         ordered = {order.assignment.id: order for order in orders()}
@@ -229,12 +231,12 @@ def _look(
 
 
 def _sandboxes(on_disk: Sandboxes, processes: Mapping[int, ProcessStat]) -> dict[AttemptId, _Sandbox]:
-    """Every attempt that has a directory or a process."""
+    """Return every attempt that has a directory or a process."""
     found: dict[AttemptId, _Sandbox] = {}
     children: dict[int, list[ProcessStat]] = {}
     for stat in processes.values():
         children.setdefault(stat.ppid, []).append(stat)
-    # By the locks that they hold: what a file says may be of yesterday, or the sandbox removed by hand.
+    # Find shims by their locks: a file may be stale, or the sandbox may have been deleted by hand.
     shims = {
         holder.attempt: processes[holder.shim.pid]
         for holder in sorted(lock_holders(on_disk.root), key=lambda holder: holder.is_in_place)
@@ -260,7 +262,7 @@ def _sandboxes(on_disk: Sandboxes, processes: Mapping[int, ProcessStat]) -> dict
 
 
 def _below(pid: int, children: Mapping[int, list[ProcessStat]]) -> list[ProcessStat]:
-    """All of a tree, however deep: no recursion."""
+    """Return all descendants of a process, without recursion."""
     below = list(children.get(pid, ()))
     for stat in below:
         below.extend(children.get(stat.pid, ()))

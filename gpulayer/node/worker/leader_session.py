@@ -1,7 +1,6 @@
-"""What every node owes its leader, which may be itself: it obeys its orders, reports, and passes joining hosts on.
+"""Maintain this node's session with the leader, which may be itself: assignments, reports and forwarded joins.
 
-Who leads is found here, too (core/orders/leader_discovery.py). What the leader owes the others is
-node/leader/leader_loop.py.
+core/orders/leader_discovery.py finds the leader. node/leader/leader_loop.py is the other side.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from gpulayer.core.orders.reports import LogReport
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.address import Address
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.node.worker.orders import OrdersHere, SentReport
+from gpulayer.node.worker.orders import AssignmentSubscriber, SentReport
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.storage.order_store import OrderStore
 from gpulayer.wire.peer.messages import (
@@ -48,17 +47,17 @@ JOIN_SECONDS = 15.0
 JOINS_MAX = 64
 
 
-class Ways(Struct, frozen=True, kw_only=True):
-    """How to reach others. None of it waits."""
+class SessionTransport(Struct, frozen=True, kw_only=True):
+    """The session's access to other nodes. No callback may block."""
 
     send: Callable[[NodeId, PeerFrame], None]
-    """This node included."""
+    """Also delivers to this node."""
     reach: Callable[[NodeId], bool]
-    """Whether a link to it stands; one is opened if not, and told of by link()."""
+    """Returns whether a link is open. If not, it opens one, and `link` reports the result."""
     voters: Callable[[], Collection[NodeId]]
-    """Those that may be there."""
+    """Returns the voters that may be alive."""
     on_leader: Callable[[NodeId | None], None]
-    """Another node leads, or it is not known which."""
+    """Called with the new leader, or None if it is unknown."""
 
 
 @dataclass(slots=True, eq=False)
@@ -67,7 +66,7 @@ class _Joining:
     answer: JoinAccepted | JoinRejected | None = None
 
 
-class Following:
+class LeaderSession:
     def __init__(
         self,
         store: OrderStore,
@@ -75,17 +74,23 @@ class Following:
         *,
         own: NodeId,
         first: NodeId | None,
-        ways: Ways,
+        transport: SessionTransport,
         on_orders: Callable[[FollowOrders], None],
         on_registry: Callable[[RegistryLearned], None],
         found: Callable[[], tuple[AttemptId, ...] | None],
         on_lease: Callable[[float], None],
     ) -> None:
-        """`first`: who led when this node last heard of it. `found` and `on_lease`: as of OrdersHere."""
-        self._ways = ways
+        """`first` is the last known leader. `found` and `on_lease` are passed to AssignmentSubscriber."""
+        self._transport = transport
         self._search = LeaderSearch(first, own=own)
-        self._here = OrdersHere(
-            store, heard, send=ways.send, on_orders=on_orders, on_registry=on_registry, found=found, on_lease=on_lease
+        self._here = AssignmentSubscriber(
+            store,
+            heard,
+            send=transport.send,
+            on_orders=on_orders,
+            on_registry=on_registry,
+            found=found,
+            on_lease=on_lease,
         )
         self._asked: NodeId | None = None
         self._told: NodeId | None = None
@@ -99,7 +104,7 @@ class Following:
 
     @property
     def is_current(self) -> bool:
-        """Its orders are, by the word of a leader of a moment ago."""
+        """Whether a leader has confirmed this node's assignments recently."""
         return self._here.is_current
 
     @property
@@ -119,15 +124,15 @@ class Following:
     def report_nowait(self, report: LogReport) -> SentReport:
         return self._here.report_nowait(report)
 
-    # --- who leads --------------------------------------------------------------------------------------------------
+    # --- leader discovery -------------------------------------------------------------------------------------------
 
     def agreed(self, leader: NodeId | None) -> None:
-        """Who leads, by the copy of the log that lies here; None: it does not know, or there is none."""
+        """Take the leader according to the local Raft server, or None if it knows none."""
         self._search.agreed(leader)
         self._look()
 
     def link(self, node: NodeId, is_up: bool) -> None:
-        """A link to the leader carries orders as long as it stands."""
+        """Take note that a link opened or closed. A subscription to assignments lasts as long as its link."""
         if node != self._asked:
             return
         if is_up:
@@ -139,17 +144,17 @@ class Following:
             self._look()
 
     def _look(self) -> None:
-        self._search.look(self._ways.voters(), now())
+        self._search.look(self._transport.voters(), now())
         asked = self._search.asked
         if asked != self._asked:
             if self._asked is not None:
                 self._unreached()
             self._asked = asked
-            if asked is not None and self._ways.reach(asked):
+            if asked is not None and self._transport.reach(asked):
                 self._here.leader_reached(asked)
         if self._search.leader != self._told:
             self._told = self._search.leader
-            self._ways.on_leader(self._told)
+            self._transport.on_leader(self._told)
         self._news.set()
 
     def _unreached(self) -> None:
@@ -165,10 +170,10 @@ class Following:
                 continue
             self._look()
 
-    # --- what it is told ----------------------------------------------------------------------------------------------
+    # --- inputs -------------------------------------------------------------------------------------------------------
 
     def from_peer(self, node: NodeId, frame: PeerFrame) -> bool:
-        """One frame of a node, whom its certificate has shown; whether it was for this half."""
+        """Handle a frame from an authenticated node, and return whether it was meant for this session."""
         match frame:
             case Orders() | OrdersDelta() | OrdersConfirmed() | ReturnWanted():
                 if self._search.confirmed(node):
@@ -193,7 +198,7 @@ class Following:
         return True
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """For good. Started: the agent has been told what was kept."""
+        """Run until cancelled. The task counts as started once the agent has the stored assignments."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._here.run)
             task_status.started()
@@ -201,21 +206,25 @@ class Following:
             await self._search_on()
 
     async def admit(self, request: JoinRequest, observed: Address) -> JoinAccepted | JoinRejected:
-        """Passed on to the leader."""
+        """Forward a join request to the leader and return its response."""
         leader = self._search.leader
         if leader is None or len(self._joins) >= JOINS_MAX:
-            return _no_leader("nobody leads just now" if leader is None else f"{JOINS_MAX} hosts join already")
+            return _no_leader(
+                "the cluster has no leader" if leader is None else f"{JOINS_MAX} hosts are already joining"
+            )
         self._serial += 1
         serial, joining = self._serial, _Joining(trio.Event())
         self._joins[serial] = joining
         try:
-            self._ways.send(leader, JoinForwarded(serial=serial, observed=observed, request=request))
+            self._transport.send(leader, JoinForwarded(serial=serial, observed=observed, request=request))
             with trio.move_on_after(JOIN_SECONDS):
                 await joining.answered.wait()
         finally:
             del self._joins[serial]
-        return joining.answer or _no_leader("the leader does not answer")
+        return joining.answer or _no_leader("the leader does not respond")
 
 
 def _no_leader(why: str) -> JoinRejected:
-    return JoinRejected(code="no_leader", message=f"nobody can be let in here now: {why}", hint="it is tried again")
+    return JoinRejected(
+        code="no_leader", message=f"cannot admit nodes now: {why}", hint="the join is retried automatically"
+    )

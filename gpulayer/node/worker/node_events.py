@@ -1,4 +1,4 @@
-"""What happens on this node, for people: into its feed, from which events are passed on (event_relay.py)."""
+"""Record this node's events in its local feed, from which event_relay.py forwards them."""
 
 from __future__ import annotations
 
@@ -18,46 +18,45 @@ from gpulayer.runtime.storage.event_store import EventStore
 log = structlog.get_logger()
 
 
-class OwnEvents:
-    """Numbered in the order in which they happen, of one run of the daemon."""
+class NodeEvents:
+    """Numbers and stores the events of one daemon run."""
 
     def __init__(self, events: EventStore, *, node: NodeId, name: str, epoch: int) -> None:
         self._events, self._node, self._name, self._epoch = events, node, name, epoch
         self._seq = 0
         self._untold: dict[NodeId, MemberChanged] = {}
-        """Changes that no leader was there to tell: of the leader itself, and while there was none."""
+        """Membership changes that no leader has reported: the leader's own, and those during an election."""
 
     def announce(self, attempt: AttemptId, said: Announce, *, to_feed: bool) -> None:
-        """What a life cycle says. Not `to_feed`: somebody else tells it, and here it is logged alone."""
+        """Log a lifecycle event, and add it to the feed unless the replicated log reports it (`to_feed`)."""
         replica = attempt.replica
         log.info(said.kind, job=replica.job, replica=replica.index, attempt=attempt.attempt, text=said.text)
         if to_feed:
             data = (*said.data, ("attempt", str(attempt.attempt)))
             self._add(said.kind, said.text, self._name, data, job=replica.job, replica=replica.index)
 
-    def keep_of_member(self, change: MemberChanged) -> None:
-        """For the case that this node is the next to lead."""
+    def keep_member_change(self, change: MemberChanged) -> None:
+        """Keep a membership change, in case this node becomes the next leader."""
         known = self._untold.get(change.after.id)
         self._untold[change.after.id] = change if known is None else replace(change, before=known.before)
 
     def leader_named(self, leader: NodeId) -> None:
-        """Another one leads, and tells it: unless it is the one whose end is kept, named by somebody who has not heard
-        of that yet."""
+        """Drop the kept changes, because another leader reports them. A leader that is known to be down is stale
+        news."""
         of_leader = self._untold.get(leader)
         if of_leader is None or of_leader.after.state == "alive":
             self._untold.clear()
 
-    def tell_kept(self, name_of: Callable[[NodeId], str]) -> None:
-        """This node leads from now on."""
+    def report_kept(self, name_of: Callable[[NodeId], str]) -> None:
+        """Report the kept changes, now that this node is the leader."""
         untold, self._untold = self._untold, {}
         for change in untold.values():
-            self.tell_of_member(change, name_of)
+            self.report_member(change, name_of)
 
-    def tell_of_member(
+    def report_member(
         self, change: MemberChanged, name_of: Callable[[NodeId], str], *, host_answers: bool = False
     ) -> None:
-        """By the leader alone, so that each change is told once. `name_of`: what members are called. `host_answers`:
-        whether something on the host of one that is not alive does."""
+        """Report a membership change. Only the leader does this, so that each appears once."""
         before, after = change.before, change.after
         if before is not None and before.state == after.state and before.run == after.run:
             return
@@ -67,26 +66,27 @@ class OwnEvents:
         data = (("id", after.id), ("epoch", str(after.run.epoch)))
         name, why = name_of(after.id), NODE_ID_PATTERN.sub(lambda found: name_of(NodeId(found[0])), change.text)
         if is_hung:
-            why = "its host answers, but its daemon does not: it may hang"
+            why = "the host is up but the daemon does not respond and may be hung"
         self._add(f"node.{kind}", f"node {name} is {kind}: {why}", name, data)
 
-    def tell_of_lead(self, term: int) -> None:
-        """This node was elected, or handed the lead."""
-        self._add("leader.elected", f"node {self._name} leads, in term {term}", self._name, (("term", str(term)),))
+    def report_election(self, term: int) -> None:
+        self._add(
+            "leader.elected", f"node {self._name} is the leader for term {term}", self._name, (("term", str(term)),)
+        )
 
-    def tell_of_brake(self, said: Braked) -> None:
-        """Many nodes at once are silent to the leader."""
+    def report_throttle(self, said: Braked) -> None:
+        """Report that failover is throttled because many nodes are silent at once, or that it has resumed."""
         kind = "losses.held" if said.is_on else "losses.resumed"
         log.warning(kind, text=said.text)
         self._add(kind, said.text, self._name, ())
 
-    def tell_of_plan(self, text: str) -> None:
-        """A plan that is not what this node makes of the same log."""
+    def report_plan_difference(self, text: str) -> None:
+        """Report a leader's plan that differs from what this node computes from the same log."""
         log.error("plan.differs", text=text)
         self._add("plan.differs", text, self._name, ())
 
-    def tell_of_log(self, text: str) -> None:
-        """What was acknowledged is not there any more."""
+    def report_lost_entries(self, text: str) -> None:
+        """Report that acknowledged log entries are missing from the disk."""
         self._add("log.shortened", text, self._name, ())
 
     def _add(

@@ -1,7 +1,7 @@
-"""What this node publishes of itself: what it has, what runs on it, how busy it is.
+"""Publish this node's record: its capabilities, replicas and load.
 
-Into gossip for everybody, and to the leader's plans where it leads itself. A change is told at once, and
-again with the next one where gossip could not take it.
+The record goes to gossip, and directly to the leader loop if this node leads. A change that gossip rejects is retried
+with the next one.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ from gpulayer.wire.peer.record import changes, entries_of
 
 log = structlog.get_logger()
 
-# A change of the record waits so long for others that come with it: a replica's start is three within milliseconds.
+# Batches changes: starting a replica makes three within milliseconds.
 PUBLISH_SECONDS = 0.02
 LOAD_SECONDS = 10.0
-# A network's file system answers in milliseconds, or hangs for minutes.
+# A network file system responds in milliseconds, or hangs for minutes.
 VOLUME_SECONDS_MAX = 0.5
-# Threads that a file system holds: each look at it leaves one behind until there are so many.
+# The most threads that hung file systems may hold. Each check of one leaves a thread behind.
 VOLUME_LOOKS_MAX = 8
 # Polled only during an upgrade, until this node has pinned the level that it supports.
 PIN_POLL_SECONDS = 0.5
@@ -51,7 +51,7 @@ PIN_RETRY_SECONDS = 10.0
 
 
 class OwnRecord:
-    """`run` it; whoever changes something of it calls `say`."""
+    """This node's record. Call `say` after changing anything in it."""
 
     def __init__(
         self,
@@ -66,9 +66,9 @@ class OwnRecord:
         place: Place,
         on_said: Callable[[], None],
     ) -> None:
-        """`cards`: that the kernel sees. `statuses`: of what runs here. `on_said`: the record may have changed."""
+        """`cards` are the GPUs that the kernel sees. `on_said` is called when the record may have changed."""
         self.api_address: Address | None = None
-        """Where this node serves its API to others."""
+        """The address at which other hosts reach this node's API."""
         self._node, self._config, self._data_dir = node, config, data_dir
         self._host, self._cards, self._devices = host, cards, devices
         self._statuses, self._place, self._on_said = statuses, place, on_said
@@ -77,7 +77,7 @@ class OwnRecord:
         self._declared_drivers = declared_drivers(config.accelerators)
         self._looks = trio.CapacityLimiter(VOLUME_LOOKS_MAX)
         self._volumes: tuple[tuple[str, str], ...] = ()
-        """Of those of the configuration the ones that are there."""
+        """The configured volumes that currently exist."""
         self._said: Watch[int] = Watch(0)
         self._pinned_level = pinned_level(data_dir)
 
@@ -103,7 +103,7 @@ class OwnRecord:
             await next_look(PIN_POLL_SECONDS)
 
     def say(self) -> None:
-        """It may have changed."""
+        """Schedule the record for publication."""
         self._said.set(self._said.value + 1)
         self._on_said()
 
@@ -120,7 +120,7 @@ class OwnRecord:
                 *cards_of_other_vendors(self._cards, inventory.accelerators),
             ),
             gpu_detect=inventory.gpu_detect,
-            # The module's own version, where the library does not tell: after an upgrade they may differ.
+            # The library's version overrides the kernel module's. They may differ after an upgrade.
             drivers=tuple(sorted({**self._declared_drivers, **dict(host.drivers), **dict(inventory.drivers)}.items())),
             disk_mib=host.disk_mib,
             disk_usable_mib=self._config.disk_mib or self._room.mib,
@@ -161,7 +161,7 @@ class OwnRecord:
         for attempt, status in self._statuses().items():
             order = orders.get(attempt)
             if order is None:
-                continue  # a leftover that is being ended
+                continue  # a leftover that is being stopped
             replicas[attempt] = ReplicaRecord(
                 status=status,
                 job_name=order.job_name,
@@ -175,7 +175,7 @@ class OwnRecord:
         return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)
 
     async def run(self) -> None:
-        """Publishes what has changed. For good."""
+        """Publish changes until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._measure_load)
             nursery.start_soon(self._pin_supported_levels)
@@ -187,9 +187,9 @@ class OwnRecord:
                 await trio.sleep(PUBLISH_SECONDS)
 
     def tell_leader(self) -> None:
-        """Where this node leads itself its plans go by the record, which no gossip brings."""
+        """Pass the record to this node's own leader loop, which does not get it by gossip."""
         if self._place.leading is not None:
-            self._place.leading.node_said(self._node, self.facts(), self._statuses(), is_heard=True)
+            self._place.leading.node_reported(self._node, self.facts(), self._statuses(), is_heard=True)
 
     def _publish(self) -> None:
         mesh = self._place.mesh
@@ -197,7 +197,7 @@ class OwnRecord:
             return
         record = self.now()
         entries = entries_of(facts=record.facts, load=record.load, replicas=record.replicas.values())
-        # Against what gossip took, so that what was too large once is tried again.
+        # Compare with what gossip accepted, so that an entry that was too large is retried.
         changed = changes(mesh.gossip.record(self._node), entries)
         if changed:
             mesh.publish(changed)
@@ -210,12 +210,12 @@ class OwnRecord:
             free_mib = disk_free_mib(self._data_dir)
             if free_mib is not None:
                 self._room.look(free_mib, sum(order.assignment.disk_mib for order in self._place.orders.values()))
-            await self.look_at_volumes()
-            # Also without news, which costs no traffic: so no change that went untold lasts longer than this.
+            await self.check_volumes()
+            # Publish even without a known change. That costs no traffic, and bounds the delay of a missed one.
             self.say()
 
-    async def look_at_volumes(self) -> None:
-        """Which of them are there. A file system that hangs takes its own along, and nothing else."""
+    async def check_volumes(self) -> None:
+        """Check which volumes exist. A hung file system affects only its own volumes."""
         there = set()
 
         async def look(name: str, path: str) -> None:

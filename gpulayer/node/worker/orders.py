@@ -1,8 +1,7 @@
-"""Orders between a node and its leader, on both sides: what the machines of core/orders hear, and what they want done.
+"""Drive both sides of the assignment protocol in core/orders.
 
-`OrdersHere` runs on every node, `OrdersGiven` on one that may lead. Neither knows links: the daemon hands in what comes
-from the other side, and `send` is called with what goes there. A node that leads is no other case: what one of its
-halves sends to this node is handed to the other one.
+Every node runs the subscriber, and the leader also runs the publisher. Neither knows about links: the daemon delivers
+incoming messages, and `send` takes outgoing ones. The leader subscribes to itself like any other node.
 """
 
 from __future__ import annotations
@@ -67,23 +66,23 @@ from gpulayer.runtime.ticks import next_look
 
 log = structlog.get_logger()
 
-# How often this process looks whether it stood still.
+# How often the process checks whether it was paused.
 BEAT_SECONDS = 0.5
 LEASE_SECONDS = 1.0
-# A disk that refuses is asked again; what it is asked to keep is the newest by then.
+# The retry interval for a failed write of the assignments.
 PERSIST_AGAIN_SECONDS = 1.0
-# The agent says everything that is owed again after as long.
+# The agent repeats uncommitted reports at the same interval.
 REPORT_SECONDS = 5.0
-# Reports of one node that wait for the disk of the leader; it says what is refused again.
+# Uncommitted reports per node. The node repeats any that are refused.
 REPORTS_WAITING_MAX = 1024
 
 
-# --- the node's side --------------------------------------------------------------------------------------------------
+# --- subscriber -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True, eq=False)
 class SentReport:
-    """A report on its way to the log."""
+    """A report that waits to be committed."""
 
     report: LogReport
     _answered: trio.Event = field(default_factory=trio.Event)
@@ -95,25 +94,24 @@ class SentReport:
             self._answered.set()
 
     async def wait(self) -> None:
-        """Until it is in the log. Raises what the leader's log said against it; Unreachable: it is not known."""
+        """Wait for the commit. Raise the leader's rejection, or Unreachable if the outcome is unknown."""
         with trio.move_on_after(REPORT_SECONDS):
             await self._answered.wait()
         if not self._answered.is_set():
             raise Unreachable(
-                f"the leader has not answered for {REPORT_SECONDS:g} s", hint="it is reported again by itself"
+                f"the leader has not responded for {REPORT_SECONDS:g} s", hint="the report is retried automatically"
             )
         if self._error is not None:
             raise self._error
 
 
-class OrdersHere:
-    """The orders of this node. `run` it once; everything else never waits.
+class AssignmentSubscriber:
+    """This node's assignments. Only `run` and `propose_report` block.
 
-    send(leader, message)   to the leader; dropping it is allowed, for it is said again
-    on_orders(told)         for the agent, in order: what to do, and whether it is current
-    on_registry(learned)    who may exist
-    found()                 what a leader is told that had given this node up; None while it is not known yet
-    on_lease(since)         what has a lease (`--stop-after`) may go on, counted from then by uptime()
+    - `send` delivers to the leader, and may drop the message.
+    - `on_orders` passes assignments to the agent, in order. `on_registry` passes on the node list.
+    - `found` returns the local attempts for a leader that had marked this node lost, or None if not known yet.
+    - `on_lease` renews the `--stop-after` leases from the given uptime.
     """
 
     def __init__(
@@ -128,7 +126,7 @@ class OrdersHere:
         on_lease: Callable[[float], None] = lambda _: None,
         uptime: Callable[[], float] = uptime,
     ) -> None:
-        """`heard`: what the store has recovered. `uptime`: of the machine, in seconds, its sleep included."""
+        """`heard` is what the store recovered. `uptime` returns the host's uptime in seconds, including sleep."""
         self._store = store
         self._send, self._on_orders, self._on_registry = send, on_orders, on_registry
         self._found, self._on_lease, self._uptime = found, on_lease, uptime
@@ -143,11 +141,11 @@ class OrdersHere:
         self._beat = uptime()
         self._trouble = ""
 
-    # --- what is known --------------------------------------------------------------------------------------------
+    # --- state ----------------------------------------------------------------------------------------------------
 
     @property
     def orders(self) -> Mapping[AttemptId, Order]:
-        """What the agent was told last, and before that, what was kept. Durable."""
+        """The durable assignments that the agent got last, or initially the stored ones."""
         return self._orders
 
     @property
@@ -160,22 +158,21 @@ class OrdersHere:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What the operator should know, in a sentence each."""
         return tuple(text for text in (self._follower.refused, self._trouble) if text)
 
     def is_withdrawn(self, attempt: AttemptId) -> bool:
-        """Whether nothing of it is wanted here any more."""
+        """Return whether the attempt should no longer run here."""
         order = self._orders.get(attempt)
         return order is None or order.assignment.withdrawn is not None
 
     def devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
-        """What of this node's devices is held by orders."""
+        """Return the devices that each assignment holds."""
         return {id: order.assignment.devices for id, order in self._orders.items() if order.assignment.devices}
 
-    # --- what is heard --------------------------------------------------------------------------------------------
+    # --- inputs ---------------------------------------------------------------------------------------------------
 
     def leader_reached(self, node: NodeId) -> None:
-        """A link to it stands. Said for every new one, also to the same leader."""
+        """Take note of a new link to the leader, even if the leader is the same."""
         self._give_up_reports()
         self._leader = node
         self._inbox.put_nowait(LeaderReached(node=node))
@@ -186,7 +183,7 @@ class OrdersHere:
         self._inbox.put_nowait(LeaderUnreached())
 
     def from_leader(self, node: NodeId, message: LeaderToNode) -> None:
-        """One message of `node`, whom its certificate has shown. Nobody but the leader is listened to."""
+        """Handle a message from an authenticated node. Only the leader's messages have an effect."""
         if isinstance(message, ReportAnswered):
             sent = self._reports.pop(message.serial, None) if node == self._leader else None
             if sent is not None:
@@ -197,12 +194,11 @@ class OrdersHere:
             self._send(node, Returned(generation=message.generation, found=found))
 
     def forget_orders(self) -> None:
-        """Of a node that nobody orders any more: nothing is wanted here, and what runs is ended."""
+        """Drop all assignments of a removed node, which stops its replicas."""
         self._orders = {}
         self._on_orders(FollowOrders(orders=(), is_current=True))
 
     def lease_given(self, node: NodeId, serial: int) -> None:
-        """The leader's answer to an asking."""
         since = self._leases.given(serial) if node == self._leader else None
         if since is not None:
             self._on_lease(since)
@@ -216,33 +212,33 @@ class OrdersHere:
     # --- reports --------------------------------------------------------------------------------------------------
 
     def report_nowait(self, report: LogReport) -> SentReport:
-        """Send a report: the order of the calls is the order at the leader. The answer is the report's to tell."""
+        """Send a report without waiting. The leader gets reports in call order."""
         sent = SentReport(report)
         if self._leader is None:
-            sent.resolve(Unreachable("no leader is reached", hint="it is reported again by itself"))
+            sent.resolve(Unreachable("no leader is reachable", hint="the report is retried automatically"))
             return sent
         self._serial += 1
         self._reports[self._serial] = sent
         while len(self._reports) > REPORTS_WAITING_MAX:
             oldest = self._reports.pop(next(iter(self._reports)))
-            oldest.resolve(Unreachable("too many reports wait", hint="it is reported again by itself"))
+            oldest.resolve(Unreachable("too many reports are pending", hint="the report is retried automatically"))
         self._send(self._leader, Reported(serial=self._serial, report=report))
         return sent
 
     async def propose_report(self, report: LogReport) -> None:
-        """Send it, and wait until it is in the log; errors like SentReport.wait."""
+        """Send a report and wait for its commit. Raise like SentReport.wait."""
         await self.report_nowait(report).wait()
 
     def _give_up_reports(self) -> None:
-        """Their answers went over a link that is gone."""
+        """Fail the pending reports, whose responses were lost with the link."""
         reports, self._reports = self._reports, {}
         for sent in reports.values():
-            sent.resolve(Unreachable("the link to the leader broke", hint="it is reported again by itself"))
+            sent.resolve(Unreachable("the link to the leader was lost", hint="the report is retried automatically"))
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # --- lifecycle ------------------------------------------------------------------------------------------------
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """For good. Started: the agent has been told what was kept."""
+        """Run until cancelled. The task counts as started once the agent has the stored assignments."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write)
             nursery.start_soon(self._watch_clock)
@@ -255,7 +251,7 @@ class OrdersHere:
             case ToLeader(node=node, message=message):
                 self._send(node, message)
             case Persist(stamp=stamp, orders=orders, registry=registry):
-                # One at a time is on its way: there is always room.
+                # Only one write is pending at a time, so the channel has room.
                 self._to_write.send_nowait(HeardOrders(stamp=stamp, orders=orders, registry=registry))
             case FollowOrders(orders=orders):
                 self._orders = _by_attempt(orders)
@@ -280,16 +276,16 @@ class OrdersHere:
             self._tell(OrdersPersisted(stamp=heard.stamp))
 
     def _tell(self, event: FromLeader | OrdersPersisted) -> None:
-        """What has waited while this process stood still, or its host slept, must not be taken for news."""
-        self._look_at_clock()
+        """Queue an event after checking for a pause, so that a message delayed by one does not count as fresh."""
+        self._check_for_pause()
         self._inbox.put_nowait(event)
 
     async def _watch_clock(self) -> None:
         while True:
             await next_look(BEAT_SECONDS)
-            self._look_at_clock()
+            self._check_for_pause()
 
-    def _look_at_clock(self) -> None:
+    def _check_for_pause(self) -> None:
         now = self._uptime()
         stood_still, self._beat = now - self._beat - BEAT_SECONDS, now
         if stood_still > PAUSE_SECONDS_MAX:
@@ -306,22 +302,21 @@ def _error_of(answer: ReportAnswered) -> GpulayerError | None:
     return BY_CODE.get(answer.code, Refused)(answer.message, code=answer.code)
 
 
-# --- the leader's side ------------------------------------------------------------------------------------------------
+# --- publisher --------------------------------------------------------------------------------------------------------
 
 
 class Proposed(Protocol):
-    """A command on its way into the log."""
+    """A command that waits to be committed."""
 
     def wait(self) -> Awaitable[object]:
-        """Until it is applied; raises a GpulayerError that says why it is not."""
+        """Wait until the command is applied, or raise a GpulayerError."""
 
 
-class OrdersGiven:
-    """What a leader tells the nodes, and hears from them. `run` it once; everything else never waits.
+class AssignmentPublisher:
+    """Publishes assignments and commits the nodes' reports. Only `run` blocks.
 
-    send(node, message)   over a link to it; where there is none it may be dropped, for the node asks again
-    propose(command)      into the log, in the order of the calls
-    state()               the newest that is applied
+    `send` may drop a message, because the node asks again. `propose` appends commands in call order. `state` returns
+    the latest applied state.
     """
 
     def __init__(
@@ -339,34 +334,34 @@ class OrdersGiven:
         self._nursery: trio.Nursery | None = None
 
     def led(self, term: int) -> None:
-        """This node leads, and its log is applied up to its election."""
+        """Start publishing. The log must be applied up to this node's election."""
         self._is_leading = True
         self._inbox.put_nowait(StateAdvanced(state=self._state()))
         self._inbox.put_nowait(Led(term=term))
 
     def leadership_lost(self, leader: NodeId | None = None) -> None:
-        """Told to every node at once: `run` may be ended after it."""
+        """Notify every node at once, so that `run` can be cancelled afterwards."""
         self._is_leading = False
         for effect in self._book.step(LeadershipLost(leader=leader), clock()):
             self._perform(effect)
 
     def advanced(self, state: ClusterState) -> None:
-        """A newer state is applied. Some may be skipped."""
+        """Take a newer applied state. States may be skipped."""
         self._inbox.put_nowait(StateAdvanced(state=state))
 
     def node_gone(self, node: NodeId) -> None:
-        """The link to it is down."""
+        """Take note that the link to a node has closed."""
         self._inbox.put_nowait(NodeGone(node=node))
 
     def heard_by(self, node: NodeId) -> OrderStamp | None:
-        """What that node has made durable, as far as it has said."""
+        """Return the position that a node has acknowledged as durable."""
         return self._book.heard(node)
 
     def from_node(self, node: NodeId, message: NodeToLeader) -> None:
-        """One message of `node`, whom its certificate has shown."""
+        """Handle a message from an authenticated node."""
         match message:
             case OrdersAsked():
-                # What is answered must be no older than the asking.
+                # The response must not be older than the request.
                 self._inbox.put_nowait(StateAdvanced(state=self._state()))
                 self._inbox.put_nowait(Asked(node=node, message=message))
             case OrdersHeard():
@@ -381,7 +376,6 @@ class OrdersGiven:
                 assert_never(message)
 
     async def run(self) -> None:
-        """For good."""
         async with trio.open_nursery() as self._nursery:
             await drive(self._book, self._inbox, self._perform)
 
@@ -390,20 +384,25 @@ class OrdersGiven:
 
     def _reported(self, node: NodeId, message: Reported) -> None:
         if not self._is_leading or self._nursery is None:
-            self._answer(node, message, code="unreachable", text="this node does not lead")
+            self._answer(node, message, code="unreachable", text="this node is not the leader")
         elif whose_report(self._state(), message) != node:
-            # Late words of a daemon that was given up, or a node that speaks for another.
-            text = f"the attempt is not, or not any more, one of {node}"
+            # A late report from a node that was marked lost, or a report about another node's attempt.
+            text = f"the attempt is not assigned to {node}"
             log.warning("report.refused", node=node, report=type(message.report).__name__, job=message.report.job)
             self._answer(node, message, code="refused", text=text)
         elif self._waiting[node] >= REPORTS_WAITING_MAX:
-            self._answer(node, message, code="unreachable", text=f"{REPORTS_WAITING_MAX} of its reports wait already")
+            self._answer(
+                node,
+                message,
+                code="unreachable",
+                text=f"{REPORTS_WAITING_MAX} reports from this node are already pending",
+            )
         else:
             self._waiting[node] += 1
             self._nursery.start_soon(self._committed, node, message, self._propose(message.report))
 
     async def _reconciled(self, node: NodeId, proposal: Proposed) -> None:
-        """It asks for its orders again and again, so it needs no answer."""
+        """Log the result. The node needs no response, because it keeps asking for its assignments."""
         try:
             await proposal.wait()
             log.info("node.returned", node=node)

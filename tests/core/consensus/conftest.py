@@ -1,4 +1,4 @@
-"""`pytest tests/core/consensus --rewrite` writes the transcripts as they come out now, for a person to review."""
+"""Add `--rewrite`, which regenerates the transcripts for review."""
 
 from __future__ import annotations
 

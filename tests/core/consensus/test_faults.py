@@ -1,4 +1,4 @@
-"""What people have lost data, or an evening, to with other implementations: each fault, and what has to come of it."""
+"""Faults that have cost other Raft implementations data or availability."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from gpulayer.core.consensus.messages import (
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.model.ids import NodeId
 from tests.core.consensus.world import Disk, Machine, World
+from tests.wording import pin
 
 
 def lead(world: World, seconds: float = 5.0) -> Machine:
@@ -43,7 +44,7 @@ def commit(world: World, seconds: float = 1.0) -> bytes:
 
 
 def learn(world: World, *nodes: NodeId) -> None:
-    """These become learners, and catch up."""
+    """Add these nodes as learners and let them catch up."""
     config = core(lead(world)).config
     world.change(set(config.voters), set(config.learners) | set(nodes))
     assert world.run(
@@ -121,7 +122,7 @@ def test_all_lose_power_at_once_a_hundred_times_and_all_that_was_acknowledged_is
 
 
 def test_what_was_not_synced_may_be_gone_with_its_process_and_is_sent_again() -> None:
-    """A follower says what it has received before it is on its disk; with a new process that is not true any more."""
+    """A follower reports its match index before it syncs, and a restart may lose those entries."""
     world = World(3, 3)
     leader = lead(world)
     commit(world)
@@ -159,7 +160,7 @@ def test_a_follower_that_was_away_for_long_gets_one_snapshot_and_goes_on() -> No
 
 
 def test_a_learner_that_comes_back_without_its_log_is_given_it_again() -> None:
-    """What it had said of the old one is no reason to hold it for one that has everything, or to make it a voter."""
+    """Its earlier acknowledgements must not count as caught up, or make it a voter."""
     world = World(1, 3, spare=1)
     joiner = world.machines[world.nodes[3]]
     learn(world, joiner.node)
@@ -177,7 +178,7 @@ def test_a_snapshot_takes_the_place_of_a_tail_that_went_another_way() -> None:
     commit(world)
     world.isolate({old.node}, {each.node for each in others(world, old)})
     for _ in range(5):
-        world.propose(old)  # never agreed
+        world.propose(old)  # never committed
     world.run(0.05)
     assert world.run(3.0, lambda: world.leader is not old and core(lead(world)).term > core(old).term)
     for _ in range(100):
@@ -192,7 +193,7 @@ def test_a_snapshot_takes_the_place_of_a_tail_that_went_another_way() -> None:
 
 
 def test_answers_of_an_earlier_session_move_nothing() -> None:
-    """A node is taken out and in again in one term; what it said the first time comes late."""
+    """A node is removed and added again in one term, and its earlier responses arrive late."""
     world = World(4, 3, spare=1)
     leader = lead(world)
     joiner = world.nodes[3]
@@ -241,7 +242,7 @@ def test_when_the_leaders_host_refuses_its_followers_another_leads_in_a_moment(s
     old = lead(world)
     world.run(0.5)
     old.crash()
-    world.run(0.005)  # what was on its way comes before the end of a connection
+    world.run(0.005)  # messages in flight arrive before the connection closes
     for machine in others(world, old):
         machine.give(Unreachable(node=old.node, refused=True))
     began = world.now
@@ -298,7 +299,7 @@ def test_a_leader_cut_from_the_other_voters_steps_down_whatever_learners_answer(
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_bridge_between_two_halves_leaves_a_leader_to_whoever_has_a_majority(seed: int) -> None:
-    """Two and two, and one that hears all: one of the sides elects with it, whoever led before."""
+    """Two pairs are partitioned, and a fifth node reaches both. One pair forms a quorum with it."""
     world = World(seed, 5)
     lead(world)
     nodes = world.nodes[:]
@@ -326,7 +327,7 @@ def test_terms_far_apart_do_not_keep_nodes_from_electing(seed: int) -> None:
 
 
 def test_reads_stay_true_while_processes_stand_still() -> None:
-    """world.py holds every read to be no older than what was acknowledged before it."""
+    """world.py checks that no read is older than a write acknowledged before it."""
     world = World(9, 3)
     for _ in range(200):
         for machine in world.machines.values():
@@ -384,7 +385,7 @@ def test_most_voters_cannot_be_dropped_while_the_rest_lacks_what_was_agreed() ->
         commit(world)
     id = world.change({behind.node})
     refused = [each for each in world.declined if each.id == id]
-    assert "lacks committed entries" in refused[0].text
+    pin(refused[0].text)
     world.heal()
     world.run(1.0)
     world.change({leader.node})
@@ -406,7 +407,7 @@ def test_a_learner_that_lags_is_no_voter_yet() -> None:
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("wait", [0.0, 0.001, 0.002, 0.004, 0.008])
 def test_a_leader_may_die_at_any_moment_of_a_swap(seed: int, wait: float) -> None:
-    """The joint configuration is left behind only when it is agreed, by whichever leader there is then."""
+    """The joint configuration ends only after it commits, under any leader."""
     world = World(seed, 3, spare=1)
     joiner = world.nodes[3]
     learn(world, joiner)
@@ -434,7 +435,7 @@ def test_a_voter_that_has_not_heard_that_it_is_one_votes_all_the_same() -> None:
     dead = next(each for each in others(world, leader) if each.node != joiner)
     dead.crash()
     commit(world)
-    # Nothing of the change reaches it; with the dead one and the leader gone, its vote is needed.
+    # This voter misses the change. With the dead voter and the leader gone, its vote is needed.
     world.cut = lambda source, to: to == joiner
     world.change(set(core(leader).config.voters) | {joiner} - {dead.node})
     world.run(0.05)
@@ -515,7 +516,7 @@ def test_a_hand_over_to_one_that_does_not_answer_is_refused_and_one_that_fails_e
     target.crash()
     world.run(1.0)
     second = world.transfer(target.node)
-    assert "does not answer" in next(each.text for each in world.declined if each.id == second)
+    pin(next(each.text for each in world.declined if each.id == second))
 
 
 def test_a_removal_is_believed_only_if_it_is_newer_than_what_the_node_knows() -> None:

@@ -1,4 +1,4 @@
-"""Negative controls: consensus without one of its rules, and what finds that out."""
+"""Negative controls: remove one rule from Raft, and check that a test catches it."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.durable import Durable
-from gpulayer.core.consensus.election import Leadership
-from gpulayer.core.consensus.leadership import Leading
+from gpulayer.core.consensus.election import KnownLeader
+from gpulayer.core.consensus.leadership import LeaderState
 from gpulayer.core.consensus.messages import Appended
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant
@@ -23,13 +23,13 @@ def test_what_is_promised_before_it_is_on_the_disk_is_found_out(monkeypatch: pyt
 
 
 def test_without_sessions_an_answer_of_an_earlier_one_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = Leading.heard
+    right = LeaderState.heard
 
-    def wrong(self: Leading, source: NodeId, answer: Appended, now: Instant) -> None:
+    def wrong(self: LeaderState, source: NodeId, answer: Appended, now: Instant) -> None:
         progress = self.progress.get(source)
         right(self, source, replace(answer, session=progress.session) if progress else answer, now)
 
-    monkeypatch.setattr(Leading, "heard", wrong)
+    monkeypatch.setattr(LeaderState, "heard", wrong)
     with pytest.raises(AssertionError):
         stories.test_answers_of_an_earlier_session_move_nothing()
 
@@ -43,6 +43,6 @@ def test_a_leader_that_counts_learners_does_not_step_down(monkeypatch: pytest.Mo
 def test_without_faith_in_a_leader_that_is_heard_a_node_that_comes_back_disturbs_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Leadership, "holds", lambda *_: False)
+    monkeypatch.setattr(KnownLeader, "holds", lambda *_: False)
     with pytest.raises(AssertionError):
         stories.test_one_follower_whose_own_way_to_the_leader_is_broken_disturbs_nobody()

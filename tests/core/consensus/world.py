@@ -1,7 +1,7 @@
-"""Several machines of consensus on simulated time, with a network and disks that fail, and what must hold all the time.
+"""Simulate several Raft nodes with a faulty network and faulty disks, from one seed.
 
-One seed, one history. A machine's disk keeps what was synced; of what was on its way at a crash a part may be there.
-Everything is checked after every step, against what the disks hold and not against what the machines say of them.
+A disk keeps what was synced, and perhaps part of what was pending at a crash. Invariants are checked after every step,
+against the disks rather than the nodes' claims.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Instant
 
 State = tuple[tuple[int, bytes], ...]
-"""What a machine has applied: (index, payload) of each command."""
+"""The (index, payload) of each applied command."""
 
 
 @dataclass
@@ -61,7 +61,7 @@ class Disk:
     term: int = 0
     voted_for: NodeId | None = None
     entries: list[Entry] = field(default_factory=list)
-    """From any index up to base.index + 1 on."""
+    """Starts at or before base.index + 1."""
     state: State = ()
     """As of `base`."""
 
@@ -71,7 +71,7 @@ class Disk:
 
     def holds(self, index: int, term: int) -> bool:
         if index <= self.base.index:
-            return True  # what a snapshot holds was committed, and is checked as such
+            return True  # a snapshot's content was committed, and is checked as such
         first = self.entries[0].index if self.entries else self.base.index + 1
         return index <= self.last and self.entries[index - first].term == term
 
@@ -129,7 +129,7 @@ class Machine:
                     other.give(Restarted(node=self.node))
 
     def crash(self) -> None:
-        """Of the writes that were under way some of the first may have made it."""
+        """Crash, keeping a random prefix of the pending writes."""
         for write in self.writes[: self.world.random.randint(0, len(self.writes))]:
             self._to_disk(write)
         self.core, self.is_paused, self.is_hung = None, False, False
@@ -218,7 +218,7 @@ class Machine:
             self.disk.install(base, state)
 
     def snapshot(self) -> None:
-        """Of what it has applied, to its disk; only when nothing else is on its way there."""
+        """Snapshot the applied state, if no write is pending."""
         core = self.core
         if core is None or self.is_paused or self.writes or self.applied <= self.disk.base.index:
             return
@@ -235,7 +235,7 @@ class Machine:
 
 
 class World:
-    """`count` voters, and `spare` nodes that are not members of anything yet."""
+    """`count` voters, and `spare` nodes that are not members yet."""
 
     def __init__(self, seed: int, count: int, *, spare: int = 0, profile: Profile | None = None) -> None:
         self.random = Random(seed)
@@ -252,17 +252,17 @@ class World:
         }
         self.snapshots: list[tuple[Base, State]] = []
         self.agreed: dict[int, Entry] = {}
-        """What was applied anywhere, by index."""
+        """The entries that any node has applied, by index."""
         self.agreed_in: dict[int, int] = {}
-        """The term in which it was applied first."""
+        """The term in which each was first applied."""
         self.leaders: dict[int, NodeId] = {}
         self.elections = 0
         self.story: list[str] = []
         self.acked: dict[bytes, int] = {}
-        """Payload -> index, of what a client was told is done."""
+        """The index of each payload that was acknowledged to a client."""
         self.declined: list[Declined] = []
         self.reads: dict[int, int] = {}
-        """Read -> the highest index that was acknowledged before it."""
+        """For each read, the highest index acknowledged before it."""
         self.read_at: dict[int, int] = {}
         self._taken: dict[tuple[NodeId, int, int], bytes] = {}
         self._proposals: dict[int, bytes] = {}
@@ -295,7 +295,7 @@ class World:
         self._at(due, tick)
 
     def run(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
-        """Whether `until` has come true."""
+        """Run for `seconds`, or until `until` holds, and return whether it does."""
         end = self.now + seconds
         while self._queue and self._queue[0][0] <= end:
             if until():
@@ -337,7 +337,7 @@ class World:
         self.after(self.random.uniform(0.01, 0.2), over)
 
     def isolate(self, *groups: set[NodeId]) -> None:
-        """Nodes hear those of their own group; who is in none, nobody."""
+        """Partition the network into groups. A node in no group is isolated."""
         self.cut = lambda source, to: not any(source in group and to in group for group in groups)
 
     def heal(self) -> None:
@@ -347,7 +347,7 @@ class World:
 
     @property
     def leader(self) -> Machine | None:
-        """The one of the highest term."""
+        """Return the leader with the highest term."""
         leading = [each for each in self.machines.values() if each.core is not None and each.core.role == "leader"]
         return max(leading, key=lambda each: each.core.term if each.core else 0, default=None)
 
@@ -356,7 +356,7 @@ class World:
         return self._ids
 
     def propose(self, machine: Machine | None = None) -> bytes:
-        """To that one, or to whoever leads; the payload is new each time."""
+        """Propose a new payload to `machine`, or else to the leader."""
         machine = machine or self.leader
         id = self.next_id()
         payload = b"p%d" % id
@@ -366,7 +366,7 @@ class World:
         return payload
 
     def commits(self) -> bool:
-        """Whether a proposal is committed, with a second try for one whose leader was about to change."""
+        """Return whether a proposal commits, retrying once in case the leader changes."""
         for _ in range(2):
             payload = self.propose()
             if self.run(2.5, lambda payload=payload: payload in self.acked):  # type: ignore[misc]
@@ -407,7 +407,7 @@ class World:
                 if effect.role == "leader":
                     self._elected(machine, effect.term)
 
-    # --- what must hold -------------------------------------------------------------------------------------------
+    # --- invariants -----------------------------------------------------------------------------------------------
 
     def _elected(self, machine: Machine, term: int) -> None:
         core = machine.core
@@ -417,7 +417,7 @@ class World:
         assert machine.node in core.config.electors, "who is no voter leads"
         assert (machine.disk.term, machine.disk.voted_for) == (term, machine.node), "its own vote is not on its disk"
         for index, entry in self.agreed.items():
-            # One that stood still may find out late that it was elected, when others have led since.
+            # A paused node may learn of its election after others have led.
             if index > core.log.base.index and self.agreed_in[index] < term:
                 assert core.log.term_at(index) == entry.term, f"the leader of term {term} lacks committed entry {index}"
 
@@ -441,7 +441,7 @@ class World:
             self.acked[payload] = entry.index
 
     def check_promise(self, machine: Machine, to: NodeId, message: Message) -> None:
-        """What is said must survive a crash right after it."""
+        """Check that what a message acknowledges would survive a crash."""
         core, disk = machine.core, machine.disk
         assert core is not None
         match message:
@@ -469,7 +469,7 @@ class World:
             assert len(open_changes) <= 1, "two changes of voters at once"
 
     def check_end(self) -> None:
-        """When all has been calm for a while: all members agree, and nothing that was acknowledged is missing."""
+        """Check that all members agree, and that no acknowledged write is missing."""
         leader = self.leader
         assert leader is not None
         assert leader.core is not None
@@ -484,7 +484,7 @@ class World:
 
 
 class Chaos:
-    """Faults of several kinds at random, and clients all the while."""
+    """Random faults, with clients running throughout."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -614,7 +614,7 @@ class Chaos:
 
 
 def life(seed: int, seconds: float = 30.0, begun: Callable[[World], None] = lambda _: None) -> World:
-    """A history of chaos, then calm, and everything checked. `begun`: is given the world before anything happens."""
+    """Play a seed: faults, recovery and final checks. `begun` gets the world before the first fault."""
     random = Random(seed)
     world = World(seed, random.choice([1, 3, 3, 5]), spare=random.choice([0, 1, 2]))
     begun(world)

@@ -1,4 +1,4 @@
-"""What other nodes may make the leader do."""
+"""Limits on the work that other nodes can cause on the leader."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gpulayer.core.placement.plan import Planner
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import Table
-from gpulayer.node.leader.leader_loop import FORWARDED_MAX, Leading, Outside
+from gpulayer.node.leader.leader_loop import FORWARDED_MAX, LeaderCallbacks, LeaderLoop
 from gpulayer.node.membership.admission import Admission
 from gpulayer.wire.peer.messages import JoinForwardAnswered, JoinForwarded, JoinRejected, PeerFrame
 from tests.node.voters import sole_voter
@@ -26,7 +26,7 @@ HERE = Address("127.0.0.1", 50000)
 
 @dataclass
 class House:
-    leading: Leading
+    leading: LeaderLoop
     admission: Admission
     sent: list[PeerFrame] = field(default_factory=list)
 
@@ -42,20 +42,20 @@ async def _not_there(node: NodeId) -> bool:
 @asynccontextmanager
 async def leading(path: Path) -> AsyncIterator[House]:
     sent: list[PeerFrame] = []
-    outside = Outside(
+    callbacks = LeaderCallbacks(
         table=lambda: Table(seen_by=OWN, nodes={}, leader=OWN),
         placeable=dict,
         leaving=tuple,
         distrusted=tuple,
         send=lambda node, frame: sent.append(frame),
-        tell_all=sent.append,
+        broadcast=sent.append,
         answers=_not_there,
         keys_held=dict,
         sights=dict,
         host_answers=_not_there,
         daemon_answers=_not_there,
-        tell_of_brake=print,
-        tell_of_hosts=tuple,
+        report_throttle=print,
+        on_hosts_changed=tuple,
     )
     async with sole_voter(path / "log.db", OWN) as voter:
         admission = Admission(
@@ -68,7 +68,7 @@ async def leading(path: Path) -> AsyncIterator[House]:
             peers=tuple,
         )
         await voter.propose(CreateCluster(cluster_id="c-1"))
-        leads = Leading(voter, observed_seconds=1.0, admission=admission, planner=Planner(), outside=outside)
+        leads = LeaderLoop(voter, observed_seconds=1.0, admission=admission, planner=Planner(), callbacks=callbacks)
         async with trio.open_nursery() as nursery:
             await nursery.start(leads.run)
             yield House(leads, admission, sent)
@@ -77,7 +77,7 @@ async def leading(path: Path) -> AsyncIterator[House]:
 
 async def test_no_node_makes_the_leader_hold_more_requests_to_join_than_a_few(tmp_path: Path) -> None:
     async with leading(tmp_path) as house:
-        for _ in range(house.admission.limiter.total_tokens):  # who is judged just now takes long
+        for _ in range(house.admission.limiter.total_tokens):  # the admission in progress is slow
             await house.admission.limiter.acquire_on_behalf_of(object())
         for serial in range(FORWARDED_MAX + 3):
             assert house.leading.from_peer(OTHER, JoinForwarded(serial=serial, observed=HERE, request=join_request()))

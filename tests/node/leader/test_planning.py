@@ -1,4 +1,4 @@
-"""The planner of a node, which whoever leads, explains and compares has in common."""
+"""The planner that a node shares between planning, explaining and auditing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OWN = NodeId("n-0000000000000001")
 
 
 async def test_whoever_had_the_planner_before_it_was_warm_has_the_warm_one(tmp_path: Path) -> None:
-    """A node that leads within milliseconds of its start kept one of its own, and what others asked was cold again."""
+    """Regression: a node that led right after its start kept a private planner, so the shared one stayed cold."""
     async with sole_voter(tmp_path / "log.db", OWN) as voter:
         planning = Planning(voter, tell=lambda text: None)
         had = planning.planner

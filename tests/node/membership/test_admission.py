@@ -1,4 +1,4 @@
-"""Who the voter lets in: asked as a joining host asks, committed to a real log, tried over real sockets."""
+"""The leader's handling of join requests, with a real log and real sockets."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from gpulayer.model.node import Capabilities
 from gpulayer.model.trust import Authority
 from gpulayer.node.membership import admission as admission_module
 from gpulayer.node.membership.admission import Admission
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.pki import x509
 from gpulayer.wire.peer.join_token import JoinTokenText
 from gpulayer.wire.peer.messages import PROTOCOL, JoinAccepted, JoinRejected, JoinRequest
@@ -43,9 +43,9 @@ HAS = Capabilities(cpus_milli=4000, memory_mib=1024)
 
 @dataclass
 class Gatehouse:
-    """A voter on loopback, and what the tests say of the nodes around it."""
+    """A voter on loopback, with a scripted view of its peers."""
 
-    voter: Voter
+    voter: RaftServer
     token: JoinTokenText
     alive: set[NodeId] = field(default_factory=set)
     peers: tuple[tuple[NodeId, Address], ...] = ((VOTER, Address("127.0.0.1", 7451)),)
@@ -91,7 +91,7 @@ async def gatehouse(path: Path, *, uses: int = 3) -> AsyncIterator[Gatehouse]:
         yield Gatehouse(voter, token)
 
 
-async def _found(voter: Voter, authority: Authority, token: JoinTokenText, uses: int) -> None:
+async def _found(voter: RaftServer, authority: Authority, token: JoinTokenText, uses: int) -> None:
     for command in (
         CreateCluster(cluster_id="c-1"),
         AdmitNode(node=VOTER, name="n1", advertise="127.0.0.1", capabilities=HAS),
@@ -160,7 +160,7 @@ async def test_an_answer_that_was_lost_is_given_again_for_the_same_use(
 async def test_a_token_for_new_hosts_gives_nobody_the_certificate_of_a_member_that_is_down(
     tmp_path: Path, listening: socket.socket
 ) -> None:
-    """It did, to whoever held one with a use left and knew the id."""
+    """Regression: anyone with an unspent token and the node's id could do this."""
     async with gatehouse(tmp_path) as house:
         asked = request(house, port_of(listening))
         await house.accepted(asked)
@@ -232,7 +232,7 @@ async def test_nothing_is_connected_to_for_who_has_no_token(tmp_path: Path, list
 
 
 async def test_a_copy_of_a_living_node_is_refused_with_what_to_do(tmp_path: Path, listening: socket.socket) -> None:
-    """A disk image with a data directory in it, started on a second host."""
+    """A disk image that contains a data directory is started on a second host."""
     async with gatehouse(tmp_path) as house:
         asked = request(house, port_of(listening))
         await house.accepted(asked)
@@ -255,7 +255,7 @@ async def test_the_address_of_another_living_node_is_refused(tmp_path: Path, lis
 async def test_a_host_that_was_set_up_anew_is_let_in_once_its_old_daemon_is_missed(
     tmp_path: Path, listening: socket.socket
 ) -> None:
-    """It was refused for good, as another node that answers at its address, for some seconds after that had ended."""
+    """Regression: the join was refused for some seconds after the former daemon at that address had ended."""
     old = NodeId("n-0000000000000003")
     async with gatehouse(tmp_path) as house, trio.open_nursery() as nursery:
         await house.voter.propose(AdmitNode(node=old, name="gpu3", advertise="127.0.0.1", capabilities=HAS))
@@ -272,7 +272,7 @@ async def test_a_host_that_was_set_up_anew_is_let_in_once_its_old_daemon_is_miss
 
 
 async def test_what_another_node_is_called_by_is_not_certified(tmp_path: Path, listening: socket.socket) -> None:
-    """Clients would take the one for the other. A host name that two hosts have is no reason to refuse one of them."""
+    """Clients would confuse the two nodes. A duplicate host name is no reason to refuse the join."""
     async with gatehouse(tmp_path) as house:
         await house.voter.propose(
             AdmitNode(node=NodeId("n-0000000000000003"), name="n3", advertise="10.0.0.3", capabilities=HAS)
@@ -290,7 +290,7 @@ async def test_what_another_node_is_called_by_is_not_certified(tmp_path: Path, l
 
 
 async def test_a_port_that_nobody_listens_on_is_a_warning(tmp_path: Path, listening: socket.socket) -> None:
-    """It may be that it only cannot be reached from here."""
+    """The port may be unreachable only from the leader."""
     port = port_of(listening)
     listening.close()
     async with gatehouse(tmp_path) as house:
@@ -321,21 +321,21 @@ async def test_an_address_that_means_another_host_elsewhere_is_refused(
 
 @pytest.mark.parametrize("address", ["2001:db8::1%eth0", "2001:db8::1%a\0b", "fe80::1%1"])
 async def test_an_address_with_a_scope_is_refused(tmp_path: Path, address: str) -> None:
-    """Behind the % is any text; to connect there may raise what nobody expects."""
+    """The scope may be any text, and connecting to it may raise unexpected errors."""
     async with gatehouse(tmp_path) as house:
         for changes in ({"advertise": address}, {"peer_address": Address(address, 7451)}):
             refused = await house.refused(request(house, 7451, **changes))
             assert refused.code == "refused"
-            assert "not an IP address" in refused.message
+            assert "IP address" in refused.message
 
 
 @pytest.mark.parametrize("node", ["", "n-9", "n-00000000000000AB", "../x", "n-0000000000000001\n"])
 async def test_an_id_that_gossip_cannot_carry_is_refused(tmp_path: Path, listening: socket.socket, node: str) -> None:
-    """Each word about such a node would be one that nobody can send."""
+    """No rumour about such a node could be encoded."""
     async with gatehouse(tmp_path) as house:
         refused = await house.refused(request(house, port_of(listening), node=NodeId(node)))
         assert refused.code == "refused"
-        assert "is not the id of a node" in refused.message
+        assert repr(node) in refused.message
 
 
 async def test_no_secret_stands_in_the_log_lines(

@@ -1,5 +1,4 @@
-"""A node that listens on all addresses of its host is reached at one that the others know, and does not hold on to a
-guess."""
+"""Choosing the advertised address of a node that binds a wildcard."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ OF_THE_DEFAULT_ROUTE, TOWARDS_OTHERS = "172.31.0.2", "10.0.0.2"
 
 @pytest.fixture(autouse=True)
 def _two_networks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other nodes are in the one without the default route."""
+    """Put the other nodes on the network without the default route."""
     monkeypatch.setattr(module, "default_source", lambda bind: OF_THE_DEFAULT_ROUTE)
     monkeypatch.setattr(module, "is_here", lambda host: True)
     monkeypatch.setattr(module, "shown_to", lambda there: TOWARDS_OTHERS if there == Address("10.0.0.3", 7451) else "")
@@ -28,7 +27,7 @@ def config(path: Path, *seeds: Seed) -> Config:
 
 
 async def test_what_the_default_route_shows_gives_way_to_what_others_see(tmp_path: Path) -> None:
-    """After a move the first node to start knew nobody's address; it kept one that no other node reached."""
+    """Regression: after a move, the first node to start kept a guessed address that no peer could reach."""
     assert await own_address(config(tmp_path), tmp_path) == OF_THE_DEFAULT_ROUTE
     assert await own_address(config(tmp_path, Seed("10.0.0.3", 7451)), tmp_path) == TOWARDS_OTHERS
     assert await own_address(config(tmp_path), tmp_path) == TOWARDS_OTHERS
@@ -49,6 +48,6 @@ async def test_without_a_network_a_guess_is_better_than_nothing(
 
 
 async def test_loopback_is_not_kept_for_others(tmp_path: Path) -> None:
-    """As of a host on which gpulayer was tried alone."""
+    """This happens on a host where gpulayer was first tried as a single node."""
     note_own_address("127.0.0.1", tmp_path)
     assert await own_address(config(tmp_path), tmp_path) == OF_THE_DEFAULT_ROUTE

@@ -1,4 +1,4 @@
-"""A host joins a cluster over real links: by any seed that answers, however late, and by none that is another's."""
+"""Joining a cluster over real links, through any seed of the right cluster, however late it responds."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _nothing(*_: object) -> None:
 
 @asynccontextmanager
 async def serving(path: Path, *, port: int = 0, protocol: tuple[int, int] = PROTOCOL) -> AsyncIterator[Cluster]:
-    """A voter that listens for other nodes, as the daemon does."""
+    """Run a voter that listens for peers, as the daemon does."""
     path.mkdir(exist_ok=True)  # noqa: ASYNC240
     async with gatehouse(path) as house, trio.open_nursery() as nursery:
         state = house.voter.state.value
@@ -153,7 +153,7 @@ async def test_several_seeds_of_one_cluster_cost_one_use(tmp_path: Path) -> None
 
 
 async def test_a_cluster_that_starts_later_is_joined_then(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """Hosts of a rack get power in any order. The token was made while the cluster ran before."""
+    """Hosts in a rack boot in any order. The token dates from the cluster's previous run."""
     async with serving(tmp_path / "n1", port=free_port()) as cluster:
         token, port = cluster.token, cluster.port
     async with trio.open_nursery() as nursery:
@@ -179,7 +179,7 @@ async def _until(is_so: Callable[[], bool]) -> None:
 
 
 class _LateNames(trio.abc.HostnameResolver):
-    """A name server that knows nothing at first."""
+    """A resolver that fails at first."""
 
     def __init__(self, misses: int) -> None:
         self._misses = misses
@@ -196,7 +196,7 @@ class _LateNames(trio.abc.HostnameResolver):
 
 
 async def test_a_name_that_is_not_there_yet_is_looked_up_anew(tmp_path: Path) -> None:
-    """A seed that did not resolve at boot left its host an island for good."""
+    """Regression: a seed that did not resolve at boot left its host isolated permanently."""
     async with serving(tmp_path / "n1") as cluster:
         trio.socket.set_custom_hostname_resolver(_LateNames(2))
         found = await joined(Seed("n1.example", cluster.port), token=cluster.token)
@@ -220,7 +220,7 @@ async def test_another_protocol_ends_it_at_once(tmp_path: Path) -> None:
 
 
 async def test_a_foreign_cluster_at_the_address_hears_no_token(tmp_path: Path) -> None:
-    """An address is given to another host, of another cluster."""
+    """The seed's address was reassigned to a host of another cluster."""
     async with serving(tmp_path / "n1") as cluster:
         foreign = replace(cluster.token, pin="sha256:" + "00" * 32)
         error = await refusal(PermissionDenied, cluster.seed, token=foreign)
@@ -276,10 +276,10 @@ async def tries_until_it_says(
 
 
 async def test_who_is_told_to_join_itself_says_so(capfd: pytest.CaptureFixture[str]) -> None:
-    """It connected to itself, and told of a handshake that had timed out."""
+    """Regression: the node connected to itself and reported a handshake timeout."""
     token = JoinTokenText(secret=b"s" * 32, pin="sha256:" + "00" * 32)
     await tries_until_it_says(
-        "127.0.0.1:7451: that is this host itself",
+        "own address",
         capfd,
         lambda: join(applicant(7451), [Seed("127.0.0.1", 7451)], token, rng=Random(1)),
     )
@@ -288,7 +288,7 @@ async def test_who_is_told_to_join_itself_says_so(capfd: pytest.CaptureFixture[s
 async def test_the_way_to_a_loopback_seed_shows_no_address_for_others(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """It listens on all addresses, and the one that the way shows is loopback."""
+    """The node binds a wildcard, and the route's source address is loopback."""
     async with serving(tmp_path / "n1") as cluster:
         await tries_until_it_says("--advertise", capfd, lambda: joined(cluster.seed, token=cluster.token, advertise=""))
         assert NODE not in cluster.house.voter.state.value.nodes
@@ -297,7 +297,7 @@ async def test_the_way_to_a_loopback_seed_shows_no_address_for_others(
 async def test_who_listens_on_ipv4_alone_does_not_join_as_an_ipv6_address(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was let in, and nobody reached it."""
+    """Regression: the node was admitted although no peer could reach it."""
     monkeypatch.setattr(joining, "source_towards", lambda there: "fd00::5")
     async with serving(tmp_path / "n1") as cluster:
         await tries_until_it_says(
@@ -306,7 +306,7 @@ async def test_who_listens_on_ipv4_alone_does_not_join_as_an_ipv6_address(
         assert NODE not in cluster.house.voter.state.value.nodes
 
 
-# --- what is kept, and the next start ---------------------------------------------------------------------------------
+# --- stored state and the next start ----------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -331,14 +331,14 @@ def test_an_empty_directory_founds_a_cluster_or_joins_one(data: DataDir) -> None
 
 
 def test_a_token_without_an_address_makes_no_cluster_by_mistake(data: DataDir) -> None:
-    """The host would have to give that cluster up again, before it could join the one that was meant."""
+    """The host would have to abandon that cluster before it could join the intended one."""
     with pytest.raises(InvalidRequest) as caught:
         way_in(config(data, token=A_TOKEN), data)
     assert "--join" in caught.value.hint
 
 
 def test_a_node_with_others_elsewhere_does_not_come_back_on_loopback_alone(data: DataDir) -> None:
-    """`gpulayer up` without the --bind of before: it was alive to all, and its endpoints were 127.0.0.1:PORT."""
+    """Regression: restarted without --bind, the node looked alive but listed 127.0.0.1 endpoints."""
     note_membership(data, Membership(cluster_id="c-own", is_voter=False))
     cache = PeerCache(data.path / "peers.json")
     cache.update([CachedPeer(id=NodeId("n-3"), name="n3", addresses=(Address("127.0.0.1", 7452),))])
@@ -354,7 +354,7 @@ def test_a_node_with_others_elsewhere_does_not_come_back_on_loopback_alone(data:
 
 
 def test_a_node_with_a_cluster_joins_no_other(data: DataDir, capfd: pytest.CaptureFixture[str]) -> None:
-    """Two clusters' work would be mixed on one host."""
+    """The workloads of two clusters would be mixed on one host."""
     note_membership(data, Membership(cluster_id="c-own"))
     assert way_in(config(data), data) == "return"
     assert "join" not in "".join(capfd.readouterr())

@@ -1,4 +1,4 @@
-"""A node among its peers: a real mesh, and the links of others, who say to it what a test wants."""
+"""A real mesh, with scripted peers on real links."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ from gpulayer.wire.peer.messages import (
     Use,
 )
 from tests.runtime.net.test_peer_links import CLUSTER, End, contexts_of, echo, end, wait_for
+from tests.wording import pin
 
 OWN, VOTER, OTHER = (NodeId(f"n-{number:016x}") for number in (1, 2, 3))
 FIRST, SECOND = x509.new_gossip_key(b"1" * 32), x509.new_gossip_key(b"2" * 32)
@@ -59,7 +60,7 @@ async def running(
     given_early: KeyRing = RING,
     is_led: bool = False,
 ) -> AsyncIterator[tuple[Mesh, Address]]:
-    """The mesh of OWN, and where it is. Its registry, if it has one, is as of KNOWN."""
+    """Yield the mesh of OWN and its address. Its registry, if any, is as of KNOWN."""
     contexts_of(directory / OWN, OWN)
 
     def heard(run: Run, frame: PeerFrame) -> None:
@@ -107,7 +108,7 @@ def named(*nodes: NodeId) -> dict[NodeId, str]:
 
 
 def stranger(directory: Path, member_as_of: OrderStamp) -> AbstractAsyncContextManager[End]:
-    """OTHER, by whose certificate it was a member then."""
+    """Run OTHER with a certificate for this registry position."""
     return end(directory, OTHER, contexts=contexts_of(directory / OTHER, OTHER, member_as_of=member_as_of))
 
 
@@ -130,7 +131,7 @@ async def test_a_newer_key_ring_is_used_kept_and_passed_on(tmp_path: Path) -> No
 
 
 async def test_a_key_ring_that_is_given_while_the_daemon_starts_is_kept_too(tmp_path: Path) -> None:
-    """Who had been away during a rotation had the retired key on its disk for good."""
+    """Regression: a node that was offline during a rotation kept the retired key on disk."""
     async with running(tmp_path, given_early=NEWER):
         await wait_for(lambda: TrustFiles(tmp_path / OWN).read(OWN).key_ring == NEWER)
 
@@ -171,7 +172,7 @@ async def test_who_has_the_log_takes_its_key_ring_from_nobody_else(tmp_path: Pat
 async def test_the_certificate_of_a_removed_node_opens_no_link(
     tmp_path: Path, leader: NodeId, member_as_of: OrderStamp
 ) -> None:
-    """Who had been restarted since, or had joined later, took it for a newcomer, and took gossip keys from it."""
+    """Regression: nodes that restarted or joined after the removal admitted the node and accepted its keys."""
     async with (
         running(tmp_path, voter=leader, registry=(OWN, VOTER)) as (mesh, at),
         stranger(tmp_path, member_as_of) as other,
@@ -187,14 +188,14 @@ async def test_a_newcomer_that_a_later_registry_lacks_too_has_come_and_gone(tmp_
         tell(other, at, KeyRingWanted(have=0))
         await wait_for(lambda: mesh.gossip.member(OTHER))
         mesh.set_registry(named(OWN, VOTER), OrderStamp(1, 3, 12))
-        with pytest.raises(LinkEnded) as caught:  # not for a last word either, as one has that leaves
+        with pytest.raises(LinkEnded) as caught:  # it gets no leave grace period either
             await other.links.open_stream(OWN, (at,))
         assert caught.value.code == "not_a_member"
         await wait_for(lambda: mesh.gossip.member(OTHER) is None and OTHER not in mesh.links.links)
 
 
 async def test_who_has_no_registry_yet_gives_keys_only_to_whom_it_was_told_of(tmp_path: Path) -> None:
-    """Between its join and its first orders every certificate went for a member's."""
+    """Regression: between the join and the first assignments, every certificate counted as a member's."""
     cache = PeerCache(tmp_path / "peers.json")
     cache.update([CachedPeer(id=VOTER, name="", addresses=(Address("127.0.0.1", 1),))])
     cache.write()
@@ -225,12 +226,12 @@ async def test_a_new_leader_ends_the_link_that_a_stranger_had_opened_before(tmp_
         tell(other, at, KeyRingWanted(have=0))
         await wait_for(lambda: OTHER in mesh.links.links)
         mesh.follow(OWN)
-        mesh.expel_strangers()
+        mesh.expel_non_members()
         await wait_for(lambda: OTHER not in mesh.links.links)
 
 
 async def test_who_is_in_no_registry_gives_no_keys_and_gets_neither_keys_nor_answers(tmp_path: Path) -> None:
-    """A node may hear of an admission a little later than the host that was admitted: gossip between them is taken."""
+    """A node may learn of an admission later than the new node does, so it accepts gossip from it."""
     async with running(tmp_path, registry=(OWN, VOTER)) as (mesh, at), stranger(tmp_path, LATER) as other:
         tell(other, at, KeyRingGiven(ring=NEWER), KeyRingWanted(have=0))
         await wait_for(lambda: OTHER in mesh.links.links)
@@ -261,7 +262,7 @@ async def test_a_stranger_is_heard_only_about_the_log_only_without_a_leader_and_
 
 
 async def test_whom_the_leader_has_proved_wrong_does_not_disown_this_node_again(tmp_path: Path) -> None:
-    """As one that leads what was the cluster before it was recovered. Who believes it is advised to leave."""
+    """The peer may lead the old cluster after a recovery. Believing it would advise the operator to leave."""
     async with (
         running(tmp_path) as (mesh, at),
         end(tmp_path, VOTER) as leader,
@@ -287,7 +288,9 @@ async def test_what_gossip_warns_of_names_nodes_as_people_do(tmp_path: Path) -> 
         claims = [Alive(run=Run(VOTER, 1, run_id), incarnation=0, addresses=(at,)) for run_id in (1, 2)]
         tell(other, at, GossipFrame(payload=encode(claims)))
         await wait_for(lambda: mesh.warnings)
-        assert mesh.warnings == (f"two daemons claim to be n2 ({VOTER})",)
+        (text,) = mesh.warnings
+        assert f"n2 ({VOTER})" in text
+        pin(text)
 
 
 async def test_a_node_of_another_version_is_told_to_people_with_what_to_do(tmp_path: Path) -> None:
@@ -296,15 +299,16 @@ async def test_a_node_of_another_version_is_told_to_people_with_what_to_do(tmp_p
         other.links.contact(at)
         await wait_for(lambda: mesh.warnings)
         (text,) = mesh.warnings
-        assert f"node n3 ({OTHER})" in text
-        assert "upgrade the older of the two" in text
+        assert f"n3 ({OTHER})" in text
+        assert "upgrade" in text
 
 
 async def test_a_node_whose_identity_is_used_elsewhere_says_what_is_to_be_done(tmp_path: Path) -> None:
     async with running(tmp_path) as (mesh, at), end(tmp_path, OWN) as copy, end(tmp_path, OTHER) as other:
         copy.links.contact(at)
         await wait_for(lambda: mesh.warnings and mesh.gossip.own.flags & DUPLICATE)
-        assert "End the copy, then restart this daemon" in mesh.warnings[0]
+        assert OWN in mesh.warnings[0]
+        assert "restart" in mesh.warnings[0]
         tell(other, at, KeyRingWanted(have=1))
         await wait_for(lambda: OTHER in mesh.links.links)
         async with end(tmp_path, OTHER, run=Run(OTHER, 1, 77)) as second:
@@ -325,7 +329,7 @@ async def test_who_has_been_away_since_before_this_start_is_called_as_it_was(tmp
 async def test_a_node_that_hears_nobody_says_how_others_are_found_at_new_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a move to another network each looked for the others where they had been, and said nothing."""
+    """Regression: after a move to another network, the nodes silently kept trying the old addresses."""
     cache = PeerCache(tmp_path / "peers.json")
     cache.update([CachedPeer(id=VOTER, name="n2", addresses=(Address("127.0.0.1", 1),))])
     cache.write()
@@ -338,7 +342,7 @@ async def test_a_node_that_hears_nobody_says_how_others_are_found_at_new_address
 async def test_a_node_that_is_heard_and_cannot_be_connected_to_is_told_of_until_it_can(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The links that it opened itself hid it: it was well, and its logs could not be read."""
+    """Regression: the node's outgoing links made it look healthy, although its logs could not be read."""
     monkeypatch.setattr(network_warnings, "UNREACHED_SECONDS", 0.0)
     async with running(tmp_path) as (mesh, at), end(tmp_path, OTHER) as other:
         opened = mesh.links.open_stream
@@ -367,4 +371,4 @@ async def test_a_node_knows_that_its_host_has_slept(tmp_path: Path) -> None:
         await trio.testing.wait_all_tasks_blocked()
         ahead = 3600.0
         mesh.follow(OTHER)  # any event wakes it
-        await wait_for(lambda: any("stood still for 3600.0 s" in line for _, line in mesh.gossip.history(OWN)))
+        await wait_for(lambda: any("3600.0 s" in line for _, line in mesh.gossip.history(OWN)))

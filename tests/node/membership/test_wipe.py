@@ -1,4 +1,4 @@
-"""How a node stops being one: by its own will, by that of others, and after others have let it go."""
+"""Leaving a cluster, being removed from it, and leaving after a removal."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.node_context import Place
 from tests.node.nodes import running
 from tests.node.voters import sole_voter
+from tests.wording import pin
 
-REMOVED = "this node is no member of its cluster any more"
+REMOVED = "this node is no longer a member of its cluster"
 
 
 async def test_a_node_whose_host_is_up_without_its_daemon_is_not_removed(tmp_path: Path) -> None:
@@ -23,8 +24,8 @@ async def test_a_node_whose_host_is_up_without_its_daemon_is_not_removed(tmp_pat
         a.hosts_up.add(b.node_id)
         refused = await client.post("/v1/nodes/b/remove")
         assert refused.status_code == 409
-        assert "the host of b is up" in refused.json()["message"]
-        assert "gpulayer leave there" in refused.json()["hint"]
+        pin(refused.json()["message"])
+        assert "gpulayer leave" in refused.json()["hint"]
         assert b.node_id in a.state.nodes
 
         a.hosts_up.clear()
@@ -40,7 +41,7 @@ async def test_a_node_that_is_none_any_more_ends_what_it_runs_and_leaves_without
 
         refused = await client.post("/v1/leave")
         assert refused.status_code == 409
-        assert "2 replicas not ended here" in refused.json()["message"]
+        pin(refused.json()["message"])
         assert "--stop-all" in refused.json()["hint"]
         assert b.running_here == 2
 
@@ -53,8 +54,8 @@ async def test_who_leaves_with_replicas_is_told_to_drain_first(tmp_path: Path) -
     async with running(tmp_path, "ab") as (a, b), b.http() as client:
         await a.place("web", a, b)
         refused = (await client.post("/v1/leave")).json()
-        assert "web with 1 of its 2 replicas" in refused["message"]
-        assert refused["hint"].startswith("gpulayer node drain b --wait")
+        pin(refused["message"])
+        assert "gpulayer node drain b --wait" in refused["hint"]
 
 
 async def test_a_node_that_is_away_is_not_said_to_leave_while_it_is_removed(tmp_path: Path) -> None:
@@ -74,10 +75,9 @@ async def test_a_node_that_is_away_is_not_said_to_leave_while_it_is_removed(tmp_
         placeable = Placeable(own, place, table=lambda: Table(seen_by=own, nodes=nodes, leader=own))
         placeable.keep_empty(away, 10.0)
         placeable.keep_empty(there, 10.0)
-        assert placeable.now() == {
-            own: "",
-            away: "it is unsupervised",
-            there: "it is about to leave",
-        }
+        reasons = placeable.now()
+        assert (set(reasons), reasons[own]) == ({own, away, there}, "")
+        assert "unsupervised" in reasons[away]
+        pin(reasons[there])
         assert set(placeable.leaving()) == {away, there}
         await trio.lowlevel.checkpoint()

@@ -1,4 +1,4 @@
-"""When a node without a vote throws its copy of the log away."""
+"""When a non-voter discards its log."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import trio
 import trio.testing
 
 from gpulayer.model.ids import NodeId
-from gpulayer.node.raft.peers import LOOKS_SECONDS, UNHEARD_SECONDS, LogLinks
-from gpulayer.node.raft.raft_server import Outside, Voter
+from gpulayer.node.raft.peers import LOOKS_SECONDS, UNHEARD_SECONDS, RaftPeers
+from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from tests.node.voters import nothing
 
 
@@ -22,20 +22,19 @@ async def no_answer(node: NodeId) -> NoReturn:
 async def test_only_time_in_which_it_has_listened_counts_against_its_log(
     nursery: trio.Nursery, tmp_path: Path, mock_clock: trio.testing.MockClock
 ) -> None:
-    """A standby stood still while its leader died. It woke with a leader, as far as it knew, that had long sent it
-    nothing, and threw the last copy away."""
-    outside = Outside(now_utc=time.time, on_events=lambda events: None, before_snapshot=nothing)
-    voter = Voter(
+    """Regression: a standby that was paused while its leader died discarded the last copy of the log."""
+    callbacks = RaftCallbacks(now_utc=time.time, on_events=lambda events: None, before_snapshot=nothing)
+    voter = RaftServer(
         tmp_path / "log.db",
         own=NodeId("n-1"),
         epoch=1,
         cluster_id="",
-        outside=outside,
+        callbacks=callbacks,
         snapshot_every=100,
         disk_free_min_mib=0,
     )
-    await voter.open(founds=False)
-    links = LogLinks(
+    await voter.open(may_bootstrap=False)
+    links = RaftPeers(
         voter,
         path=tmp_path / "voters.json",
         open_stream=no_answer,

@@ -1,4 +1,4 @@
-"""The agreed state on a real disk: nothing acknowledged is lost, and every way back gives the same state."""
+"""The Raft server on a real disk: no acknowledged write is lost, and every recovery gives the same state."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from gpulayer.model.ids import NodeId, TokenId, job_id
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Capabilities
 from gpulayer.model.replica import Reason
-from gpulayer.node.raft.proposals import NotKnown
-from gpulayer.node.raft.raft_server import Voter
+from gpulayer.node.raft.proposals import OutcomeUnknown
+from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime import failpoints
 from gpulayer.runtime.storage.raft_store import LogStats, open_store
 from gpulayer.wire.codec import decode, digest
@@ -55,7 +55,7 @@ def some_commands(count: int, seed: int) -> list[Command]:
 
 
 @asynccontextmanager
-async def running_voter(path: Path, snapshot_every: int = 10_000) -> AsyncIterator[tuple[Voter, list[Event]]]:
+async def running_voter(path: Path, snapshot_every: int = 10_000) -> AsyncIterator[tuple[RaftServer, list[Event]]]:
     events: list[Event] = []
     ticks = iter(range(10_000))
     async with sole_voter(
@@ -64,17 +64,17 @@ async def running_voter(path: Path, snapshot_every: int = 10_000) -> AsyncIterat
         yield voter, events
 
 
-def stats(voter: Voter) -> LogStats:
+def stats(voter: RaftServer) -> LogStats:
     assert voter.store is not None
     return voter.store.stats()
 
 
 def agreed(state: ClusterState) -> str:
-    """Digest of what was agreed on, without how many elections there were."""
+    """Return a digest of the state that ignores the number of elections."""
     return digest(replace(state, index=0, term=0))
 
 
-async def propose_all(voter: Voter, commands: list[Command]) -> None:
+async def propose_all(voter: RaftServer, commands: list[Command]) -> None:
     for command in commands:
         try:
             await voter.propose(command)
@@ -97,7 +97,7 @@ async def test_replay_from_the_first_entry_and_from_a_snapshot_give_the_same_sta
 
 
 async def test_the_log_alone_says_everything(tmp_path: Path) -> None:
-    """What apply makes of the stored entries, one by one, is the state that was served."""
+    """Applying the stored entries one by one gives the state that was served."""
     async with running_voter(tmp_path / "log.db") as (voter, _):
         await propose_all(voter, some_commands(20, seed=1))
         lived = agreed(voter.state.value)
@@ -111,7 +111,7 @@ async def test_the_log_alone_says_everything(tmp_path: Path) -> None:
 
 
 async def test_time_goes_on_in_the_cluster_where_the_clock_of_its_leader_was_set_back(tmp_path: Path) -> None:
-    """A host had started with its clock in the wrong time zone: blocks and deadlines stood still for hours."""
+    """Regression: after a start with a wrong clock, blocks and deadlines were frozen for hours."""
     clock = [9000.0]
     async with sole_voter(tmp_path / "log.db", NODE, now_utc=lambda: clock[0]) as voter:
         await voter.propose(CreateCluster(cluster_id="c-1"))
@@ -127,7 +127,7 @@ async def test_time_goes_on_in_the_cluster_where_the_clock_of_its_leader_was_set
 async def test_the_only_voter_goes_on_leading_while_its_disk_is_slow(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Beside the download of a model it resigned in favour of nobody, and its election needed the same disk."""
+    """Regression: during a model download the sole voter resigned, and its election needed the same slow disk."""
     async with running_voter(tmp_path / "log.db") as (voter, _):
         await voter.propose(CreateCluster(cluster_id="c-1"))
         term = voter.term
@@ -147,7 +147,7 @@ async def test_a_refused_command_leaves_no_entry(tmp_path: Path) -> None:
 
 
 async def test_a_command_that_the_log_cannot_hold_is_refused_and_the_others_are_not(tmp_path: Path) -> None:
-    """Text that is none, from a script's first line, ended the daemon, and each one after it."""
+    """Regression: invalid text from a script's first line crashed the daemon, and every restart."""
     async with running_voter(tmp_path / "log.db") as (voter, _):
         await voter.propose(CreateCluster(cluster_id="c-1"))
         first = voter.propose_nowait(SubmitJob(job=job_id(b"12345678"), spec=spec("a")))
@@ -155,7 +155,7 @@ async def test_a_command_that_the_log_cannot_hold_is_refused_and_the_others_are_
         bad = voter.propose_nowait(StopJob(job=job_id(b"12345678"), reason=reason))
         after = voter.propose_nowait(SubmitJob(job=job_id(b"abcdefgh"), spec=spec("b")))
         await first.wait()
-        with pytest.raises(InvalidRequest, match="cannot hold"):
+        with pytest.raises(InvalidRequest, match="encode"):
             await bad.wait()
         await after.wait()
         assert [job.stopping for job in voter.state.value.jobs.values()] == [None, None]
@@ -175,8 +175,7 @@ async def test_the_same_idempotency_key_gets_the_first_answer_and_no_entry(tmp_p
 async def test_a_retry_is_not_answered_before_its_first_request_is_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """P1: while the disk was slow a client asked again, and both requests came into one batch. The second was answered
-    with the job of the first, which was not written yet."""
+    """Regression (P1): a retry in the same batch as the original was answered before the job was durable."""
     async with running_voter(tmp_path / "log.db") as (voter, _):
         await voter.propose(CreateCluster(cluster_id="c-1"))
         monkeypatch.setattr(failpoints, "_armed", failpoints.parse("log.before_commit=error"))
@@ -185,8 +184,8 @@ async def test_a_retry_is_not_answered_before_its_first_request_is_durable(
             for entropy in (b"12345678", b"abcdefgh")
         ]
         for proposal in asked:
-            # Not that nothing was done: others may have it, and nobody knows what is on the disk.
-            with pytest.raises(NotKnown, match="storage failed"):
+            # The outcome is unknown: other voters, or the disk, may have the entry.
+            with pytest.raises(OutcomeUnknown, match="storage failed"):
                 await proposal.wait()
         with pytest.raises(StorageFailed):
             await voter.propose(CreateCluster(cluster_id="c-1"))
@@ -203,7 +202,7 @@ async def test_a_retry_in_one_batch_with_its_first_request_gets_the_same_job(tmp
             for entropy, key in ((b"12345678", "k"), (b"abcdefgh", "k"), (b"87654321", "l"))
         ]
         assert (await again.wait()).job == (await first.wait()).job
-        with pytest.raises(Refused, match="in use"):
+        with pytest.raises(Refused, match="name a"):
             await other.wait()
         assert len(voter.state.value.jobs) == 1
 

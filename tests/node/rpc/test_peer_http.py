@@ -1,4 +1,4 @@
-"""Requests that another node answers: passed on to the voter, asked of owners; over real links, sockets and logs."""
+"""Requests that are forwarded to the leader or to a replica's node, over real links, sockets and logs."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from gpulayer.runtime.process.replica_logs import LogReader
 from gpulayer.wire.api.fields import BODY_BYTES_MAX
 from gpulayer.wire.peer.messages import RequestHead, ResponseHead, ResponsePart
 from tests.node.nodes import ANSWER_SECONDS_MAX, Node, lines_of, running
+from tests.wording import pin
 
 TRUE = {"command": ["true"], "name": "work"}
 
@@ -38,7 +39,7 @@ async def wait_for(condition: Callable[[], object]) -> None:
             await trio.sleep(0.01)
 
 
-# --- passed on ------------------------------------------------------------------------------------------------------
+# --- forwarding -----------------------------------------------------------------------------------------------------
 
 
 async def test_what_is_submitted_to_any_node_is_in_the_log_of_the_voter(tmp_path: Path) -> None:
@@ -57,7 +58,7 @@ async def test_what_a_replaced_leader_says_is_not_passed_off_as_the_leaders_word
     async with running(tmp_path, "abc") as (a, b, c):
         c.states[a.node_id] = "silent"
         c.peers[b.node_id] = dataclasses.replace(b, voter=a.voter)  # as c still sees it
-        assert "does not lead" in (await c.get(path)).json()["log_unknown"]
+        pin((await c.get(path)).json()["log_unknown"])
 
 
 @pytest.mark.parametrize("has_token", [True, False])
@@ -78,7 +79,7 @@ async def test_a_node_that_wins_the_election_which_it_waits_for_answers_itself(t
 async def test_a_daemon_that_has_just_started_lists_endpoints_when_it_has_heard_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It listed its own replicas alone, and a balancer sent everything there."""
+    """Regression: a node listed only its own replicas, so a load balancer sent all traffic there."""
     monkeypatch.setattr(endpoints, "GOSSIP_SECONDS_MAX", ANSWER_SECONDS_MAX)
     async with running(tmp_path, "ab") as (a, b), trio.open_nursery() as nursery:
         attempt = AttemptId(ReplicaId(await a.place("web", b), 0), 1)
@@ -138,7 +139,7 @@ async def test_no_more_links_are_kept_than_are_bounded(tmp_path: Path) -> None:
 
 
 async def test_a_request_is_passed_on_once(tmp_path: Path) -> None:
-    """What another node passed on to one that is not the voter either would go round."""
+    """Forwarding a forwarded request again could loop."""
     async with running(tmp_path, "abc") as (_a, b, c):
         head = RequestHead(method="GET", path="/v1/jobs", query="", headers=(), role="admin")
         async with b.ask(c.node_id, head) as answer:
@@ -173,7 +174,7 @@ async def test_a_body_of_the_largest_size_arrives(tmp_path: Path) -> None:
         assert answered.json()["code"] != "too_large"
 
 
-# --- who asks -------------------------------------------------------------------------------------------------------
+# --- authentication -------------------------------------------------------------------------------------------------
 
 
 async def test_a_token_is_judged_by_the_voter_and_its_secret_stays(
@@ -199,7 +200,7 @@ async def test_a_token_is_judged_by_the_voter_and_its_secret_stays(
 
 
 async def test_a_token_that_is_revoked_reads_nothing_of_the_voter_any_more(tmp_path: Path) -> None:
-    """Even where the node that was asked has approved it just before."""
+    """This holds even if the contacted node has just approved the token."""
     async with running(tmp_path, "ab") as (a, b):
         secret = await a.token("read")
         assert (await b.get("/v1/jobs", secret)).status_code == 200
@@ -231,8 +232,8 @@ async def test_without_a_voter_a_token_that_was_good_just_before_reads_what_this
         assert (await b.get("/v1/audit", secret)).status_code == 200
         unknown = await b.get("/v1/audit", stranger)
         assert (unknown.status_code, unknown.json()["code"]) == (503, "no_leader")
-        assert unknown.json()["message"].startswith("this token cannot be checked here")
-        assert "ssh" in unknown.json()["hint"], "not the commands that have just been refused"
+        pin(unknown.json()["message"])
+        pin(unknown.json()["hint"])  # must not suggest a command that needs the token
         monkeypatch.setattr(auth, "APPROVED_SECONDS_ALONE", 0.0)
         assert (await b.get("/v1/audit", secret)).status_code == 503
 
@@ -244,7 +245,7 @@ async def test_questions_about_tokens_are_not_asked_twice_at_once(tmp_path: Path
             for _ in range(20):
                 nursery.start_soon(b.get, "/v1/audit", secret)
         assert b.end is not None
-        assert b.end.links.counts["bulk_out"] <= auth.QUESTIONS_AT_A_TIME_MAX
+        assert b.end.links.counts["bulk_out"] <= auth.LOOKUPS_AT_A_TIME_MAX
 
 
 # --- streams --------------------------------------------------------------------------------------------------------
@@ -271,11 +272,11 @@ async def test_a_client_that_goes_away_ends_the_work_at_the_voter(tmp_path: Path
             assert b.bulk._under_way[a.node_id] == 1
         await wait_for(lambda: b.bulk is not None and not b.bulk._under_way[a.node_id])
         assert a.end is not None
-        await wait_for(lambda: a.end is not None and a.end.links._guests.streams[b.node_id] == 0)
+        await wait_for(lambda: a.end is not None and a.end.links._inbound.streams[b.node_id] == 0)
 
 
 async def test_a_reader_that_rests_holds_back_the_writer_and_loses_nothing(tmp_path: Path) -> None:
-    """`job logs | less`: longer than any write of the links between may take."""
+    """`job logs | less` may pause for longer than a link's write timeout."""
     from gpulayer.runtime.net.frame_stream import Limits
 
     text = "".join(f"line {number} {'x' * 200}\n" for number in range(40_000))
@@ -316,13 +317,13 @@ async def test_an_answer_that_breaks_off_is_no_whole_one(tmp_path: Path) -> None
 
     async with running(tmp_path, "ab") as (a, b), b.http() as client:
         assert a.end is not None
-        a.end.links._guests._on_bulk = half
+        a.end.links._inbound._on_bulk = half
         with pytest.raises(httpx.RemoteProtocolError):
             await client.get("/v1/jobs")
 
 
 async def test_an_answer_that_comes_in_the_moment_in_which_it_is_given_up_is_not_begun() -> None:
-    """Begun twice it was none: the client's connection ended without a word."""
+    """Regression: the response was started twice, which closed the client's connection without an error."""
     has_started = trio.Event()
     waiting = trio.CancelScope()
     waiting.cancel()
@@ -339,12 +340,12 @@ async def test_a_voter_that_goes_away_before_it_answers_may_have_done_it(tmp_pat
 
     async with running(tmp_path, "ab") as (a, b), b.http() as client:
         assert a.end is not None
-        a.end.links._guests._on_bulk = gone
+        a.end.links._inbound._on_bulk = gone
         answered = await client.post("/v1/jobs", json=TRUE)
         assert (answered.status_code, answered.json()["code"]) == (503, "no_answer")
 
 
-# --- nobody to pass it on to ----------------------------------------------------------------------------------------
+# --- no leader ------------------------------------------------------------------------------------------------------
 
 
 async def test_without_a_leader_it_is_said_which_node_and_since_when(tmp_path: Path) -> None:
@@ -352,9 +353,7 @@ async def test_without_a_leader_it_is_said_which_node_and_since_when(tmp_path: P
         b.states[a.node_id] = "silent"
         answered = await client.get("/v1/jobs")
         assert (answered.status_code, answered.json()["code"]) == (503, "no_leader")
-        assert answered.json()["message"] == (
-            "nobody leads the cluster: 1 of its 1 voter is away (a is silent: nothing of it answers)"
-        )
+        pin(answered.json()["message"])
         assert (await client.get("/healthz")).text == "ok\n"
         assert (await client.get("/v1/audit")).is_success
 
@@ -366,7 +365,7 @@ async def test_a_leader_that_cannot_be_reached_is_none(tmp_path: Path) -> None:
         await trio.testing.wait_all_tasks_blocked(0.05)
         answered = await client.get("/v1/jobs")
         assert (answered.status_code, answered.json()["code"]) == (503, "no_leader")
-        assert "a, which leads the cluster, cannot be reached" in answered.json()["message"]
+        assert "leader a" in answered.json()["message"]
 
 
 async def test_too_many_requests_to_one_node_are_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -376,19 +375,20 @@ async def test_too_many_requests_to_one_node_are_said(tmp_path: Path, monkeypatc
         async with client.stream("GET", f"/v1/jobs/{job}/watch") as response:
             await lines_of(response, 1)
             head = RequestHead(method="GET", path="/v1/jobs", query="", headers=(), role="admin")
-            with pytest.raises(Unreachable, match="requests to n-a are under way"):
+            with pytest.raises(Unreachable, match="n-a") as caught:
                 async with b.ask(a.node_id, head):
                     pass
+            pin(caught.value)
 
 
 async def test_streams_leave_room_for_what_is_answered_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sixty clients that waited for their jobs kept every other command from the leader."""
+    """Regression: sixty clients that waited for jobs blocked all other requests to the leader."""
     monkeypatch.setattr(peer_http, "STREAMS_PER_NODE_MAX", 1)
     async with running(tmp_path, "ab") as (a, b), b.http() as client:
         watch = f"/v1/jobs/{await a.place('web', a)}/watch"
         async with client.stream("GET", watch):
             for path, query in ((watch, ""), ("/v1/events", "follow=1")):
-                with pytest.raises(Unreachable, match="under way"):
+                with pytest.raises(Unreachable, match="n-a"):
                     async with b.ask(
                         a.node_id, RequestHead(method="GET", path=path, query=query, headers=(), role="admin")
                     ):
@@ -396,7 +396,7 @@ async def test_streams_leave_room_for_what_is_answered_at_once(tmp_path: Path, m
             assert (await client.get("/v1/jobs")).is_success
 
 
-# --- what only owners know ------------------------------------------------------------------------------------------
+# --- node-local data ------------------------------------------------------------------------------------------------
 
 
 async def test_the_logs_of_replicas_on_several_nodes_are_one(tmp_path: Path) -> None:
@@ -445,7 +445,7 @@ async def test_logs_on_other_nodes_are_followed_to_the_end(tmp_path: Path) -> No
 
 
 async def _end(node: Node, job: str) -> None:
-    """Its replicas have all ended and are released."""
+    """End and release all of the job's replicas."""
     from gpulayer.core.cluster.commands import ReplicaEnded
     from gpulayer.model.ids import JobId
     from gpulayer.model.replica import Outcome
@@ -466,7 +466,7 @@ async def test_an_owner_that_is_away_is_a_line_and_the_rest_is_there(tmp_path: P
         a.states[c.node_id] = "silent"
         lines = [json.loads(line) for line in (await b.get(f"/v1/jobs/{job}/logs")).text.splitlines()]
         assert [(line["replica"], line["kind"]) for line in lines] == [(0, "output"), (1, "gap")]
-        assert lines[1]["text"] == f"the output of {job}.1 is missing here: c cannot be asked: it is silent"
+        pin(lines[1]["text"], job)
         a.states.clear()
         rest = await b.get(f"/v1/jobs/{job}/logs?after={lines[1]['offset']}")
         assert [json.loads(line)["text"] for line in rest.text.splitlines()] == ["of c"]
@@ -484,7 +484,7 @@ async def test_more_lines_than_one_answer_holds_come_in_order(tmp_path: Path) ->
 async def test_a_log_whose_writes_end_within_lines_is_read_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each piece of such a log was begun at the beginning of it: 100,000 lines took a quarter of a minute."""
+    """Regression: each page was read from the start of the log, so 100,000 lines took 15 s."""
     made: list[object] = []
 
     class Counted(LogReader):
@@ -532,10 +532,10 @@ async def test_a_status_without_its_owner_says_so(tmp_path: Path) -> None:
         job = await a.place("web", b)
         a.states[b.node_id] = "silent"
         (replica,) = (await a.get(f"/v1/jobs/{job}")).json()["replicas"]
-        assert replica["last_lines"] == ["(b cannot be asked: it is silent)"]
+        pin("\n".join(replica["last_lines"]))
         assert replica["sandbox"] is None
         (explained,) = (await a.get(f"/v1/jobs/{job}/explain")).json()["replicas"]
-        assert [each["text"] for each in explained["history"]] == ["b cannot be asked: it is silent"]
+        pin("\n".join(each["text"] for each in explained["history"]))
 
 
 async def test_an_audit_of_all_nodes_names_each(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Whether supervision stands still."""
+"""Detection of stalled supervision."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gpulayer.node.worker.agent_loop import AgentLoop
 
 
 async def test_time_without_anything_to_do_is_no_standstill(mock_clock: trio.testing.MockClock) -> None:
-    """A quiet node was `sluggish`, and got nothing new, if it was looked at just when something had come."""
+    """Regression: an idle node was flagged `sluggish` if it was checked just as an event arrived."""
     loop = AgentLoop(Agent(node=NodeId("n-1"), advertise="127.0.0.1"), perform=lambda _: None, on_stepped=lambda: None)
     mock_clock.jump(600)
     loop.put_nowait(Tick())

@@ -1,4 +1,4 @@
-"""What nodes tell the keeper of the feed, and what it takes of that."""
+"""Forwarding events to the leader's feed."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def test_what_a_node_tells_is_kept_once(tmp_path: Path) -> None:
     ],
 )
 async def test_what_the_store_does_not_take_is_passed_over(tmp_path: Path, node: str, event: Event) -> None:
-    """A node may say anything; that ends nobody's daemon."""
+    """A malformed event from a node must not crash the leader."""
     store = await open_event_store(tmp_path / "events.db")
     assert keep_events(store, NodeId(node), EventsTold(events=(event,))) == EventsKept(epoch=0, seq=0)
     assert await store.read() == []
@@ -46,7 +46,7 @@ async def test_what_the_store_does_not_take_is_passed_over(tmp_path: Path, node:
 async def test_own_events_are_told_behind_any_number_of_others_and_to_a_new_keeper_at_once(
     nursery: trio.Nursery, tmp_path: Path, mock_clock: trio.testing.MockClock
 ) -> None:
-    """A node with the log told nothing more once that had made 200 events."""
+    """Regression: a node with the log stopped forwarding once the log had produced 200 events."""
     store = await open_event_store(tmp_path / "events.db")
     store.add([*(replace(GOOD, source="log", seq=seq) for seq in range(2 * BATCH_EVENTS)), GOOD])
     await store.flush()
@@ -55,9 +55,9 @@ async def test_own_events_are_told_behind_any_number_of_others_and_to_a_new_keep
     nursery.start_soon(relay.run)
 
     async def told() -> list[EventsOffered | EventsTold]:
-        """Since the last time, while the clock stands still."""
+        """Return the frames sent since the last call, without advancing the clock."""
         await trio.testing.wait_all_tasks_blocked()
-        await store.flush()  # answered after what the relay has asked
+        await store.flush()  # completes after the relay's own read
         await trio.testing.wait_all_tasks_blocked()
         found, sent[:] = sent[:], []
         return found

@@ -1,4 +1,4 @@
-"""What a node tells of its members, when it is the next to lead."""
+"""The membership events that a node reports when it becomes the leader."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from gpulayer.core.gossip.messages import MemberChanged
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
-from gpulayer.node.worker.node_events import OwnEvents
+from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.runtime.storage.event_store import open_event_store
 
 LED = Member(run=Run(NodeId("n-1"), 1, 1), incarnation=0, state="alive", addresses=())
@@ -26,9 +26,9 @@ GONE = MemberChanged(before=LED, after=replace(LED, state="dead", cause="daemon"
 )
 async def test_the_death_of_a_leader_is_told_once(tmp_path: Path, next_to_lead: str, told: list[str]) -> None:
     store = await open_event_store(tmp_path / "events.db")
-    events = OwnEvents(store, node=NodeId("n-3"), name="n3", epoch=1)
-    events.keep_of_member(GONE)
+    events = NodeEvents(store, node=NodeId("n-3"), name="n3", epoch=1)
+    events.keep_member_change(GONE)
     events.leader_named(NodeId(next_to_lead))
-    events.tell_kept(str)
+    events.report_kept(str)
     assert [event.kind for _, event in await store.read()] == told
     await store.close()

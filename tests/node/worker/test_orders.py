@@ -1,4 +1,4 @@
-"""Orders from a real log to a real file on a node, and reports back; only the link between the two is short."""
+"""Assignments from a real log to a real file, and reports back, over an in-process link."""
 
 from __future__ import annotations
 
@@ -17,21 +17,22 @@ from gpulayer.core.placement.plan import plan
 from gpulayer.model.errors import Refused, Unreachable
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import Reason
-from gpulayer.node.raft.raft_server import Voter
-from gpulayer.node.worker.orders import BEAT_SECONDS, OrdersGiven, OrdersHere
+from gpulayer.node.raft.raft_server import RaftServer
+from gpulayer.node.worker.orders import BEAT_SECONDS, AssignmentPublisher, AssignmentSubscriber
 from gpulayer.runtime import failpoints
 from gpulayer.runtime.storage.order_store import open_order_store
 from gpulayer.runtime.ticks import next_look
 from tests.core.cluster.states import admit, batch, gpu, submit, succeeded
 from tests.node.voters import sole_voter
+from tests.wording import pin
 
 LEADER, HERE = NodeId("n-leader"), NodeId("n-n1")
 
 
 class Pair:
-    """A voter that leads, and a node with a link to it that can be cut."""
+    """A leader, and a node with a link to it that can be cut."""
 
-    def __init__(self, voter: Voter, directory: Path) -> None:
+    def __init__(self, voter: RaftServer, directory: Path) -> None:
         self.voter = voter
         self.told: list[FollowOrders] = []
         self.registry: frozenset[NodeId] = frozenset()
@@ -39,7 +40,7 @@ class Pair:
         self.drops: Callable[[LeaderToNode], bool] = lambda _: False
         self.asleep = 0.0
         self.store, recovered = open_order_store(directory)
-        self.here = OrdersHere(
+        self.here = AssignmentSubscriber(
             self.store,
             recovered.heard,
             send=self._to_leader,
@@ -47,7 +48,9 @@ class Pair:
             on_registry=self._learn,
             uptime=lambda: time.monotonic() + self.asleep,
         )
-        self.given = OrdersGiven(send=self._to_node, propose=voter.propose_nowait, state=lambda: voter.state.value)
+        self.given = AssignmentPublisher(
+            send=self._to_node, propose=voter.propose_nowait, state=lambda: voter.state.value
+        )
 
     def _to_leader(self, node: NodeId, message: NodeToLeader) -> None:
         assert node == LEADER
@@ -150,7 +153,7 @@ async def test_nothing_is_acted_on_while_the_disk_refuses_and_all_of_it_afterwar
             await both.place("a")
             await both.place("b")
             await wait_for(lambda: bool(both.here.warnings))
-            assert "cannot keep the orders of this node" in both.here.warnings[0]
+            pin(both.here.warnings[0], numbers=False)
             assert not both.here.orders
         await wait_for(lambda: len(both.here.orders) == 2)
         assert both.here.is_current
@@ -190,7 +193,7 @@ async def test_what_was_being_written_while_the_host_slept_is_not_acted_on_when_
 
 
 async def _is_seen_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """False: the host fell asleep too late, when it was written; or the leader was asked anew before it was."""
+    """Return False if the race was missed: the host slept after the write, or the node asked again before it."""
     async with pair(directory) as both:
         both.lead()
         await wait_for(lambda: both.here.is_current)
@@ -244,8 +247,9 @@ async def test_a_report_of_a_node_that_the_assignment_does_not_name_is_refused(t
         await wait_for(lambda: bool(both.here.orders))
         await both.voter.propose(submit(batch("other")))
         late = ReplicaEnded(job=JobId("j-train"), replica=0, attempt=2, outcome=succeeded(), released=True)
-        with pytest.raises(Refused, match="not any more, one of n-n1"):
+        with pytest.raises(Refused, match="n-n1") as caught:
             await both.here.propose_report(late)
+        pin(caught.value)
         assert both.voter.state.value.jobs[JobId("j-train")].outcome is None
 
 
@@ -268,14 +272,16 @@ async def test_a_recalled_order_is_answered_through_the_log(tmp_path: Path) -> N
 async def test_a_report_without_a_leader_fails_at_once_and_one_over_a_broken_link_with_the_link(tmp_path: Path) -> None:
     report = ReplicaAccepted(job=JobId("j-train"), replica=0, attempt=1)
     async with pair(tmp_path) as both:
-        with trio.fail_after(60), pytest.raises(Unreachable, match="no leader"):
+        with trio.fail_after(60), pytest.raises(Unreachable) as caught:
             await both.here.propose_report(report)
+        pin(caught.value)
         both.lead()
         both.is_cut = True
         sent = both.here.report_nowait(report)
         both.here.leader_unreached()
-        with trio.fail_after(60), pytest.raises(Unreachable, match="link to the leader broke"):
+        with trio.fail_after(60), pytest.raises(Unreachable) as caught:
             await sent.wait()
+        pin(caught.value)
 
 
 async def test_who_does_not_lead_takes_no_reports(tmp_path: Path) -> None:
@@ -285,5 +291,6 @@ async def test_who_does_not_lead_takes_no_reports(tmp_path: Path) -> None:
         await wait_for(lambda: bool(both.here.orders))
         both.given.leadership_lost()
         await wait_for(lambda: not both.here.is_current)
-        with pytest.raises(Unreachable, match="does not lead"):
+        with pytest.raises(Unreachable) as caught:
             await both.here.propose_report(ReplicaAccepted(job=JobId("j-train"), replica=0, attempt=1))
+        pin(caught.value)
