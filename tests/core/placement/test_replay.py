@@ -37,7 +37,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.fixture(autouse=True, scope="module")
 def usual_work_is_looked_at_often() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(demand, "LOOK_EVERY", 7)
+        patched.setattr(demand, "REFRESH_EVERY", 7)
         yield
 
 
