@@ -100,7 +100,7 @@ def changes_of(keys: Mapping[str, Any], surface: Surface = "python") -> dict[str
             continue
         removed = {name: None for name, text in value.items() if text is None} if isinstance(value, Mapping) else {}
         kept = {name: text for name, text in value.items() if name not in removed} if removed else value
-        needs_gpus = option.part and option.kind != "gpus" and value != "cpu"
+        needs_gpus = option.part and option.kind != "gpus" and (key, value) != ("accelerator", "cpu")
         assumed = {"command": ["command"], "port": key == "ports", "gpus": 1 if needs_gpus else 0}
         written = spec_to_json(request_of("service", assumed | {key: kept}, surface).spec)[option.json]
         changes[option.json] = written | removed if removed else written

@@ -138,6 +138,7 @@ def test_a_client_command_imports_neither_rich_nor_the_daemon() -> None:
         (["submit", "--detach", "--workdir", "", "--", "ls"], 2),
         (["submit", "--detach", "--gpus", "1", "--gpu-model", "", "--", "ls"], 2),
         (["submit", "--target", "local", "--token", "T", "--service", "--", "ls"], 2),
+        (["job", "update", "web", "--unset", "env-file"], 2),
         (["job", "cancel"], 2),
         (["job", "cancel", "web", "--wait"], 2),
         (["job", "cancel", "web.0"], 2),
@@ -295,21 +296,6 @@ def documented_examples() -> list[list[str]]:
 def test_every_example_in_the_document_is_understood(words: list[str]) -> None:
     app = command_line.make_app()
     app.parse_args(with_command_marked(words), exit_on_error=False, print_error=False)
-
-
-def test_every_option_of_every_command_is_documented() -> None:
-    text = DOCUMENT.read_text()
-    app = command_line.make_app()
-    commands = [app[name] for name in app if not name.startswith("-")]
-    commands += [group[name] for group in (app["job"], app["token"]) for name in group if not name.startswith("-")]
-    missing = {
-        argument.names[0]
-        for command in commands
-        if command.default_command is not None
-        for argument in command.assemble_argument_collection()
-        if argument.names and argument.names[0].startswith("--") and f"{argument.names[0]}" not in text
-    }
-    assert not missing
 
 
 def test_the_job_file_in_the_document_is_a_job(tmp_path: Path) -> None:

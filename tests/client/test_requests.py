@@ -15,6 +15,7 @@ import pytest
 import gpulayer as gl
 from gpulayer.client.address import Loopback, Secure, UnixSocket, parse_url
 from gpulayer.client.discovery import find_address
+from gpulayer.client.requests import changes_of
 from gpulayer.client.waits import UntilReady
 from gpulayer.wire.api.job_spec import spec_to_json, submit_from_json
 from tests.wording import pin
@@ -266,3 +267,8 @@ def test_whoever_waits_for_endpoints_of_a_batch_is_told_what_to_wait_for() -> No
     status = {"state": "succeeded", "kind": "batch", "name": "train", "reason": None, "replicas": []}
     with pytest.raises(gl.JobEnded, match=r"job\.wait\(\)"):
         UntilReady("train", 5).endpoints(status)
+
+
+@pytest.mark.parametrize("key", ["accelerator", "vendor", "gpu_model"])
+def test_an_update_accepts_cpu_as_a_value_of_any_device_option(key: str) -> None:
+    assert changes_of({key: "cpu"})[key] in ("cpu", ["cpu"])

@@ -18,7 +18,7 @@ from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import parse_duration
 
-_OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable)
+_OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable and key != "env_file")
 _MaxUnavailable = Annotated[int, Parameter(help="Replace this many replicas at a time. Default: 1.", metavar="N")]
 _MinHealthy = Annotated[
     str,
