@@ -33,8 +33,8 @@ from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.leader.planning import Planning
 from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.membership.wipe import note_left
-from gpulayer.node.node_context import Place
-from gpulayer.node.raft.raft_server import error_of
+from gpulayer.node.node_context import NodeContext
+from gpulayer.node.raft.proposals import error_of
 from gpulayer.node.worker.host_audit import audit_host
 from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.runtime.accelerators.devices import Devices
@@ -61,7 +61,7 @@ class Facade:
         *,
         config: Config,
         data: DataDir,
-        place: Place,
+        context: NodeContext,
         own_record: OwnRecord,
         placeable: Placeable,
         planning: Planning,
@@ -81,7 +81,7 @@ class Facade:
         self.stop_requested = trio.Event()
         self.is_ready = False
         self.has_left = False
-        self._config, self._data, self._place = config, data, place
+        self._config, self._data, self._context = config, data, context
         self._own_record, self._placeable, self._planning = own_record, placeable, planning
         self._certificates, self._agent, self._supervisor, self._devices = certificates, agent, supervisor, devices
         self._view, self._lag = view, lag
@@ -91,33 +91,33 @@ class Facade:
 
     @property
     def leads(self) -> bool:
-        return self._place.leads or self._is_stuck
+        return self._context.leads or self._is_stuck
 
     @property
     def _is_stuck(self) -> bool:
         """Its disk has failed, and nobody else has a vote: what it knows is all that is agreed, and stays so."""
-        return self._place.voter.failed is not None and self._place.voter.is_alone
+        return self._context.raft.failed is not None and self._context.raft.is_alone
 
     @property
     def has_log(self) -> bool:
-        return self._place.has_log
+        return self._context.has_log
 
     async def read(self) -> None:
         if not self._is_stuck:
-            await self._place.voter.read()
+            await self._context.raft.read()
 
     @property
     def age_seconds(self) -> float:
-        return self._place.voter.age_seconds
+        return self._context.raft.age_seconds
 
     def log_status(self) -> LogStatus | None:
-        voter = self._place.voter
-        agreement, store = voter.agreement, voter.store
+        raft = self._context.raft
+        agreement, store = raft.agreement, raft.store
         if agreement is None or store is None:
             return None
         consensus, stats, now = agreement.consensus, store.stats(), trio.current_time()
         return LogStatus(
-            role="failed" if voter.failed is not None else consensus.role,
+            role="failed" if raft.failed is not None else consensus.role,
             last_index=consensus.log.last,
             last_term=consensus.log.last_term,
             members={
@@ -127,7 +127,7 @@ class Facade:
                 )
                 for node, progress in consensus.followers.items()
             },
-            remarks=self._place.leading.members.explain() if self._place.leading is not None else {},
+            remarks=self._context.leader_loop.members.explain() if self._context.leader_loop is not None else {},
             first_index=stats.first_index,
             snapshot_index=stats.snapshot_index,
             last_write_seconds=stats.last_commit_seconds,
@@ -136,7 +136,7 @@ class Facade:
 
     @property
     def disowned(self) -> str:
-        return self._place.mesh.disowned if self._place.mesh is not None else ""
+        return self._context.mesh.disowned if self._context.mesh is not None else ""
 
     @property
     def running_here(self) -> int:
@@ -144,18 +144,18 @@ class Facade:
 
     def end_all_here(self) -> None:
         assert self.disowned, "its leader says what runs here"
-        if self._place.following is not None:
-            self._place.following.forget_orders()
+        if self._context.leader_session is not None:
+            self._context.leader_session.forget_orders()
 
     async def host_answers(self, node: NodeId) -> bool:
-        return await self._place.host_answers(node)
+        return await self._context.host_answers(node)
 
     def has_vote(self, node: NodeId) -> bool:
         return node in self.state.voters | self.state.outgoing
 
     @property
     def state(self) -> ClusterState:
-        return self._place.voter.last_known
+        return self._context.raft.last_known
 
     @property
     def observed_state(self) -> ClusterState:
@@ -165,7 +165,7 @@ class Facade:
         if made is None or made[0] is not state or made[1] != view:
             nodes = dict(state.nodes)
             for id, node in state.nodes.items():
-                facts = self._own_record.facts() if id == self.node_id else self._place.record(id).facts
+                facts = self._own_record.facts() if id == self.node_id else self._context.record(id).facts
                 if facts is not None and facts.capabilities != node.capabilities:
                     nodes[id] = replace(node, capabilities=facts.capabilities)
             made = self._observed = state, view, replace(state, nodes=nodes)
@@ -173,11 +173,11 @@ class Facade:
 
     @property
     def leader(self) -> NodeId | None:
-        return self._place.leader
+        return self._context.leader
 
     @property
     def leader_name(self) -> str:
-        if self._place.leads:
+        if self._context.leads:
             return self.node_name if not self.not_ready else ""
         table = self.table()
         return table.nodes[table.leader].name if table.leader is not None else ""
@@ -187,8 +187,8 @@ class Facade:
         return self._certificates.ca_pem
 
     def table(self) -> Table:
-        if self._place.mesh is not None:
-            table = self._place.mesh.table()
+        if self._context.mesh is not None:
+            table = self._context.mesh.table()
         else:
             table = make_table(
                 own=self.node_id,
@@ -198,7 +198,7 @@ class Facade:
                 now=trio.current_time(),
                 heard_at=trio.current_time(),
                 is_isolated=False,
-                leader=self.node_id if self._place.leads else None,
+                leader=self.node_id if self._context.leads else None,
             )
         own = table.nodes.get(self.node_id)
         if own is None:
@@ -208,7 +208,7 @@ class Facade:
         fresh = replace(own, name=self.node_name, facts=record.facts, load=record.load, replicas=record.replicas)
         nodes = {**table.nodes, self.node_id: fresh}
         # Who has begun to vote just now may end before it has told everybody; it stands in the log.
-        if electors := self._place.voter.electors:
+        if electors := self._context.raft.electors:
             wrong = [node for node in nodes.values() if node.is_voter != (node.id in electors)]
             nodes |= {node.id: replace(node, is_voter=not node.is_voter) for node in wrong}
         return replace(table, nodes=nodes)
@@ -218,31 +218,31 @@ class Facade:
         found = [*self._config.warnings, *self._supervisor.warnings, *self._devices.warnings]
         if self._devices.inventory.gpu_detect == "error":
             found += self._devices.inventory.undetected
-        voter, following = self._place.voter, self._place.following
-        if voter.failed is not None:
-            found.append(f"voter: storage failed: {voter.failed.message}")
-        elif voter.leads and voter.store is not None and voter.store.disk_low:
+        raft, leader_session = self._context.raft, self._context.leader_session
+        if raft.failed is not None:
+            found.append(f"voter: storage failed: {raft.failed.message}")
+        elif raft.leads and raft.store is not None and raft.store.disk_low:
             found.append(f"the disk of {self._data.path} is nearly full: nothing new is accepted until there is room")
         elif self._says_of_itself(DISK_LOW):
             found.append(
                 f"the disk of {self._data.path} is nearly full: nothing new is placed here until there is room"
             )
-        found += [f"voter: this node has no vote: {text}" for text in sorted({*voter.objections.values()})]
-        if following is not None:
-            found += following.warnings
-        if self._place.mesh is not None:
-            found += self._place.mesh.warnings
+        found += [f"voter: this node has no vote: {text}" for text in sorted({*raft.objections.values()})]
+        if leader_session is not None:
+            found += leader_session.warnings
+        if self._context.mesh is not None:
+            found += self._context.mesh.warnings
         return tuple(found)
 
     def _says_of_itself(self, flag: int) -> bool:
-        own = self._place.mesh.gossip.member(self.node_id) if self._place.mesh is not None else None
+        own = self._context.mesh.gossip.member(self.node_id) if self._context.mesh is not None else None
         return own is not None and bool(own.flags & flag)
 
     @property
     def not_ready(self) -> str:
-        voter = self._place.voter
-        if voter.failed is not None and self._is_stuck:
-            return f"storage failed: {voter.failed.message}"
+        raft = self._context.raft
+        if raft.failed is not None and self._is_stuck:
+            return f"storage failed: {raft.failed.message}"
         return "" if self.is_ready else "starting"
 
     @property
@@ -253,10 +253,10 @@ class Facade:
         return await self._view.wait_for(lambda version: version > seen)
 
     def statuses(self) -> Mapping[AttemptId, ReplicaStatus]:
-        if self._place.mesh is None:
+        if self._context.mesh is None:
             return self._agent.statuses()
         found: dict[AttemptId, ReplicaStatus] = {}
-        for node in self._place.mesh.table().nodes.values():
+        for node in self._context.mesh.table().nodes.values():
             if not node.is_self:
                 found.update({attempt: replica.status for attempt, replica in node.replicas.items()})
         return found | self._agent.statuses()
@@ -272,7 +272,7 @@ class Facade:
         return self._placeable.now()
 
     async def when_placed(self, attempt: AttemptId) -> tuple[Verdict, ...] | None:
-        return await self._place.voter.when_placed(attempt)
+        return await self._context.raft.when_placed(attempt)
 
     @property
     def planner(self) -> Planner:
@@ -288,11 +288,11 @@ class Facade:
         return self._supervisor.log_dir(attempt)
 
     def store_stats(self) -> object:
-        store = self._place.voter.store
+        store = self._context.raft.store
         return store.stats() if store is not None else None
 
     def counters(self) -> Mapping[str, int]:
-        of_peers = self._place.mesh.counters() if self._place.mesh is not None else {}
+        of_peers = self._context.mesh.counters() if self._context.mesh is not None else {}
         return {**of_peers, **self._planning.counters()}
 
     def loop_lag_seconds(self, part: float) -> float:
@@ -304,7 +304,7 @@ class Facade:
         return time.time()
 
     def cluster_time_utc(self) -> float:
-        return self._place.voter.now_utc()
+        return self._context.raft.now_utc()
 
     def new_job_id(self) -> JobId:
         return ids.job_id(secrets.token_bytes(8))
@@ -319,13 +319,13 @@ class Facade:
     # --- what is asked for ----------------------------------------------------------------------------------------
 
     def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:
-        if self._place.bulk is None:
+        if self._context.bulk is None:
             raise Unreachable("this node speaks to no other one", hint="it is starting, or it is a private node")
-        return self._place.bulk.ask(node, head)
+        return self._context.bulk.ask(node, head)
 
     async def propose(self, command: Command) -> Accepted:
         try:
-            return await self._place.voter.propose(command)
+            return await self._context.raft.propose(command)
         except Refused as error:
             # The log does not know the nodes' versions, so its refusal cannot name them.
             if error.code == REFUSAL_CODE and (
@@ -335,19 +335,19 @@ class Facade:
             raise
 
     async def hand_over(self) -> None:
-        voter = self._place.voter
-        agreement = voter.agreement
+        raft = self._context.raft
+        agreement = raft.agreement
         if agreement is None:
             return
         if agreement.consensus.config.electors == {self.node_id}:
             await self._give_the_vote_away(agreement.consensus.config.learners)
         with trio.move_on_after(HAND_OVER_SECONDS):
-            while voter.standing.value.role == "leader":
+            while raft.status.value.role == "leader":
                 if self.node_id in agreement.consensus.config.voters:
-                    voter.hand_over()  # declined while one is under way, and given up where the successor is busy
+                    raft.hand_over()  # declined while one is under way, and given up where the successor is busy
                 with trio.move_on_after(HAND_OVER_AGAIN_SECONDS):
-                    await voter.standing.wait_for(lambda standing: standing.role != "leader")
-            while self._place.leads:
+                    await raft.status.wait_for(lambda status: status.role != "leader")
+            while self._context.leads:
                 await self.wait_for_change(self._view.value)
             return
         raise Refused(
@@ -356,7 +356,7 @@ class Facade:
         )
 
     async def recover(self) -> None:
-        await self._place.voter.recover()
+        await self._context.raft.recover()
 
     async def _give_the_vote_away(self, standbys: frozenset[NodeId]) -> None:
         """The only voter, to a node that has its log."""
@@ -368,7 +368,7 @@ class Facade:
         # One that leaves at the same time would take it with it, and nobody could agree on anything any more.
         for standby in sorted(standbys & self.state.nodes.keys() - self.leaving()):
             try:
-                await self._place.voter.change_members(frozenset({standby}), standbys - {standby} | {self.node_id})
+                await self._context.raft.change_members(frozenset({standby}), standbys - {standby} | {self.node_id})
                 return
             except Refused:
                 continue
@@ -383,14 +383,14 @@ class Facade:
     async def audit(self) -> AuditReport:
         return await audit_host(
             data_dir=self._data.path,
-            orders=lambda: tuple(self._place.orders.values()),
+            orders=lambda: tuple(self._context.orders.values()),
             statuses=self._agent.statuses,
             now_utc=self.now_utc,
             gpu_processes=lambda: self._devices.inventory.processes,
         )
 
     def note_left(self) -> str:
-        if self._place.mesh is None or self._place.leads:
+        if self._context.mesh is None or self._context.leads:
             return ""
         self.has_left, path = True, self._data.path
         try:
@@ -404,7 +404,7 @@ class Facade:
         # Released is the log's word; the shims are still being told to go, and one that is not told stays.
         with trio.move_on_after(LEAVE_SECONDS):
             await self._supervisor.wait_for_nothing()
-        if self._place.mesh is not None and self.has_left:
-            await self._place.mesh.leave()
+        if self._context.mesh is not None and self.has_left:
+            await self._context.mesh.leave()
             failpoint("leave.after_goodbye")
         self.stop_requested.set()

@@ -27,7 +27,7 @@ log = structlog.get_logger()
 
 
 async def bootstrap(
-    voter: RaftServer,
+    raft: RaftServer,
     config: Config,
     data_dir: Path,
     own_record: OwnRecord,
@@ -36,38 +36,38 @@ async def bootstrap(
     detect_devices: Callable[[], Awaitable[None]],
 ) -> None:
     """Commit the first entries: the cluster, its CA and first gossip key, and this node."""
-    await voter.standing.wait_for(lambda standing: standing.is_settled or standing.role == "failed")
-    if voter.failed is not None:
-        raise voter.failed
-    known = voter.state.value.nodes.get(voter.own)
+    await raft.status.wait_for(lambda status: status.is_settled or status.role == "failed")
+    if raft.failed is not None:
+        raise raft.failed
+    known = raft.state.value.nodes.get(raft.own)
     if known is None:  # no replicas can be waiting for supervision yet
         await detect_devices()
-    if not voter.state.value.cluster_id:
+    if not raft.state.value.cluster_id:
         # Assignments from an earlier cluster are void.
         (data_dir / ORDERS_NAME).unlink(missing_ok=True)
         await own_record.pin(SUPPORTED_LEVEL)
-        await voter.propose(CreateCluster(cluster_id="c-" + secrets.token_hex(8), feature_level=SUPPORTED_LEVEL))
-    state = voter.state.value
+        await raft.propose(CreateCluster(cluster_id="c-" + secrets.token_hex(8), feature_level=SUPPORTED_LEVEL))
+    state = raft.state.value
     if with_peers and state.authority is None:
         key = x509.new_gossip_key(secrets.token_bytes(32), state.time_utc)
-        await voter.propose(FoundTrust(authority=x509.new_authority(state.cluster_id), key=key))
+        await raft.propose(FoundTrust(authority=x509.new_authority(state.cluster_id), key=key))
     wanted = AdmitNode(
-        node=voter.own,
+        node=raft.own,
         name=config.name,
         advertise=config.advertise,
         capabilities=known.capabilities if known is not None else own_record.capabilities(),
     )
     if known is None or (known.name, known.advertise) != (wanted.name, wanted.advertise):
-        await voter.propose(wanted)
+        await raft.propose(wanted)
 
 
-async def raise_level_if_only_member(voter: RaftServer, own_record: OwnRecord) -> None:
+async def raise_level_if_only_member(raft: RaftServer, own_record: OwnRecord) -> None:
     """Raise the feature level of an upgraded single-node cluster before its first request is served."""
-    if voter.state.value.feature_level >= SUPPORTED_LEVEL or members_of(voter.state.value) != {voter.own}:
+    if raft.state.value.feature_level >= SUPPORTED_LEVEL or members_of(raft.state.value) != {raft.own}:
         return
     try:
         await own_record.pin(SUPPORTED_LEVEL)
-        await voter.propose(RaiseFeatureLevel(level=SUPPORTED_LEVEL, nodes=frozenset({voter.own})))
+        await raft.propose(RaiseFeatureLevel(level=SUPPORTED_LEVEL, nodes=frozenset({raft.own})))
     except GpulayerError as error:
         # A full disk must not stop supervision (P10). The leader retries.
         log.warning("feature_level.not_raised", reason=error.message, hint=error.hint)

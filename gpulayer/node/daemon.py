@@ -57,7 +57,7 @@ from gpulayer.node.leader.planning import Planning
 from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.membership.membership_file import MembershipFile
 from gpulayer.node.membership.mesh import Mesh
-from gpulayer.node.node_context import Place
+from gpulayer.node.node_context import NodeContext
 from gpulayer.node.raft.peers import RaftPeers, cluster_lives
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
@@ -100,7 +100,7 @@ class Daemon:
     """One node. Call `run` once."""
 
     def __init__(
-        self, config: Config, data: DataDir, voter: RaftServer, events: EventStore, nofile: tuple[int, int]
+        self, config: Config, data: DataDir, raft: RaftServer, events: EventStore, nofile: tuple[int, int]
     ) -> None:
         """The Raft log must be open if the node has one. `nofile` is the open-files limit for replicas."""
         self._config, self._data, self._events = config, data, events
@@ -110,24 +110,26 @@ class Daemon:
         self._view: Watch[int] = Watch(0)
         self._lag = LagMonitor()
 
-        self._place = Place(data.node_id, voter, to_self=lambda frame: self._router.route_frame(self._run, frame))
-        self._placeable = Placeable(self._node, self._place, table=lambda: self.facade.table())
-        self._planning = Planning(voter, tell=lambda text: self._own_events.report_plan_difference(text))
-        voter.callbacks = replace(
-            voter.callbacks,
+        self._context = NodeContext(
+            data.node_id, raft, to_self=lambda frame: self._router.route_frame(self._run, frame)
+        )
+        self._placeable = Placeable(self._node, self._context, table=lambda: self.facade.table())
+        self._planning = Planning(raft, tell=lambda text: self._own_events.report_plan_difference(text))
+        raft.callbacks = replace(
+            raft.callbacks,
             on_plan=self._planning.audit,
             send=self._send_to_member,
             send_snapshot=self._send_snapshot,
             on_members=self._members_changed,
         )
         self._trust = TrustFiles(data.path)
-        self._certificates = Certificates(node=self._node, config=config, files=self._trust, place=self._place)
+        self._certificates = Certificates(node=self._node, config=config, files=self._trust, context=self._context)
 
         self._agent = Agent(self._node, config.advertise)
         self._agent_loop = AgentLoop(self._agent, perform=self._perform, on_stepped=lambda: self._own_record.say())
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
         cards = pci_gpus()
-        known = self._place.state.nodes.get(self._node)
+        known = self._context.state.nodes.get(self._node)
         self._known_devices = KnownDevices(data.path)
         owner = config.shares_devices_with or DeviceOwner(data_dir=data.path, node_id=self._node)
         self._attempts_found = trio.Event()
@@ -159,8 +161,8 @@ class Daemon:
             gpu_ids=config.gpu_ids,
             ports=config.service_ports,
             nofile=nofile,
-            wanted=lambda: self._place.orders,
-            is_withdrawn=self._place.is_withdrawn,
+            wanted=lambda: self._context.orders,
+            is_withdrawn=self._context.is_withdrawn,
             tethered=config.tethered,
         )
 
@@ -172,14 +174,14 @@ class Daemon:
             cards=cards,
             devices=self._devices,
             statuses=self._agent.statuses,
-            place=self._place,
+            context=self._context,
             on_said=self._bump,
         )
         self._own_events = NodeEvents(events, node=self._node, name=config.name, epoch=data.epoch)
         self.facade = Facade(
             config=config,
             data=data,
-            place=self._place,
+            context=self._context,
             own_record=self._own_record,
             placeable=self._placeable,
             planning=self._planning,
@@ -193,7 +195,7 @@ class Daemon:
         )
         self._membership = MembershipFile(data, has_left=lambda: self.facade.has_left)
         self._leadership = Leadership(
-            self._place,
+            self._context,
             config,
             own_record=self._own_record,
             own_events=self._own_events,
@@ -214,15 +216,15 @@ class Daemon:
         """
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._router = PeerRouter(self._place, self._leadership, self._certificates, self._events, nursery)
+            self._router = PeerRouter(self._context, self._leadership, self._certificates, self._events, nursery)
             if sockets.port is not None:
                 self._own_record.api_address = Address(self._config.advertise, sockets.port)
             await nursery.start(self._devices.run)
             await self._own_record.check_volumes()
             await self._start_cluster_services(nursery, peers)
-            if self._is_alone and self._place.voter.missing:
-                self._own_events.report_lost_entries(self._place.voter.missing)
-            mesh = self._place.mesh
+            if self._is_alone and self._context.raft.missing:
+                self._own_events.report_lost_entries(self._context.raft.missing)
+            mesh = self._context.mesh
             await nursery.start(self._supervisor.run)
             found = await self._supervisor.find_attempts()
             self._attempts_found.set()
@@ -248,7 +250,8 @@ class Daemon:
                 # No other node could serve writes, so wait until this one can.
                 with trio.move_on_after(ALONE_SECONDS):
                     while (
-                        not (self._place.leads and self._place.session.is_current) and self._place.voter.failed is None
+                        not (self._context.leads and self._context.session.is_current)
+                        and self._context.raft.failed is None
                     ):
                         await self.facade.wait_for_change(self._view.value)
             served = trio.Event()
@@ -272,7 +275,7 @@ class Daemon:
                 nursery.start_soon(_feed_watchdog, notifier)
             await self.facade.stop_requested.wait()
             notifier.send("STOPPING=1")
-            specs = [order.spec for order in self._place.orders.values()]
+            specs = [order.spec for order in self._context.orders.values()]
             others = sum(not node.is_self and node.state != "left" for node in self.facade.table().nodes.values())
             hint = while_away(specs, others=others)
             log.info("daemon.stopping", replicas_left_running=len(specs), **({"hint": hint} if hint else {}))
@@ -286,10 +289,10 @@ class Daemon:
 
     async def _start_cluster_services(self, nursery: trio.Nursery, peers: PeerSockets | None) -> None:
         """Start Raft, the session with the leader and the peer links."""
-        voter = self._place.voter
+        raft = self._context.raft
         if (noted := membership(self._data.path)) is not None and noted.is_needless:
             raise cluster_lives()
-        nursery.start_soon(voter.run)
+        nursery.start_soon(raft.run)
         if self._is_alone:
             await self._bootstrap(with_peers=peers is not None)
         member = membership(self._data.path)
@@ -298,15 +301,15 @@ class Daemon:
         for text in recovered.warnings:
             log.warning("orders.recovered", text=text)
         heard = recovered.heard
-        self._place.following = LeaderSession(
+        self._context.leader_session = LeaderSession(
             store,
             heard,
             own=self._node,
             first=first,
             transport=SessionTransport(
-                send=self._place.send,
-                reach=self._place.reach,
-                voters=self._place.voters,
+                send=self._context.send,
+                reach=self._context.reach,
+                voters=self._context.voters,
                 on_leader=self._leadership.leader_changed,
             ),
             on_orders=self._follow_orders,
@@ -319,13 +322,13 @@ class Daemon:
             if heard is not None and heard.registry:
                 self._leadership.registry_learned(RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp))
             await self._start_mesh(nursery, peers, member, first)
-        await nursery.start(self._place.session.run)
+        await nursery.start(self._context.session.run)
 
     async def _start_mesh(
         self, nursery: trio.Nursery, peers: PeerSockets, member: Membership, first: NodeId | None
     ) -> None:
-        self._place.relay = EventRelay(self._events, self._node, self._router.send_events)
-        nursery.start_soon(self._place.relay.run)
+        self._context.relay = EventRelay(self._events, self._node, self._router.send_events)
+        nursery.start_soon(self._context.relay.run)
         mesh = Mesh(
             own=self._run,
             name=self._config.name,
@@ -345,34 +348,34 @@ class Daemon:
             on_member=self._leadership.member_changed,
             on_record=self._leadership.record_changed,
             on_change=self._bump,
-            on_join=self._place.session.admit,
+            on_join=self._context.session.admit,
             on_bulk=self._router.serve_stream,
-            is_led=lambda: self._place.session.is_current,
-            feature_level=lambda: self._place.voter.last_known.feature_level,
+            is_led=lambda: self._context.session.is_current,
+            feature_level=lambda: self._context.raft.last_known.feature_level,
         )
-        mesh.keys.set_ring(self._place.state.key_ring)
-        self._place.mesh, self._place.bulk = mesh, BulkRequests(mesh.open_stream)
+        mesh.keys.set_ring(self._context.state.key_ring)
+        self._context.mesh, self._context.bulk = mesh, BulkRequests(mesh.open_stream)
         self._leadership.sync_registry()
-        self._place.raft_peers = RaftPeers(
-            self._place.voter,
+        self._context.raft_peers = RaftPeers(
+            self._context.raft,
             path=self._data.path / "voters.json",
             open_stream=partial(mesh.open_stream, use="raft"),
             note=self._membership.note_log,
-            has_leader=lambda: self._place.session.is_current,
+            has_leader=lambda: self._context.session.is_current,
             heard=mesh.heard,
             is_restored=member.is_restored,
             note_needless=self._membership.note_needless,
         )
-        nursery.start_soon(self._place.bulk.run)
+        nursery.start_soon(self._context.bulk.run)
         await nursery.start(mesh.listen)
         # A clone must exit before it supervises the original's replicas.
         await mesh.clones.check_at_start()
-        await nursery.start(self._place.raft_peers.run)
+        await nursery.start(self._context.raft_peers.run)
 
     @property
     def _is_alone(self) -> bool:
         """Whether this node is the only voter."""
-        agreement = self._place.voter.agreement
+        agreement = self._context.raft.agreement
         return agreement is not None and agreement.consensus.config.voters == {self._node}
 
     async def _bootstrap(self, *, with_peers: bool) -> None:
@@ -380,14 +383,14 @@ class Daemon:
             self._attempts_found.set()
             await self._wait_for_devices()
 
-        voter, record = self._place.voter, self._own_record
+        raft, record = self._context.raft, self._own_record
         await bootstrap(
-            voter, self._config, self._data.path, record, with_peers=with_peers, detect_devices=detect_devices
+            raft, self._config, self._data.path, record, with_peers=with_peers, detect_devices=detect_devices
         )
-        self._membership.create(voter.state.value.cluster_id, self._config.name)
+        self._membership.create(raft.state.value.cluster_id, self._config.name)
         if with_peers:
-            self._certificates.certify_self(voter.state.value)
-        await raise_level_if_only_member(voter, record)
+            self._certificates.certify_self(raft.state.value)
+        await raise_level_if_only_member(raft, record)
 
     async def _serve(
         self,
@@ -432,15 +435,15 @@ class Daemon:
     # --- Raft callbacks ---------------------------------------------------------------------------------------------
 
     def _send_to_member(self, node: NodeId, message: Message) -> None:
-        if self._place.raft_peers is not None:
-            self._place.raft_peers.links.send(node, message)
+        if self._context.raft_peers is not None:
+            self._context.raft_peers.links.send(node, message)
 
     async def _send_snapshot(self, wanted: SendSnapshot, blob: bytes) -> bool:
-        return self._place.raft_peers is not None and await self._place.raft_peers.send_snapshot(wanted, blob)
+        return self._context.raft_peers is not None and await self._context.raft_peers.send_snapshot(wanted, blob)
 
     def _members_changed(self, config: LogConfig, has_log: bool) -> None:
-        if self._place.raft_peers is not None:
-            self._place.raft_peers.members_changed(config, has_log)
+        if self._context.raft_peers is not None:
+            self._context.raft_peers.members_changed(config, has_log)
         self._own_record.say()
 
     # --- assignments and reports ------------------------------------------------------------------------------------
@@ -450,7 +453,7 @@ class Daemon:
 
     def _assigned_devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
         """Return the devices that each assignment holds. The result is cached, because it is polled every second."""
-        orders = self._place.orders
+        orders = self._context.orders
         if self._assigned is None or self._assigned[0] is not orders:
             found = {id: order.assignment.devices for id, order in orders.items() if order.assignment.devices}
             self._assigned = orders, found
@@ -470,7 +473,7 @@ class Daemon:
     def _report(self, command: LogReport) -> None:
         """Send a report at once, to keep the order: a release that overtook its replica's end would be refused."""
         assert self._nursery is not None
-        self._nursery.start_soon(self._report_answered, command, self._place.session.report_nowait(command))
+        self._nursery.start_soon(self._report_answered, command, self._context.session.report_nowait(command))
 
     async def _report_answered(self, command: Command, sent: SentReport) -> None:
         try:

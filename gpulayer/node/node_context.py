@@ -28,15 +28,15 @@ TRY_SECONDS = 0.5
 ENDPOINTS_TRIED = 16
 
 
-class Place:
+class NodeContext:
     """References to the parts of a running node."""
 
-    def __init__(self, own: NodeId, voter: RaftServer, to_self: Callable[[PeerFrame], None]) -> None:
+    def __init__(self, own: NodeId, raft: RaftServer, to_self: Callable[[PeerFrame], None]) -> None:
         """`to_self` receives the frames that this node sends to itself, such as a leader's own assignments."""
         self.own = own
-        self.voter = voter
-        self.following: LeaderSession | None = None
-        self.leading: LeaderLoop | None = None
+        self.raft = raft
+        self.leader_session: LeaderSession | None = None
+        self.leader_loop: LeaderLoop | None = None
         """Set while this node is the leader and has applied all earlier entries."""
         self.mesh: Mesh | None = None
         """Always None on a private node."""
@@ -49,39 +49,39 @@ class Place:
 
     @property
     def has_log(self) -> bool:
-        return self.voter.has_log
+        return self.raft.has_log
 
     @property
     def leads(self) -> bool:
-        return self.leading is not None
+        return self.leader_loop is not None
 
     @property
     def leader(self) -> NodeId | None:
         """The last known leader."""
-        if self.leading is not None:
+        if self.leader_loop is not None:
             return self.own
-        return self.following.leader if self.following is not None else None
+        return self.leader_session.leader if self.leader_session is not None else None
 
     @property
     def state(self) -> ClusterState:
         """The state of the local log; empty if the node has none."""
-        return self.voter.state.value
+        return self.raft.state.value
 
     # --- assignments ----------------------------------------------------------------------------------------------
 
     @property
     def session(self) -> LeaderSession:
         """The session with the leader, for callers that run after start-up has created it."""
-        assert self.following is not None
-        return self.following
+        assert self.leader_session is not None
+        return self.leader_session
 
     @property
     def orders(self) -> Mapping[AttemptId, Order]:
         """This node's assignments."""
-        return self.following.orders if self.following is not None else {}
+        return self.leader_session.orders if self.leader_session is not None else {}
 
     def is_withdrawn(self, attempt: AttemptId) -> bool:
-        return self.following is None or self.following.is_withdrawn(attempt)
+        return self.leader_session is None or self.leader_session.is_withdrawn(attempt)
 
     # --- peers ----------------------------------------------------------------------------------------------------
 

@@ -215,7 +215,7 @@ async def run_node(
     assert config.advertise, "the address is chosen by now"
     member = membership(data.path)
     events = await open_event_store(data.path / "events.db")
-    voter = RaftServer(
+    raft = RaftServer(
         data.path / "log.db",
         own=data.node_id,
         epoch=data.epoch,
@@ -227,45 +227,43 @@ async def run_node(
     )
     try:
         if member is None or member.is_voter:
-            await _open_log(voter, data, member)
-        if voter.has_log and voter.missing:
+            await _open_log(raft, data, member)
+        if raft.has_log and raft.missing:
             then = "the other voters will resend them"
-            if voter.is_alone:
+            if raft.is_alone:
                 then = "the node continues without them, so check that your latest changes took effect"
-                config = replace(config, warnings=(*config.warnings, f"{voter.missing}; {then}"))
+                config = replace(config, warnings=(*config.warnings, f"{raft.missing}; {then}"))
             hint = f"{then}; check the disk and the kernel log (dmesg)"
-            log.error("voter.log_shortened", reason=voter.missing, hint=hint)
-        daemon = Daemon(config, data, voter, events, _raise_open_files_limit())
+            log.error("voter.log_shortened", reason=raft.missing, hint=hint)
+        daemon = Daemon(config, data, raft, events, _raise_open_files_limit())
         await _run_daemon(daemon, sockets, peers, notifier, beside)
     finally:
-        await _closed(voter.close)
+        await _closed(raft.close)
         await _closed(events.close)
     forget_cluster_if_left(data.path)
     log.info("daemon.stopped")
     return 0
 
 
-async def _open_log(voter: RaftServer, data: DataDir, member: Membership | None) -> None:
+async def _open_log(raft: RaftServer, data: DataDir, member: Membership | None) -> None:
     """Open the existing log or create a new cluster's. Give up a lost or damaged log that other nodes can replace."""
     has_others = member is not None and member.copies > 0
     found: Literal["ours", "missing", "foreign", "unreadable"] = "ours"
     damage: LogDamaged | None = None
     try:
-        await voter.open(may_bootstrap=not has_others)
-        if member is not None and voter.cluster_id != member.cluster_id:
-            found = "foreign" if voter.cluster_id else "missing"
+        await raft.open(may_bootstrap=not has_others)
+        if member is not None and raft.cluster_id != member.cluster_id:
+            found = "foreign" if raft.cluster_id else "missing"
     except LogDamaged as error:
         found, damage = "unreadable", error
-    action = judge_log(
-        found, has_other_copies=has_others, is_truncated=bool(voter.missing), is_sole_voter=voter.is_alone
-    )
+    action = judge_log(found, has_other_copies=has_others, is_truncated=bool(raft.missing), is_sole_voter=raft.is_alone)
     if action == "use":
         return
     if action == "refuse_to_start":
         if damage is not None:
             raise damage
-        check_cluster(data, voter.cluster_id)
-    reason = damage.message if damage is not None else voter.missing
+        check_cluster(data, raft.cluster_id)
+    reason = damage.message if damage is not None else raft.missing
     log.error(
         "voter.log_lost",
         path=str(data.path / "log.db"),
@@ -275,7 +273,7 @@ async def _open_log(voter: RaftServer, data: DataDir, member: Membership | None)
             "voter, run gpulayer cluster recover on a standby"
         ),
     )
-    await voter.discard(is_lost=True, keeps_copy=action == "set_aside")
+    await raft.discard(is_lost=True, keeps_copy=action == "set_aside")
 
 
 async def _run_daemon(

@@ -87,7 +87,7 @@ async def member(node: NodeId, directory: Path, ports: dict[NodeId, int], given:
 
 
 async def measured(voter: RaftServer, given: argparse.Namespace) -> dict[str, object]:
-    await voter.standing.wait_for(lambda standing: standing.is_settled)
+    await voter.status.wait_for(lambda status: status.is_settled)
     await voter.propose(CreateCluster(cluster_id="c-1"))
     await voter.propose(command(given.bytes, 0))
     await voter.change_members(frozenset({NODES[0]}), frozenset(NODES[1:]))

@@ -41,7 +41,7 @@ async def sole_voter(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(voter.run)
         with trio.fail_after(60):
-            await voter.standing.wait_for(lambda standing: standing.is_settled)
+            await voter.status.wait_for(lambda status: status.is_settled)
         yield voter
         nursery.cancel_scope.cancel()
     await voter.close()

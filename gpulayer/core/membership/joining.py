@@ -1,4 +1,4 @@
-"""Validate the addresses in a join request, and choose the names in the new node's certificate.
+"""Validate the addresses in a join request, and choose the names in a node's certificate.
 
 core/cluster/registry.py checks the token and the node name, because every voter must repeat those checks.
 """
@@ -41,9 +41,18 @@ def certificate_names(
     """Return the names to certify, without those of other nodes, which would let the node impersonate them.
 
     The node's own address is always included: two nodes may share a host."""
-    others = [other for other in state.nodes.values() if other.id != node]
-    taken = {other.name for other in others} | {other.advertise for other in others}
+    taken = _names_of_others(state, node)
     return tuple(dict.fromkeys((advertise, name, *(each for each in requested if each not in taken))))
+
+
+def renewal_names(state: ClusterState, node: NodeId, requested: Iterable[str]) -> tuple[str, ...]:
+    """Return the names that a member's renewed certificate may contain, by the same rule."""
+    taken = _names_of_others(state, node) - {state.nodes[node].advertise}
+    return tuple(name for name in requested if name not in taken)
+
+
+def _names_of_others(state: ClusterState, node: NodeId) -> set[str]:
+    return {name for other in state.nodes.values() if other.id != node for name in (other.name, other.advertise)}
 
 
 def _parse(text: str) -> IPv4Address | IPv6Address | None:

@@ -38,6 +38,7 @@ from gpulayer.core.leader.node_loss import (
     Sight,
     TryHost,
 )
+from gpulayer.core.membership.joining import renewal_names
 from gpulayer.core.orders.messages import (
     LeaseGiven,
     LeaseWanted,
@@ -121,7 +122,7 @@ class LeaderCallbacks(Struct, frozen=True, kw_only=True):
 class LeaderLoop:
     def __init__(
         self,
-        voter: RaftServer,
+        raft: RaftServer,
         *,
         observed_seconds: float,
         admission: Admission | None,
@@ -129,21 +130,21 @@ class LeaderLoop:
         callbacks: LeaderCallbacks,
     ) -> None:
         """`admission` is None on a private node."""
-        self.voter = voter
-        self.term = voter.term
+        self.raft = raft
+        self.term = raft.term
         self._callbacks = callbacks
         self._admission = admission
         self._leader = Leader(
-            log_end=voter.state.value.index, observed_interval=Duration(observed_seconds), planner=planner
+            log_end=raft.state.value.index, observed_interval=Duration(observed_seconds), planner=planner
         )
         self._inbox: Inbox[LeaderEvent] = Inbox()
-        self._losses = Losses(voter.own, now())
+        self._losses = Losses(raft.own, now())
         self._losses_inbox: Inbox[LossEvent] = Inbox()
         self._given = AssignmentPublisher(
-            send=callbacks.send, propose=voter.propose_nowait, state=lambda: voter.state.value
+            send=callbacks.send, propose=raft.propose_nowait, state=lambda: raft.state.value
         )
         self.members = VoterManager(
-            voter, table=callbacks.table, leaving=callbacks.leaving, distrusted=callbacks.distrusted
+            raft, table=callbacks.table, leaving=callbacks.leaving, distrusted=callbacks.distrusted
         )
         self._forwarded = 0
         """The number of forwarded join requests in progress."""
@@ -206,7 +207,7 @@ class LeaderLoop:
     async def _asked(self, node: NodeId, asked: OrdersAsked) -> None:
         """Confirm leadership first: only then are the assignments in the response current."""
         try:
-            await self.voter.read()
+            await self.raft.read()
         except GpulayerError as error:
             log.debug("orders.not_given", node=node, reason=error.message)  # the node retries
         else:
@@ -240,14 +241,14 @@ class LeaderLoop:
         """Pass each new state to the cores."""
         seen: ClusterState | None = None
         while True:
-            await self.voter.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
+            await self.raft.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
             # Let pending responses go first, and batch the changes that arrive together.
             due_at = trio.current_time() + PLAN_PAUSE_SECONDS
             await trio.sleep_until(due_at)
             late_seconds = trio.current_time() - due_at
             if late_seconds > PLAN_PAUSE_SECONDS:
                 await trio.sleep(min(PAUSE_PER_LATENESS * late_seconds, PLAN_PAUSE_SECONDS_MAX))
-            state = self.voter.state.value
+            state = self.raft.state.value
             ring_is_new = seen is not None and seen.key_ring.version != state.key_ring.version
             seen = state
             self._inbox.put_nowait(StateAdvanced(state=state))
@@ -263,7 +264,7 @@ class LeaderLoop:
         if effect.if_there:
             self._nursery.start_soon(self._propose_if_there, effect)
         else:
-            self._nursery.start_soon(self._plan_answered, self.voter.propose_nowait(effect.command))
+            self._nursery.start_soon(self._plan_answered, self.raft.propose_nowait(effect.command))
 
     async def _propose_if_there(self, effect: Propose) -> None:
         unanswered = set()
@@ -279,14 +280,14 @@ class LeaderLoop:
             log.info("plan.made_again", unanswered=sorted(unanswered))
             self._inbox.put_nowait(ProposalFailed(command=effect.command, unanswered=frozenset(unanswered)))
         else:
-            await self._plan_answered(self.voter.propose_nowait(effect.command))
+            await self._plan_answered(self.raft.propose_nowait(effect.command))
 
     async def _plan_answered(self, proposal: Proposal) -> None:
         try:
             await proposal.wait()
             self._plan_trouble = ""
         except GpulayerError as error:
-            if self.voter.failed is None:
+            if self.raft.failed is None:
                 if error.code != self._plan_trouble:
                     log.warning("plan.not_committed", reason=error.message)
                 self._plan_trouble = error.code
@@ -300,7 +301,7 @@ class LeaderLoop:
     def _perform_loss(self, effect: LossEffect) -> None:
         assert self._nursery is not None
         match effect:
-            case TryHost(node=node, by=by) if by == self.voter.own:
+            case TryHost(node=node, by=by) if by == self.raft.own:
                 self._nursery.start_soon(self._try_host, node)
             case TryHost(node=node, by=by):
                 self._callbacks.send(by, HostTryWanted(node=node))
@@ -309,7 +310,7 @@ class LeaderLoop:
                     log.warning(
                         "node.given_up", node=command.node, attempts=len(command.attempts), reason=command.reason.text
                     )
-                self._nursery.start_soon(self._loss_answered, self.voter.propose_nowait(command))
+                self._nursery.start_soon(self._loss_answered, self.raft.propose_nowait(command))
             case GiveLease(node=node, serial=serial):
                 self._callbacks.send(node, LeaseGiven(serial=serial))
             case Braked():
@@ -323,7 +324,7 @@ class LeaderLoop:
     async def _lease(self, node: NodeId, serial: int) -> None:
         """Confirm leadership before a lease is granted, so that no other leader can have moved the node's work."""
         try:
-            await self.voter.read()
+            await self.raft.read()
         except GpulayerError as error:
             log.debug("lease.not_given", node=node, reason=error.message)  # the node retries
         else:
@@ -331,7 +332,7 @@ class LeaderLoop:
 
     async def _try_host(self, node: NodeId) -> None:
         has_answered = await self._callbacks.host_answers(node)
-        self._losses_inbox.put_nowait(HostTried(node=node, by=self.voter.own, has_answered=has_answered))
+        self._losses_inbox.put_nowait(HostTried(node=node, by=self.raft.own, has_answered=has_answered))
 
     async def _loss_answered(self, proposal: Proposal) -> None:
         try:
@@ -351,13 +352,11 @@ class LeaderLoop:
 
     def _certify(self, node: NodeId, wanted: CertificateWanted) -> None:
         """Issue a member's new certificate, without any name that belongs to another node."""
-        state = self.voter.state.value
+        state = self.raft.state.value
         if node not in state.nodes or state.authority is None:
             return
-        others = {name for other in state.nodes.values() if other.id != node for name in (other.name, other.advertise)}
-        others.discard(state.nodes[node].advertise)  # two nodes may share a host
         try:
-            names = tuple(name for name in x509.checked_names(wanted.names) if name not in others)
+            names = renewal_names(state, node, x509.checked_names(wanted.names))
             pem = x509.issue(
                 state.authority, node, state.cluster_id, wanted.public_key_pem, names, member_as_of=OrderStamp.of(state)
             )
@@ -372,14 +371,14 @@ class LeaderLoop:
     async def _expire_restrictions(self) -> None:
         """End expired blocks, and stop the replicas that remain on a drained node after its deadline."""
         while True:
-            await self.voter.state.wait_for(
+            await self.raft.state.wait_for(
                 lambda state: any(node.drained_by_utc is not None or node.blocks for node in state.nodes.values())
             )
-            state, now_utc = self.voter.state.value, self.voter.now_utc()
+            state, now_utc = self.raft.state.value, self.raft.now_utc()
             due: list[Command] = [*overdue_drains(state, now_utc), *overdue_blocks(state, now_utc)]
             for command in due:
                 try:
-                    await self.voter.propose(command)
+                    await self.raft.propose(command)
                 except GpulayerError as error:
                     log.warning("mark.not_ended", command=type(command).__name__, reason=error.message)
             await next_look(MARK_LOOKS_SECONDS)
@@ -389,21 +388,21 @@ class LeaderLoop:
     async def _rotate_keys(self) -> None:
         """Advance a key rotation that `gpulayer cluster rotate-keys` has started."""
         while True:
-            await self.voter.state.wait_for(lambda state: bool(state.key_ring.rotation))
+            await self.raft.state.wait_for(lambda state: bool(state.key_ring.rotation))
             command = self._next_step()
             if command is not None:
                 try:
-                    await self.voter.propose(command)
+                    await self.raft.propose(command)
                 except GpulayerError as error:
                     log.warning("keys.not_rotated", reason=error.message)
             await trio.sleep(ROTATION_LOOKS_SECONDS)
 
     def _next_step(self) -> Command | None:
-        ring = self.voter.state.value.key_ring
+        ring = self.raft.state.value.key_ring
         if ring.rotation == "installing":
             newest = ring.keys[-1].id
             lacking = [node for node, keys in self._callbacks.keys_held().items() if newest not in keys]
             return UseKey(key_id=newest) if not lacking else None
-        if ring.rotation == "using" and self.voter.now_utc() >= ring.changed_at_utc + OLD_KEY_SECONDS:
+        if ring.rotation == "using" and self.raft.now_utc() >= ring.changed_at_utc + OLD_KEY_SECONDS:
             return RetireKey(key_id=ring.keys[-1].id)
         return None

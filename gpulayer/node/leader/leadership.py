@@ -25,7 +25,7 @@ from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.leader.planning import Planning
 from gpulayer.node.membership.admission import Admission
 from gpulayer.node.membership.membership_file import MembershipFile
-from gpulayer.node.node_context import Place
+from gpulayer.node.node_context import NodeContext
 from gpulayer.node.raft.raft_server import RaftStatus
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
@@ -50,7 +50,7 @@ class Leadership:
 
     def __init__(
         self,
-        place: Place,
+        context: NodeContext,
         config: Config,
         *,
         own_record: OwnRecord,
@@ -61,7 +61,7 @@ class Leadership:
         table: Callable[[], Table],
         on_change: Callable[[], None],
     ) -> None:
-        self._place, self._node, self._config = place, place.own, config
+        self._context, self._node, self._config = context, context.own, config
         self._own_record, self._own_events, self._membership = own_record, own_events, membership_file
         self._planning, self._placeable, self._table, self._on_change = planning, placeable, table, on_change
         self._early: list[tuple[NodeId, PeerFrame]] = []
@@ -69,68 +69,68 @@ class Leadership:
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Run the leader loop whenever this node is the leader, until cancelled."""
-        voter, seen = self._place.voter, RaftStatus(why="not checked yet")
+        raft, seen = self._context.raft, RaftStatus(why="not checked yet")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_state)
             task_status.started()
             while True:
-                standing = await voter.standing.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
-                seen, leading = standing, self._place.leading
-                if leading is not None and not (standing.is_settled and standing.term == leading.term):
-                    self._place.leading = None
-                    leading.end(standing.leader)
-                    leading.scope.cancel()
-                    log.info("leader.ended", term=leading.term, reason=standing.why)
-                if standing.is_settled and self._place.leading is None:
+                status = await raft.status.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
+                seen, leader_loop = status, self._context.leader_loop
+                if leader_loop is not None and not (status.is_settled and status.term == leader_loop.term):
+                    self._context.leader_loop = None
+                    leader_loop.end(status.leader)
+                    leader_loop.scope.cancel()
+                    log.info("leader.ended", term=leader_loop.term, reason=status.why)
+                if status.is_settled and self._context.leader_loop is None:
                     await nursery.start(self._lead)
-                self._place.session.agreed(standing.leader if standing.role in ("leader", "follower") else None)
-                mesh = self._place.mesh
-                if standing.role == "none" and mesh is not None and mesh.peers.leader == self._node:
+                self._context.session.agreed(status.leader if status.role in ("leader", "follower") else None)
+                mesh = self._context.mesh
+                if status.role == "none" and mesh is not None and mesh.peers.leader == self._node:
                     mesh.follow(None)  # a former leader whose log was lost or discarded
                 self._own_record.say()
 
     async def _lead(self, task_status: trio.TaskStatus[None]) -> None:
-        voter, place = self._place.voter, self._place
-        leading = LeaderLoop(
-            voter,
+        raft, context = self._context.raft, self._context
+        leader_loop = LeaderLoop(
+            raft,
             observed_seconds=self._config.observed_seconds,
-            admission=self._admission() if place.mesh is not None else None,
+            admission=self._admission() if context.mesh is not None else None,
             planner=self._planning.planner,
             callbacks=LeaderCallbacks(
                 table=self._table,
                 placeable=self._placeable.now,
                 leaving=self._placeable.leaving,
-                distrusted=lambda: self._place.raft_peers.distrusted if self._place.raft_peers is not None else (),
-                send=place.send,
-                broadcast=place.broadcast,
-                answers=place.answers,
-                keys_held=place.keys_held,
-                sights=place.sights,
-                host_answers=place.host_answers,
-                daemon_answers=place.daemon_answers,
+                distrusted=lambda: self._context.raft_peers.distrusted if self._context.raft_peers is not None else (),
+                send=context.send,
+                broadcast=context.broadcast,
+                answers=context.answers,
+                keys_held=context.keys_held,
+                sights=context.sights,
+                host_answers=context.host_answers,
+                daemon_answers=context.daemon_answers,
                 report_throttle=self._own_events.report_throttle,
                 on_hosts_changed=self._own_record.say,
             ),
         )
-        with leading.scope:
+        with leader_loop.scope:
             async with trio.open_nursery() as nursery:
-                await nursery.start(leading.run)
-                place.leading = leading
-                log.info("leader.begun", term=leading.term)
+                await nursery.start(leader_loop.run)
+                context.leader_loop = leader_loop
+                log.info("leader.begun", term=leader_loop.term)
                 self._own_record.tell_leader()
-                if place.mesh is not None:
+                if context.mesh is not None:
                     self.sync_registry()
-                    place.mesh.expel_non_members()
-                    place.mesh.keys.set_ring(place.state.key_ring, from_leader=True)
-                    self._own_events.report_kept(place.mesh.peers.name_of)
-                    if len(voter.last_known.nodes) > 1:
-                        self._own_events.report_election(leading.term)
-                    for node in place.mesh.gossip.members():
+                    context.mesh.expel_non_members()
+                    context.mesh.keys.set_ring(context.state.key_ring, from_leader=True)
+                    self._own_events.report_kept(context.mesh.peers.name_of)
+                    if len(raft.last_known.nodes) > 1:
+                        self._own_events.report_election(leader_loop.term)
+                    for node in context.mesh.gossip.members():
                         self.record_changed(node)
                 self._placeable.look()
                 early, self._early = self._early, []
                 for node, frame in early:
-                    leading.from_peer(node, frame)
+                    leader_loop.from_peer(node, frame)
                 task_status.started()
 
     async def _follow_state(self) -> None:
@@ -138,20 +138,20 @@ class Leadership:
         seen = None
         while True:
             before = seen
-            seen = state = await self._place.voter.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
-            if self._place.leads and (before is None or before.nodes is not state.nodes):
+            seen = state = await self._context.raft.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
+            if self._context.leads and (before is None or before.nodes is not state.nodes):
                 self._own_record.say()  # the leader's record carries the node restrictions
             self.sync_registry()
-            mesh = self._place.mesh
+            mesh = self._context.mesh
             if mesh is not None and state.nodes:
                 mesh.keys.set_ring(state.key_ring)
             self._on_change()
 
     def leader_changed(self, leader: NodeId | None) -> None:
-        if self._place.mesh is not None:
-            self._place.mesh.follow(leader)
-            if self._place.relay is not None:
-                self._place.relay.link(leader is not None and leader != self._node)
+        if self._context.mesh is not None:
+            self._context.mesh.follow(leader)
+            if self._context.relay is not None:
+                self._context.relay.link(leader is not None and leader != self._node)
         if leader is not None:
             self._membership.note_leader(leader)
             if leader != self._node:
@@ -164,80 +164,80 @@ class Leadership:
 
     def sync_registry(self) -> None:
         """Give the mesh the later of two registries: the leader's and the local log's."""
-        mesh, state, heard = self._place.mesh, self._place.state, self._registry_heard
+        mesh, state, heard = self._context.mesh, self._context.state, self._registry_heard
         if mesh is None:
             return
         registry = {id: node.name for id, node in state.nodes.items()}
         as_of = OrderStamp.of(state)
-        local, leads = as_of if registry else None, self._place.voter.leads
+        local, leads = as_of if registry else None, self._context.raft.leads
         if heard is not None and prefers_leaders_registry(heard.stamp, local, is_leader=leads):
             registry, as_of = {id: registry.get(id) or mesh.peers.name_of(id) for id in heard.nodes}, heard.stamp
         if registry:
             mesh.set_registry(registry, as_of)
 
     def _admission(self) -> Admission:
-        voter = self._place.voter
+        raft = self._context.raft
         return Admission(
             voter=self._node,
             voter_name=self._config.name,
             advertise=self._config.advertise,
-            state=lambda: voter.state.value,
-            propose=voter.propose,
-            answers=self._place.answers,
-            peers=self._place.peers,
+            state=lambda: raft.state.value,
+            propose=raft.propose,
+            answers=self._context.answers,
+            peers=self._context.peers,
         )
 
     async def hand_over(self) -> None:
         """Transfer leadership before a restart, to avoid an election timeout."""
-        voter = self._place.voter
-        if self._place.leads and not voter.is_alone:
-            voter.hand_over()
+        raft = self._context.raft
+        if self._context.leads and not raft.is_alone:
+            raft.hand_over()
             with trio.move_on_after(HAND_OVER_SECONDS):
-                await voter.standing.wait_for(lambda standing: standing.role != "leader")
+                await raft.status.wait_for(lambda status: status.role != "leader")
 
     def member_changed(self, change: MemberChanged) -> None:
         node = change.after.id
         self.record_changed(node)
         if change.after.state == "dead":
-            self._place.voter.unreachable(node, refused=False)
-        mesh = self._place.mesh
+            self._context.raft.unreachable(node, refused=False)
+        mesh = self._context.mesh
         if mesh is None or node == self._node:
             return
-        if self._place.leading is not None:
-            self._place.leading.members_changed()
+        if self._context.leader_loop is not None:
+            self._context.leader_loop.members_changed()
             self._own_events.report_member(
-                change, mesh.peers.name_of, host_answers=self._place.leading.host_answers(node)
+                change, mesh.peers.name_of, host_answers=self._context.leader_loop.host_answers(node)
             )
-        elif self._place.leader in (None, node, self._node):  # this node may be about to lead
+        elif self._context.leader in (None, node, self._node):  # this node may be about to lead
             self._own_events.keep_member_change(change)
 
     def record_changed(self, node: NodeId) -> None:
-        leading, mesh = self._place.leading, self._place.mesh
-        if leading is not None and mesh is not None and node != self._node:
+        leader_loop, mesh = self._context.leader_loop, self._context.mesh
+        if leader_loop is not None and mesh is not None and node != self._node:
             member, record = mesh.gossip.member(node), mesh.peers.record(node)
             is_heard = member is not None and member.state == "alive" and not mesh.gossip.is_stale(node)
             statuses = {attempt: said.status for attempt, said in record.replicas.items()}
-            leading.node_reported(node, record.facts, statuses, is_heard=is_heard)
+            leader_loop.node_reported(node, record.facts, statuses, is_heard=is_heard)
             self._placeable.look()
 
     def defer_or_refuse(self, node: NodeId, frame: OrdersAsked | Reported | JoinForwarded | CertificateWanted) -> None:
-        standing = self._place.voter.standing.value
-        if standing.role == "leader" and len(self._early) < EARLY_MAX:
+        status = self._context.raft.status.value
+        if status.role == "leader" and len(self._early) < EARLY_MAX:
             self._early.append((node, frame))  # the leader loop is about to start
             return
-        leader = self._place.leader
+        leader = self._context.leader
         match frame:
             case OrdersAsked(serial=serial):
-                self._place.send(node, OrdersDenied(serial=serial, leader=leader))
+                self._context.send(node, OrdersDenied(serial=serial, leader=leader))
             case Reported(serial=serial):
                 text = "this node is not the leader"
-                self._place.send(node, ReportAnswered(serial=serial, code="unreachable", message=text))
+                self._context.send(node, ReportAnswered(serial=serial, code="unreachable", message=text))
             case JoinForwarded(serial=serial):
                 answer = JoinRejected(
                     code="no_leader",
                     message="the contacted node is no longer the leader",
                     hint="the join is retried automatically",
                 )
-                self._place.send(node, JoinForwardAnswered(serial=serial, answer=answer))
+                self._context.send(node, JoinForwardAnswered(serial=serial, answer=answer))
             case CertificateWanted():
                 pass  # the node retries

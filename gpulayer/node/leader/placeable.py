@@ -12,15 +12,15 @@ import trio
 from gpulayer.core.views.node_table import why_closed
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import Table
-from gpulayer.node.node_context import Place
+from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.ticks import next_look
 
 LOOKS_SECONDS = 1.0
 
 
 class Placeable:
-    def __init__(self, node: NodeId, place: Place, table: Callable[[], Table]) -> None:
-        self._node, self._place, self._table = node, place, table
+    def __init__(self, node: NodeId, context: NodeContext, table: Callable[[], Table]) -> None:
+        self._node, self._context, self._table = node, context, table
         self._kept_empty: dict[NodeId, float] = {}
         """When each node's exclusion ends."""
         self._told: tuple[int, Mapping[NodeId, str]] | None = None
@@ -28,10 +28,10 @@ class Placeable:
 
     def now(self) -> Mapping[NodeId, str]:
         """Return the reason why each node is excluded from placement; an empty string means that it is not."""
-        if not self._place.has_log:
+        if not self._context.has_log:
             return {}
-        if trouble := self._place.voter.trouble:
-            return dict.fromkeys(self._place.state.nodes, trouble) or {self._node: trouble}
+        if trouble := self._context.raft.trouble:
+            return dict.fromkeys(self._context.state.nodes, trouble) or {self._node: trouble}
         now = trio.current_time()
         found = {self._node: ""}
         for node in self._table().nodes.values():
@@ -51,10 +51,10 @@ class Placeable:
 
     def look(self) -> None:
         """Notify the leader loop if anything has changed."""
-        leading = self._place.leading
-        if leading is not None and (now := (leading.term, self.now())) != self._told:
+        leader_loop = self._context.leader_loop
+        if leader_loop is not None and (now := (leader_loop.term, self.now())) != self._told:
             self._told = now
-            leading.placeable_changed()
+            leader_loop.placeable_changed()
 
     async def run(self) -> None:
         """Expire the exclusions of nodes that did not leave after all."""

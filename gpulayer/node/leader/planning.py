@@ -24,10 +24,10 @@ TIME_PART_MAX = 0.05
 class Planning:
     """Owns `planner`, which may be used at any time from the event loop's thread."""
 
-    def __init__(self, voter: RaftServer, *, tell: Callable[[str], None]) -> None:
+    def __init__(self, raft: RaftServer, *, tell: Callable[[str], None]) -> None:
         """`tell` receives a description of each plan that differs."""
         self.planner = Planner()
-        self._voter, self._tell = voter, tell
+        self._raft, self._tell = raft, tell
         self._newest: PlanMade | None = None
         self._wanted = trio.Event()
         self._counts = {"plans_checked": 0, "plans_not_checked": 0, "plans_that_differ": 0}
@@ -61,7 +61,7 @@ class Planning:
 
     async def _warm_up(self) -> None:
         """Build the capacity index once in a thread, because it takes 0.2 s for thousands of nodes."""
-        state = await self._voter.state.wait_for(lambda state: bool(state.nodes))
+        state = await self._raft.state.wait_for(lambda state: bool(state.nodes))
         index = Index()
         await trio.to_thread.run_sync(index.follow, state)
         if not self.planner.index.state.nodes:

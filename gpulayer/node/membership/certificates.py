@@ -17,7 +17,7 @@ from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.node.config import Config
-from gpulayer.node.node_context import Place
+from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.pki import x509
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.ticks import next_look
@@ -31,9 +31,9 @@ ASKED_AGAIN_SECONDS = 1.0
 
 
 class Certificates:
-    def __init__(self, *, node: NodeId, config: Config, files: TrustFiles, place: Place) -> None:
+    def __init__(self, *, node: NodeId, config: Config, files: TrustFiles, context: NodeContext) -> None:
         self.files = files
-        self._node, self._config, self._place = node, config, place
+        self._node, self._config, self._context = node, config, context
         self._tls: SSLContext | None = None
 
     @property
@@ -78,9 +78,9 @@ class Certificates:
 
     async def _ask(self) -> None:
         """Request a new certificate as soon as there is a leader."""
-        while (leader := self._place.leader) is None:
+        while (leader := self._context.leader) is None:
             await next_look(ASKED_AGAIN_SECONDS)
-        self._place.send(leader, CertificateWanted(public_key_pem=self.files.public_key_pem(), names=self.names))
+        self._context.send(leader, CertificateWanted(public_key_pem=self.files.public_key_pem(), names=self.names))
 
     def certify_self(self, state: ClusterState) -> None:
         """Issue the sole voter's own certificate if it is missing or outdated. Raise StorageFailed."""
@@ -115,6 +115,6 @@ class Certificates:
     async def _use(self) -> None:
         """Use the stored certificate from the next handshake on."""
         contexts = await trio.to_thread.run_sync(self.files.contexts)
-        if self._place.mesh is not None:
-            self._place.mesh.contexts = contexts
+        if self._context.mesh is not None:
+            self._context.mesh.contexts = contexts
         self._tls = None

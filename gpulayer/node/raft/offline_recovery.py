@@ -61,7 +61,7 @@ async def _with_log(path: Path, is_confirmed: bool) -> Stopped:
                 hint="run this on a voter or a standby; if none is left, use gpulayer cluster restore",
             )
         member = membership(path)
-        voter = RaftServer(
+        raft = RaftServer(
             path / "log.db",
             own=data.node_id,
             epoch=data.epoch,
@@ -72,17 +72,17 @@ async def _with_log(path: Path, is_confirmed: bool) -> Stopped:
             snapshot_every=1,
             disk_free_min_mib=0,
         )
-        await voter.open(may_bootstrap=False)
+        await raft.open(may_bootstrap=False)
         try:
             if is_confirmed:
-                await voter.recover()
-                _note(data, voter.state.value, is_restored=data.is_copy)
-            agreement = voter.agreement
+                await raft.recover()
+                _note(data, raft.state.value, is_restored=data.is_copy)
+            agreement = raft.agreement
             assert agreement is not None
             name = member.name if member is not None else ""
             return Stopped(node=data.node_id, name=name, state=agreement.tip)
         finally:
-            await voter.close()
+            await raft.close()
 
 
 def restore(path: Path, backup: Backup, name: str) -> NodeId:

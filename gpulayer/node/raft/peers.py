@@ -56,7 +56,7 @@ class RaftPeers:
 
     def __init__(
         self,
-        voter: RaftServer,
+        raft: RaftServer,
         *,
         path: Path,
         open_stream: Callable[[NodeId], Awaitable[FrameStream]],
@@ -73,7 +73,7 @@ class RaftPeers:
         `note` durably records whether this node has a log and how many others do. `note_needless` records that the
         backup's cluster is still running.
         """
-        self._voter, self._path, self._note, self._has_leader = voter, path, note, has_leader
+        self._raft, self._path, self._note, self._has_leader = raft, path, note, has_leader
         self._tell_heard = heard
         self._marks = HighWaterMarks(_read(path))
         self._written = dict(self._marks.known)
@@ -102,8 +102,8 @@ class RaftPeers:
                 disk=self._disk,
                 objection=self._objection,
                 heard=self._heard,
-                refused=partial(voter.unreachable, refused=True),
-                judged=voter.judged,
+                refused=partial(raft.unreachable, refused=True),
+                judged=raft.judged,
                 snapshot=self._snapshot,
             )
         )
@@ -111,8 +111,8 @@ class RaftPeers:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as self._nursery:
             await self._nursery.start(self.links.run)
-            if self._voter.agreement is not None:
-                self.members_changed(self._voter.agreement.consensus.config, True)
+            if self._raft.agreement is not None:
+                self.members_changed(self._raft.agreement.consensus.config, True)
             self._nursery.start_soon(self._end_if_needless)
             self._runs.set()
             task_status.started()
@@ -122,7 +122,7 @@ class RaftPeers:
                 self._looks_unheard = self._looks_unheard + 1 if self._has_leader() else 0
                 self._looks_unled = 0 if self._has_leader() else self._looks_unled + 1
                 if self._is_surplus():
-                    await self._voter.discard()
+                    await self._raft.discard()
 
     async def serve(self, run: Run, stream: FrameStream) -> None:
         """Serve a link that another member opened, waiting first for `run` to start."""
@@ -144,7 +144,7 @@ class RaftPeers:
 
     def members_changed(self, config: Config, has_log: bool) -> None:
         """Follow a new Raft configuration."""
-        own, generation = self._voter.own, self._voter.disk.generation
+        own, generation = self._raft.own, self._raft.disk.generation
         if self._spoken_in and generation and generation != self._spoken_in:
             self.links.drop()  # repeat the handshakes, which were for the old generation
         self._spoken_in = generation
@@ -159,8 +159,8 @@ class RaftPeers:
             self._marks.keep(config.members)
 
     def _is_surplus(self) -> bool:
-        agreement = self._voter.agreement
-        if agreement is None or self._voter.failed is not None:
+        agreement = self._raft.agreement
+        if agreement is None or self._raft.failed is not None:
             return False
         is_unheard = self._looks_unheard * LOOKS_SECONDS > UNHEARD_SECONDS
         return agreement.is_surplus(was_member=self._was_member, is_unheard=is_unheard)
@@ -175,16 +175,16 @@ class RaftPeers:
         self.distrusted.pop(run.node, None)
         if self._epochs.get(run.node) != run.epoch:
             self._epochs[run.node] = run.epoch
-            self._voter.restarted(run.node)
+            self._raft.restarted(run.node)
         return ""
 
     def _disk(self) -> DiskHeld:
-        has_log = self._voter.has_log
+        has_log = self._raft.has_log
         is_led = has_log and (self._has_leader() or self._looks_unled * LOOKS_SECONDS <= LED_SECONDS)
-        return replace(self._voter.disk, is_restored=self._is_restored and has_log, is_led=is_led)
+        return replace(self._raft.disk, is_restored=self._is_restored and has_log, is_led=is_led)
 
     def _judged(self, run: Run, disk: DiskHeld) -> str:
-        own, agreement = self._disk(), self._voter.agreement
+        own, agreement = self._disk(), self._raft.agreement
         if own.is_needless_beside(disk):
             self._is_needless.set()
         if disk.is_needless_beside(own):
@@ -192,7 +192,7 @@ class RaftPeers:
         if own.is_outdated_by(disk):
             assert self._nursery is not None, "the links are running"
             log.warning("voter.outdated", reason="the cluster was recovered without this node's log")
-            self._nursery.start_soon(partial(self._voter.discard, keeps_copy=True, older_than=disk.generation))
+            self._nursery.start_soon(partial(self._raft.discard, keeps_copy=True, older_than=disk.generation))
         self._generation = max(self._generation, disk.generation)
         electors = agreement.consensus.config.electors if agreement is not None else frozenset()
         return self._marks.objection(run.node, disk, own=own, is_elector=run.node in electors)
@@ -206,17 +206,17 @@ class RaftPeers:
             self._is_restored = False  # another node has the log now
         if isinstance(message, Append):
             self._looks_unheard = 0
-            if not self._voter.has_log and not self._is_opening:
+            if not self._raft.has_log and not self._is_opening:
                 assert self._nursery is not None, "the links are running"
                 self._is_opening = True
                 self._nursery.start_soon(self._open)
-        self._voter.hear(run.node, message)
+        self._raft.hear(run.node, message)
 
     async def _open(self) -> None:
         """Create an empty log for a leader that has started replicating to this node."""
         try:
             self._note(True, 1)  # must be durable before any acknowledgement
-            await self._voter.open(may_bootstrap=False, generation=self._generation)
+            await self._raft.open(may_bootstrap=False, generation=self._generation)
             log.info("voter.follows_the_log")
         except GpulayerError as error:
             log.error("voter.not_opened", reason=error.message, hint=error.hint)
@@ -225,7 +225,7 @@ class RaftPeers:
             self._is_opening = False
 
     async def _snapshot(self, run: Run, told: SnapshotTold, blob: bytes) -> bool:
-        return await self._voter.take_snapshot(run.node, told.term, told.session, blob)
+        return await self._raft.take_snapshot(run.node, told.term, told.session, blob)
 
     async def send_snapshot(self, wanted: SendSnapshot, blob: bytes) -> bool:
         told = SnapshotTold(term=wanted.term, session=wanted.session, size=len(blob))

@@ -66,7 +66,6 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.node.raft.log_files import decode_state, load_log, replay, set_log_aside, stored_entry, unlink_log
 from gpulayer.node.raft.proposals import ENDING, RETRY_HINT, NotLeader, OutcomeUnknown, PendingProposals, Proposal
-from gpulayer.node.raft.proposals import error_of as error_of
 from gpulayer.node.raft.snapshots import TRAILING_ENTRIES, Snapshots
 from gpulayer.runtime.drive import Inbox, drive, now
 from gpulayer.runtime.failpoints import failpoint
@@ -110,7 +109,7 @@ class RaftCallbacks(Struct, frozen=True, kw_only=True):
 
 
 class RaftServer:
-    """This node's Raft log and replicated state. Call `run` once; `state` and `standing` may be read at any time."""
+    """This node's Raft log and replicated state. Call `run` once; `state` and `status` may be read at any time."""
 
     def __init__(
         self,
@@ -128,7 +127,7 @@ class RaftServer:
         self._opened_at: int | None = None
         """The index of the snapshot that the log was opened with."""
         self.state: Watch[ClusterState] = Watch(ClusterState(cluster_id=cluster_id))
-        self.standing: Watch[RaftStatus] = Watch(RaftStatus())
+        self.status: Watch[RaftStatus] = Watch(RaftStatus())
         self.failed: StorageFailed | None = None
         self.store: LogStore | None = None
         self.agreement: Agreement | None = None
@@ -229,7 +228,7 @@ class RaftServer:
         # Pending proposals may have reached other voters.
         self._pending.fail_all(OutcomeUnknown("this node no longer has a Raft log", hint=RETRY_HINT))
         self.state.set(ClusterState(cluster_id=self._cluster_id))
-        self.standing.set(RaftStatus(why="this node is not a Raft member"))
+        self.status.set(RaftStatus(why="this node is not a Raft member"))
         self.disk = DiskHeld(epoch=self.disk.epoch, generation=0, term=0, last_index=0, is_lost=is_lost)
         if store is not None:
             await store.close()
@@ -256,7 +255,7 @@ class RaftServer:
         # From here on, acknowledge nothing to the former peers.
         self.agreement = None
         self._pending.fail_all(OutcomeUnknown("the cluster is being recovered from this node's log", hint=RETRY_HINT))
-        self.standing.set(RaftStatus(term=agreement.consensus.term, why="the cluster is being recovered"))
+        self.status.set(RaftStatus(term=agreement.consensus.term, why="the cluster is being recovered"))
         await replay(agreement)
         generation = recovery_generation(self.disk.generation, secrets.SystemRandom())
         state = gone_on_from(agreement.tip, self.own, generation)
@@ -275,7 +274,7 @@ class RaftServer:
 
     @property
     def leads(self) -> bool:
-        return self.standing.value.is_settled
+        return self.status.value.is_settled
 
     @property
     def electors(self) -> frozenset[NodeId]:
@@ -309,7 +308,7 @@ class RaftServer:
 
     @property
     def term(self) -> int:
-        return self.standing.value.term
+        return self.status.value.term
 
     def now_utc(self) -> float:
         """Return cluster time. If the wall clock was set back, it advances monotonically, so that timeouts still
@@ -367,7 +366,7 @@ class RaftServer:
         await self._ask(lambda id: ConfigWanted(id=id, voters=voters, learners=learners))
 
     def hand_over(self, to: NodeId | None = None) -> None:
-        """Start a leadership transfer. `standing` shows the result."""
+        """Start a leadership transfer. `status` shows the result."""
         if self.agreement is not None:
             self._inbox.put_nowait(TransferWanted(id=self._pending.next_id(), to=to))
 
@@ -499,7 +498,7 @@ class RaftServer:
             case Decided() | NotDecided():
                 self._pending.resolve(effect)
             case RoleChanged(role=role, term=term, leader=leader, why=why):
-                if role in ("leader", "follower") and role != self.standing.value.role:
+                if role in ("leader", "follower") and role != self.status.value.role:
                     log.info(
                         f"voter.{'leads' if role == 'leader' else 'follows'}", term=term, leader=leader, reason=why
                     )
@@ -529,7 +528,7 @@ class RaftServer:
         agreement = self.agreement
         if agreement is None:
             return
-        consensus, before = agreement.consensus, self.standing.value
+        consensus, before = agreement.consensus, self.status.value
         is_settled = consensus.is_settled and agreement.state.term == consensus.term
         found = RaftStatus(
             role=consensus.role,
@@ -539,7 +538,7 @@ class RaftServer:
             why=why or before.why,
         )
         if found != before:
-            self.standing.set(found)
+            self.status.set(found)
 
     # --- storage ----------------------------------------------------------------------------------------------------
 
@@ -582,7 +581,7 @@ class RaftServer:
         log.error("voter.storage_failed", reason=error.message, hint=error.hint)
         # Pending proposals may have reached other voters, or this disk.
         self._pending.fail_all(OutcomeUnknown(error.message, hint=RETRY_HINT))
-        self.standing.set(RaftStatus(role="failed", term=self.standing.value.term, why=error.message))
+        self.status.set(RaftStatus(role="failed", term=self.status.value.term, why=error.message))
 
     async def _snapshot(self) -> None:
         """Write a snapshot, so that old entries can be dropped."""

@@ -50,14 +50,14 @@ class VoterManager:
 
     def __init__(
         self,
-        voter: RaftServer,
+        raft: RaftServer,
         *,
         table: Callable[[], Table],
         leaving: Callable[[], Collection[NodeId]],
         distrusted: Callable[[], Collection[NodeId]],
     ) -> None:
         """`leaving` returns the nodes about to leave, and `distrusted` those whose disk was wiped or rolled back."""
-        self._voter, self._table, self._leaving, self._distrusted = voter, table, leaving, distrusted
+        self._raft, self._table, self._leaving, self._distrusted = raft, table, leaving, distrusted
         self._core: Voters | None = None
 
     def explain(self) -> Mapping[NodeId, str]:
@@ -65,7 +65,7 @@ class VoterManager:
         return self._core.explain() if self._core is not None else {}
 
     async def run(self) -> None:
-        self._core = core = Voters(self._voter.own, now())
+        self._core = core = Voters(self._raft.own, now())
         while True:
             view = self._view()
             if view is not None:
@@ -80,9 +80,9 @@ class VoterManager:
     async def _changed(self, change: ChangeVoters) -> VotersEvent:
         log.info("members.change", kind=change.kind, voters=sorted(change.voters), reason=change.why)
         try:
-            await self._voter.change_members(change.voters, change.learners)
+            await self._raft.change_members(change.voters, change.learners)
             with trio.fail_after(CHANGED_SECONDS_MAX):
-                await self._voter.state.wait_for(
+                await self._raft.state.wait_for(
                     lambda state: (
                         not state.outgoing and (state.voters, state.standbys) == (change.voters, change.learners)
                     )
@@ -94,19 +94,19 @@ class VoterManager:
 
     def _hand_over_if_in_trouble(self, view: View) -> None:
         """Transfer leadership to a healthy voter if this node's disk accepts no more writes."""
-        trouble = self._voter.trouble
+        trouble = self._raft.trouble
         able = [
             node.id
             for node in view.nodes
-            if node.id in view.config.voters - {self._voter.own} and node.state == "alive" and not node.conditions
+            if node.id in view.config.voters - {self._raft.own} and node.state == "alive" and not node.conditions
         ]
         if trouble and able:
             log.warning("leader.hands_over", reason=trouble)
-            self._voter.hand_over(min(able))
+            self._raft.hand_over(min(able))
 
     def _view(self) -> View | None:
-        agreement = self._voter.agreement
-        if agreement is None or not self._voter.leads:
+        agreement = self._raft.agreement
+        if agreement is None or not self._raft.leads:
             return None
         consensus, state = agreement.consensus, agreement.state
         seen, distrusted = self._table().nodes, self._distrusted()
@@ -120,7 +120,7 @@ class VoterManager:
             for node, progress in consensus.followers.items()
         }
         config = consensus.config
-        if any(node not in followers for node in config.members - {self._voter.own}):
+        if any(node not in followers for node in config.members - {self._raft.own}):
             return None
         leaving = self._leaving()
         nodes = [_candidate(node.id, node.name, seen.get(node.id)) for node in state.nodes.values()]

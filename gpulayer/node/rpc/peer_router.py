@@ -16,7 +16,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.membership.certificates import Certificates
-from gpulayer.node.node_context import Place
+from gpulayer.node.node_context import NodeContext
 from gpulayer.node.rpc.peer_http import PeerApi
 from gpulayer.node.worker.event_relay import keep_events
 from gpulayer.runtime.net.frame_stream import FrameStream
@@ -41,13 +41,13 @@ class PeerRouter:
 
     def __init__(
         self,
-        place: Place,
+        context: NodeContext,
         leadership: Leadership,
         certificates: Certificates,
         events: EventStore,
         nursery: trio.Nursery,
     ) -> None:
-        self._place, self._node, self._leadership = place, place.own, leadership
+        self._context, self._node, self._leadership = context, context.own, leadership
         self._certificates, self._events, self._nursery = certificates, events, nursery
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
@@ -59,55 +59,55 @@ class PeerRouter:
 
     def route_frame(self, run: Run, frame: PeerFrame) -> None:
         """Handle a frame from a peer, or one that this node sent to itself."""
-        is_of_leader = run.node == self._place.leader
+        is_of_leader = run.node == self._context.leader
         match frame:
             case CertificateGiven() if is_of_leader:
                 self._nursery.start_soon(self._certificates.take, frame)
             case EventsOffered() | EventsTold():
-                if self._place.leads:
-                    self._place.send(run.node, keep_events(self._events, run.node, frame))
+                if self._context.leads:
+                    self._context.send(run.node, keep_events(self._events, run.node, frame))
             case EventsKept():
-                if self._place.relay is not None and is_of_leader:
-                    self._place.relay.kept(frame)
+                if self._context.relay is not None and is_of_leader:
+                    self._context.relay.kept(frame)
             case HostTryWanted(node=node):
                 if is_of_leader:
                     self._nursery.start_soon(self._try_host, run.node, node)
-            case OrdersAsked() | Reported() | JoinForwarded() | CertificateWanted() if not self._place.leads:
+            case OrdersAsked() | Reported() | JoinForwarded() | CertificateWanted() if not self._context.leads:
                 self._leadership.defer_or_refuse(run.node, frame)
             case Orders(stamp=stamp) | OrdersDelta(stamp=stamp) | OrdersConfirmed(stamp=stamp) if (
                 run.node != self._node
-                and self._place.raft_peers is not None
-                and self._place.raft_peers.may_refuse(stamp.generation)
+                and self._context.raft_peers is not None
+                and self._context.raft_peers.may_refuse(stamp.generation)
             ):
                 log.debug("orders.of_another_generation", node=run.node)  # requested again later
             case _:
-                leading = self._place.leading
-                if not self._place.session.from_peer(run.node, frame) and not (
-                    leading is not None and leading.from_peer(run.node, frame)
+                leader_loop = self._context.leader_loop
+                if not self._context.session.from_peer(run.node, frame) and not (
+                    leader_loop is not None and leader_loop.from_peer(run.node, frame)
                 ):
                     log.debug("peer.frame_unexpected", node=run.node, frame=type(frame).__name__)
 
     async def _try_host(self, leader: NodeId, node: NodeId) -> None:
         """Probe a suspect node's host for the leader."""
-        has_answered = await self._place.host_answers(node)
-        self._place.send(leader, HostTryAnswered(node=node, has_answered=has_answered))
+        has_answered = await self._context.host_answers(node)
+        self._context.send(leader, HostTryAnswered(node=node, has_answered=has_answered))
 
     def send_events(self, frame: EventsOffered | EventsTold) -> None:
-        leader = self._place.leader
+        leader = self._context.leader
         if leader is not None and leader != self._node:
-            self._place.send(leader, frame)
+            self._context.send(leader, frame)
 
     def link_changed(self, node: NodeId, is_up: bool) -> None:
-        self._place.session.link(node, is_up)
-        if self._place.leading is not None:
-            self._place.leading.link(node, is_up)
-        if self._place.relay is not None and node == self._place.leader:
-            self._place.relay.link(is_up)
+        self._context.session.link(node, is_up)
+        if self._context.leader_loop is not None:
+            self._context.leader_loop.link(node, is_up)
+        if self._context.relay is not None and node == self._context.leader:
+            self._context.relay.link(is_up)
 
     async def serve_stream(self, run: Run, stream: FrameStream) -> None:
         if stream.hello is not None and stream.hello.use == "raft":
-            assert self._place.raft_peers is not None
-            await self._place.raft_peers.serve(run, stream)
+            assert self._context.raft_peers is not None
+            await self._context.raft_peers.serve(run, stream)
             return
         await self._peers_served.wait()
         assert self._peer_api is not None

@@ -24,7 +24,7 @@ from gpulayer.model.node import Capabilities
 from gpulayer.model.record import Load, MarkedNode, NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.replica import ReplicaStatus
 from gpulayer.node.config import Config
-from gpulayer.node.node_context import Place
+from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.accelerators.declared import declared_drivers
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.nvml import PciGpu
@@ -63,7 +63,7 @@ class OwnRecord:
         cards: list[PciGpu],
         devices: Devices,
         statuses: Callable[[], Mapping[AttemptId, ReplicaStatus]],
-        place: Place,
+        context: NodeContext,
         on_said: Callable[[], None],
     ) -> None:
         """`cards` are the GPUs that the kernel sees. `on_said` is called when the record may have changed."""
@@ -71,7 +71,7 @@ class OwnRecord:
         """The address at which other hosts reach this node's API."""
         self._node, self._config, self._data_dir = node, config, data_dir
         self._host, self._cards, self._devices = host, cards, devices
-        self._statuses, self._place, self._on_said = statuses, place, on_said
+        self._statuses, self._context, self._on_said = statuses, context, on_said
         self._load: Load | None = None
         self._room = DiskRoom(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
@@ -90,11 +90,11 @@ class OwnRecord:
 
     async def _pin_supported_levels(self) -> None:
         """Pin each feature level as soon as every member supports it."""
-        place = self._place
-        while self._pinned_level < SUPPORTED_LEVEL and place.mesh is not None:
+        context = self._context
+        while self._pinned_level < SUPPORTED_LEVEL and context.mesh is not None:
             # Without current assignments, the registry known here may lack members.
-            is_current = place.following is not None and place.following.is_current
-            level = max(place.state.feature_level, level_to_pin(place.mesh.table()) if is_current else 0)
+            is_current = context.leader_session is not None and context.leader_session.is_current
+            level = max(context.state.feature_level, level_to_pin(context.mesh.table()) if is_current else 0)
             try:
                 await self.pin(level)
             except StorageFailed as error:
@@ -130,14 +130,14 @@ class OwnRecord:
         )
 
     def facts(self) -> NodeFacts:
-        hosts = self._place.leading.hosts if self._place.leading is not None else HostsJudged()
+        hosts = self._context.leader_loop.hosts if self._context.leader_loop is not None else HostsJudged()
         return NodeFacts(
             name=self._config.name,
             advertise=self._config.advertise,
             capabilities=self.capabilities(),
             api=self.api_address,
             gpulayer_version=__version__,
-            is_voter=self._place.voter.is_elector,
+            is_voter=self._context.raft.is_elector,
             voter=self._config.voter,
             warnings=(*self._config.warnings, *self._devices.warnings),
             marked=self._marked(),
@@ -148,7 +148,7 @@ class OwnRecord:
         )
 
     def _marked(self) -> tuple[MarkedNode, ...]:
-        nodes = self._place.state.nodes if self._place.leading is not None else {}
+        nodes = self._context.state.nodes if self._context.leader_loop is not None else {}
         return tuple(
             MarkedNode(node=id, marks=node.shown_marks, blocks=node.blocks)
             for id, node in sorted(nodes.items())
@@ -157,7 +157,7 @@ class OwnRecord:
 
     def now(self) -> NodeRecord:
         replicas = {}
-        orders = self._place.orders
+        orders = self._context.orders
         for attempt, status in self._statuses().items():
             order = orders.get(attempt)
             if order is None:
@@ -188,11 +188,11 @@ class OwnRecord:
 
     def tell_leader(self) -> None:
         """Pass the record to this node's own leader loop, which does not get it by gossip."""
-        if self._place.leading is not None:
-            self._place.leading.node_reported(self._node, self.facts(), self._statuses(), is_heard=True)
+        if self._context.leader_loop is not None:
+            self._context.leader_loop.node_reported(self._node, self.facts(), self._statuses(), is_heard=True)
 
     def _publish(self) -> None:
-        mesh = self._place.mesh
+        mesh = self._context.mesh
         if mesh is None:
             return
         record = self.now()
@@ -209,7 +209,7 @@ class OwnRecord:
             self._load = meter.look()
             free_mib = disk_free_mib(self._data_dir)
             if free_mib is not None:
-                self._room.look(free_mib, sum(order.assignment.disk_mib for order in self._place.orders.values()))
+                self._room.look(free_mib, sum(order.assignment.disk_mib for order in self._context.orders.values()))
             await self.check_volumes()
             # Publish even without a known change. That costs no traffic, and bounds the delay of a missed one.
             self.say()

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.registry import admit_node
-from gpulayer.core.membership.joining import certificate_names, check_identity, is_routable, protocols_overlap
+from gpulayer.core.membership.joining import (
+    certificate_names,
+    check_identity,
+    is_routable,
+    protocols_overlap,
+    renewal_names,
+)
 from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import InvalidRequest
@@ -42,3 +49,10 @@ def test_a_certificate_omits_the_names_of_other_nodes() -> None:
     state = admit_node(ClusterState(cluster_id="c-1"), other).state
     requested = ("gpu1", other.advertise, "alias", HOST)
     assert certificate_names(state, NODE, name="gpu2", advertise=HOST, requested=requested) == (HOST, "gpu2", "alias")
+
+
+def test_a_renewal_keeps_an_address_that_two_nodes_share() -> None:
+    first = admit("gpu1")
+    second = replace(admit("gpu2"), advertise=first.advertise)
+    state = admit_node(admit_node(ClusterState(cluster_id="c-1"), first).state, second).state
+    assert renewal_names(state, second.node, ("gpu1", "gpu2", first.advertise)) == ("gpu2", first.advertise)

@@ -10,7 +10,7 @@ import trio
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import NodeSeen, Table
 from gpulayer.node.leader.placeable import Placeable
-from gpulayer.node.node_context import Place
+from gpulayer.node.node_context import NodeContext
 from tests.node.nodes import running
 from tests.node.voters import sole_voter
 from tests.wording import pin
@@ -71,8 +71,8 @@ async def test_a_node_that_is_away_is_not_said_to_leave_while_it_is_removed(tmp_
         there: seen(there, is_self=True),
     }
     async with sole_voter(tmp_path / "log.db", own) as voter:
-        place = Place(own, voter, to_self=lambda _: None)
-        placeable = Placeable(own, place, table=lambda: Table(seen_by=own, nodes=nodes, leader=own))
+        context = NodeContext(own, voter, to_self=lambda _: None)
+        placeable = Placeable(own, context, table=lambda: Table(seen_by=own, nodes=nodes, leader=own))
         placeable.keep_empty(away, 10.0)
         placeable.keep_empty(there, 10.0)
         reasons = placeable.now()
