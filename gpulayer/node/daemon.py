@@ -24,24 +24,13 @@ from gpulayer.api.http.application import make_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, serve
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.agent.gpu_health import Inventory
-from gpulayer.core.cluster.commands import (
-    Command,
-)
+from gpulayer.core.cluster.commands import Command
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
 from gpulayer.core.leader.node_loss import while_away
-from gpulayer.core.orders.messages import (
-    FollowOrders,
-    RegistryLearned,
-)
+from gpulayer.core.orders.messages import FollowOrders, RegistryLearned
 from gpulayer.core.orders.reports import LogReport, report_of
-from gpulayer.core.replica.messages import (
-    AgentEffect,
-    Announce,
-    AttemptsFound,
-    Order,
-    OrdersChanged,
-)
+from gpulayer.core.replica.messages import AgentEffect, Announce, AttemptsFound, Order, OrdersChanged
 from gpulayer.model.address import Address
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId

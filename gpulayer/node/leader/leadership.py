@@ -29,13 +29,7 @@ from gpulayer.node.node_context import NodeContext
 from gpulayer.node.raft.raft_server import RaftStatus
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
-from gpulayer.wire.peer.messages import (
-    CertificateWanted,
-    JoinForwardAnswered,
-    JoinForwarded,
-    JoinRejected,
-    PeerFrame,
-)
+from gpulayer.wire.peer.messages import CertificateWanted, JoinForwardAnswered, JoinForwarded, JoinRejected, PeerFrame
 
 log = structlog.get_logger()
 

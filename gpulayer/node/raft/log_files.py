@@ -13,19 +13,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import counted
-from gpulayer.core.cluster.commands import (
-    AdmitNode,
-    LogEntry,
-)
+from gpulayer.core.cluster.commands import AdmitNode, LogEntry
 from gpulayer.core.consensus import log as core_log
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.log import Base
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import StoredLog, initial_voters, resume
-from gpulayer.core.replicated_state import (
-    Agreement,
-    base_of,
-)
+from gpulayer.core.replicated_state import Agreement, base_of
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL

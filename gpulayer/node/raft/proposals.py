@@ -22,10 +22,7 @@ from gpulayer.core.cluster.commands import (
     StopDrained,
     StopJob,
 )
-from gpulayer.core.replicated_state import (
-    Decided,
-    NotDecided,
-)
+from gpulayer.core.replicated_state import Decided, NotDecided
 from gpulayer.model import errors
 from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused
 

@@ -19,10 +19,7 @@ from msgspec import Struct
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.apply import check
-from gpulayer.core.cluster.commands import (
-    Command,
-    ForgetJobs,
-)
+from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.core.cluster.recovery import gone_on_from
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.messages import (

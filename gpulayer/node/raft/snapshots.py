@@ -9,14 +9,10 @@ from functools import partial
 import structlog
 import trio
 
-from gpulayer.core.cluster.commands import (
-    LogEntry,
-)
+from gpulayer.core.cluster.commands import LogEntry
 from gpulayer.core.leader.plan_check import when_placed
 from gpulayer.core.placement.plan import Verdict
-from gpulayer.core.replicated_state import (
-    Agreement,
-)
+from gpulayer.core.replicated_state import Agreement
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.storage.raft_store import LogStore

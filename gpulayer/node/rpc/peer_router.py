@@ -5,13 +5,7 @@ from __future__ import annotations
 import structlog
 import trio
 
-from gpulayer.core.orders.messages import (
-    Orders,
-    OrdersAsked,
-    OrdersConfirmed,
-    OrdersDelta,
-    Reported,
-)
+from gpulayer.core.orders.messages import Orders, OrdersAsked, OrdersConfirmed, OrdersDelta, Reported
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.node.leader.leadership import Leadership
