@@ -1,9 +1,9 @@
-"""Asks a job of serve.py without pause, as many clients would, and counts what becomes of it.
+"""Send continuous load to a job that runs serve.py, and count the results.
 
     python ask.py embed --seconds 30
 
-Each request goes to the next endpoint; where one fails, the same request goes to another. One that nobody has answered
-within 10 s is lost. Exit code 0 if every request was answered, else 1.
+Requests rotate over the endpoints, and a failed one is retried on another. A request without a response after 10 s is
+lost. The exit code is 0 if every request was answered, else 1.
 """
 
 from __future__ import annotations
@@ -21,48 +21,48 @@ import gpulayer as gl
 TEXTS = ["How do I reset my password?", "The parcel has not arrived.", "Where is my invoice?"]
 CLIENTS = 4
 LOST_AFTER_SECONDS = 10.0
-# One request takes some 30 ms; this is for a replica that hangs.
+# A request normally takes about 30 ms. This timeout is for a replica that hangs.
 ANSWER_SECONDS_MAX = 5.0
 REPORT_SECONDS = 5.0
 
 
 class Failed(Exception):
-    """One endpoint did not answer, or not well."""
+    """An endpoint did not respond, or returned an error."""
 
 
 class Load:
-    """What the clients share: whom to ask, and what came of it."""
+    """The state that the client threads share: the endpoints and the counters."""
 
     def __init__(self, job: gl.Job) -> None:
-        self.begun = time.monotonic()
+        self.started = time.monotonic()
         self.answered: Counter[int] = Counter()
         """By replica."""
-        self.asked_again = 0
+        self.retried = 0
         self.lost = 0
         self.slowest_seconds = 0.0
         self._job = job
         self._endpoints = job.endpoints()
         self._turn = 0
-        self._told: set[tuple[str | None, str]] = set()
+        self._reported: set[tuple[str | None, str]] = set()
         self._lock = threading.Lock()
 
-    def tell(self, text: str) -> None:
-        # With its end in one piece: several threads tell.
-        print(f"{time.monotonic() - self.begun:5.1f} s  {text}\n", end="", flush=True)
+    def log(self, text: str) -> None:
+        # One write, including the newline, so that lines of different threads do not mix.
+        print(f"{time.monotonic() - self.started:5.1f} s  {text}\n", end="", flush=True)
 
     def follow_endpoints(self) -> None:
-        """Every restart gives a replica a new port: gpulayer tells as it happens."""
+        """Keep the endpoints current, because every restart gives a replica a new port."""
         try:
             for listed in self._job.watch_endpoints():
                 endpoints = [entry["endpoint"] for entry in listed]
                 if endpoints != self._endpoints:
                     self._endpoints = endpoints
-                    self.tell(f"endpoints: {' '.join(endpoints) or 'none'}")
+                    self.log(f"endpoints: {' '.join(endpoints) or 'none'}")
         except gl.GpulayerError as error:
-            self.tell(f"endpoints are not known any more: {error.message}")
+            self.log(f"cannot watch the endpoints: {error.message}")
 
     def choose(self, failed: set[str]) -> str | None:
-        """The next endpoint, one that has not failed if there is such; None where there is none at all."""
+        """Return the next endpoint, preferring one that has not failed, or None if there is none."""
         with self._lock:
             self._turn += 1
             endpoints = self._endpoints
@@ -70,8 +70,8 @@ class Load:
             return rest[self._turn % len(rest)] if rest else None
 
     def request(self, text: str) -> None:
-        """One request, until somebody has answered it or it is lost."""
-        begun = time.monotonic()
+        """Send one request, and retry until it is answered or lost."""
+        started = time.monotonic()
         failed: set[str] = set()
         while True:
             endpoint = self.choose(failed)
@@ -80,11 +80,11 @@ class Load:
                     raise Failed("there is no endpoint")
                 replica = embed(endpoint, text)
             except Failed as failure:
-                is_lost = time.monotonic() - begun > LOST_AFTER_SECONDS
+                is_lost = time.monotonic() - started > LOST_AFTER_SECONDS
                 with self._lock:
                     self.lost += is_lost
-                    self.asked_again += not is_lost
-                self._tell_once(endpoint, str(failure))
+                    self.retried += not is_lost
+                self._log_once(endpoint, str(failure))
                 if is_lost:
                     return
                 if endpoint is None or endpoint in failed:
@@ -93,24 +93,24 @@ class Load:
             else:
                 with self._lock:
                     self.answered[replica] += 1
-                    self.slowest_seconds = max(self.slowest_seconds, time.monotonic() - begun)
+                    self.slowest_seconds = max(self.slowest_seconds, time.monotonic() - started)
                 return
 
-    def _tell_once(self, endpoint: str | None, failure: str) -> None:
-        if (endpoint, failure) not in self._told:
-            self._told.add((endpoint, failure))
-            self.tell(f"{endpoint} failed: {failure}")
+    def _log_once(self, endpoint: str | None, failure: str) -> None:
+        if (endpoint, failure) not in self._reported:
+            self._reported.add((endpoint, failure))
+            self.log(f"{endpoint} failed: {failure}")
 
     def report(self) -> None:
         each = ", ".join(f"replica {replica}: {count}" for replica, count in sorted(self.answered.items()))
-        self.tell(
-            f"answered {self.answered.total()} ({each}), asked again {self.asked_again}, lost {self.lost};"
+        self.log(
+            f"answered {self.answered.total()} ({each}), retried {self.retried}, lost {self.lost};"
             f" slowest {self.slowest_seconds:.2f} s"
         )
 
 
 def embed(endpoint: str, text: str) -> int:
-    """The replica that answered. Raises Failed."""
+    """Request an embedding, and return the index of the replica that responded. Raises Failed."""
     connection = http.client.HTTPConnection(endpoint, timeout=ANSWER_SECONDS_MAX)
     try:
         connection.request("POST", "/embed", json.dumps({"texts": [text]}))
@@ -128,7 +128,7 @@ def embed(endpoint: str, text: str) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("job", help="name or id of the job")
-    parser.add_argument("--seconds", type=float, default=30.0, help="how long (30)")
+    parser.add_argument("--seconds", type=float, default=30.0, help="duration (default: 30)")
     options = parser.parse_args()
     try:
         load = Load(gl.connect().job(options.job))
@@ -136,7 +136,7 @@ def main() -> int:
         print(f"{error.message}\nhint: {error.hint}", file=sys.stderr)
         return 1
 
-    end = load.begun + options.seconds
+    end = load.started + options.seconds
 
     def client(first: int) -> None:
         turn = first

@@ -1,11 +1,11 @@
-"""An embeddings API over a sentence encoder from a folder; downloads nothing.
+"""Serve embeddings from a sentence encoder in a local folder.
 
     POST /embed {"texts": ["one", "two"]}  ->  {"replica": 0, "vectors": [[384 numbers], [384 numbers]]}
     GET  /healthz                          ->  {"status": "ok"}
 
 Vectors have length 1, so the dot product of two is their similarity: 1 for the same text, about 0 for unrelated ones.
-Listens on $HOST:$PORT once the model is loaded, and not before: whoever can connect gets answers. Ends on SIGTERM,
-after the requests that it has begun.
+The server listens on $HOST:$PORT only after the model has loaded, so an open port means readiness. On SIGTERM, it
+finishes its requests and exits.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import FrameType
 from typing import Any
 
-# A folder of the directory that this is started in, or with a path.
+# The model's folder: absolute, or relative to the working directory.
 MODEL = os.environ.get("MODEL", "all-MiniLM-L6-v2")
-# What one request may ask for: about 3 s of one core at most.
+# These limits keep a request below about 3 s of one core.
 MAX_TEXTS = 32
 MAX_CHARACTERS = 10_000
 MAX_BODY_BYTES = 1 << 20
-# Requests that wait for their turn or have it; more are told to ask another replica.
+# The limit on queued and running requests. Further ones get 503.
 MAX_REQUESTS = 32
 # More threads do not make a model of this size faster.
 MAX_THREADS = 8
-# A client that is silent for this long is given up.
+# An idle client is disconnected after this long.
 SILENCE_SECONDS = 5
 
 log = logging.getLogger("embeddings")
 
 
 class Refused(Exception):
-    """A request that is not done: the HTTP status, and why."""
+    """A rejected request, with its HTTP status."""
 
     def __init__(self, status: int, why: str) -> None:
         super().__init__(why)
@@ -47,22 +47,22 @@ class Refused(Exception):
 
 
 class Encoder:
-    """The model. One request at a time: two on the same cores would only hold each other up."""
+    """Runs the model on one request at a time, because concurrent ones would compete for the same cores."""
 
     def __init__(self, replicas: int) -> None:
-        """Loads it, for one of `replicas` that share this machine."""
+        """Load the model, for one of `replicas` that share this machine."""
         if not os.path.isfile(os.path.join(MODEL, "config.json")):
             sys.exit(f"there is no model in {os.path.abspath(MODEL)}: download it first, as docs/tutorial.md says")
-        # Before the import that reads it. Where each start asked the hub, none would succeed while that is away.
+        # Set before the import that reads it, so that a start does not depend on the hub.
         os.environ["HF_HUB_OFFLINE"] = "1"
-        begun = time.monotonic()
+        started = time.monotonic()
         log.info("importing torch and sentence_transformers")
         import torch
         from sentence_transformers import SentenceTransformer
         from transformers.utils.logging import disable_progress_bar
 
         imported = time.monotonic()
-        # Each takes its part of the cores; with torch's default every replica would take all of them.
+        # Divide the cores, because by default torch would use all of them in every replica.
         threads = max(1, min(MAX_THREADS, len(os.sched_getaffinity(0)) // replicas))
         torch.set_num_threads(threads)
         disable_progress_bar()
@@ -71,7 +71,7 @@ class Encoder:
         self.encode(["The first one is slow."])
         log.info(
             "loaded %s: imports %.1f s, model %.1f s; threads: %d",
-            MODEL, imported - begun, time.monotonic() - imported, threads,
+            MODEL, imported - started, time.monotonic() - imported, threads,
         )  # fmt: skip
 
     def encode(self, texts: list[str]) -> list[list[float]]:
@@ -83,7 +83,7 @@ class Encoder:
 
 
 def texts_of(body: bytes) -> list[str]:
-    """The texts that a request asks for. Raises Refused."""
+    """Return the texts in a request body. Raises Refused."""
     try:
         texts = json.loads(body)["texts"]
     except (ValueError, TypeError, KeyError, RecursionError):
@@ -95,12 +95,12 @@ def texts_of(body: bytes) -> list[str]:
     longest = max(len(text) for text in texts)
     if longest > MAX_CHARACTERS:
         raise Refused(400, f"a text of {longest} characters; {MAX_CHARACTERS} at most")
-    # Half a surrogate pair is valid JSON, but no text.
+    # Half a surrogate pair is valid JSON, but not valid Unicode.
     return [text.encode(errors="replace").decode() for text in texts]
 
 
 class Server(ThreadingHTTPServer):
-    """A thread per request; `server_close()` waits for those that are on."""
+    """Uses one thread per request. `server_close()` waits for the running ones."""
 
     daemon_threads = False
     request_queue_size = 128
@@ -113,7 +113,7 @@ class Server(ThreadingHTTPServer):
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         if isinstance(sys.exception(), ConnectionError):
-            log.info("a client has gone before its answer")
+            log.info("a client disconnected before its response")
         else:
             log.exception("a request failed")
 
@@ -126,10 +126,10 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/healthz":
             self.answer(200, {"status": "ok"})
         else:
-            self.answer(404, {"error": f"no {self.path} here; there are GET /healthz and POST /embed"})
+            self.answer(404, {"error": f"unknown path {self.path}; use GET /healthz or POST /embed"})
 
     def do_POST(self) -> None:
-        begun = time.monotonic()
+        started = time.monotonic()
         try:
             texts = texts_of(self.body())
             if not self.server.places.acquire(blocking=False):
@@ -143,18 +143,18 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(refused.status, {"error": str(refused)})
         else:
             self.answer(200, {"replica": self.server.replica, "vectors": vectors})
-            log.info("POST /embed: 200: texts: %d, ms: %.0f", len(texts), (time.monotonic() - begun) * 1000)
+            log.info("POST /embed: 200: texts: %d, ms: %.0f", len(texts), (time.monotonic() - started) * 1000)
 
     def body(self) -> bytes:
-        """Raises Refused where there is none, or too much of it."""
+        """Read the request body. Raises Refused for a bad length or path."""
         length = self.headers.get("Content-Length", "")
         if not re.fullmatch("[0-9]{1,15}", length):
-            raise Refused(411, "say in Content-Length how long the body is")
+            raise Refused(411, "a valid Content-Length is required")
         body = self.rfile.read(min(int(length), MAX_BODY_BYTES))
         if int(length) > MAX_BODY_BYTES:
             raise Refused(413, f"a body of {length} bytes; {MAX_BODY_BYTES} at most")
         if self.path != "/embed":
-            raise Refused(404, f"no {self.path} here; there are GET /healthz and POST /embed")
+            raise Refused(404, f"unknown path {self.path}; use GET /healthz or POST /embed")
         return body
 
     def answer(self, status: int, document: dict[str, Any]) -> None:
@@ -166,7 +166,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_request(self, *_: object) -> None:
-        """Not twice: do_POST says more."""
+        """Log nothing, because do_POST logs each request."""
 
     def log_message(self, format: str, *arguments: Any) -> None:
         log.info(format, *arguments)
@@ -181,8 +181,8 @@ def main() -> None:
     with Server(address, Encoder(replicas), replica) as server:
 
         def stop(number: int, frame: FrameType | None) -> None:
-            log.info("%s: ending after the requests that are on", signal.Signals(number).name)
-            # It waits for serve_forever(), which is what was interrupted by the signal.
+            log.info("%s: finishing the running requests", signal.Signals(number).name)
+            # shutdown() waits for serve_forever(), which this handler has interrupted, so it needs its own thread.
             threading.Thread(target=server.shutdown).start()
 
         signal.signal(signal.SIGTERM, stop)

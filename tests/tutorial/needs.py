@@ -1,4 +1,4 @@
-"""What the tests of the tutorial need beyond what every test has."""
+"""Provide the libraries and the model for the tutorial's tests."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ MODEL = "all-MiniLM-L6-v2"
 
 
 def needs_the_libraries() -> None:
-    """Skips where the extra `examples` is not installed."""
+    """Skip the test if the extra `examples` is not installed."""
     for module in ("huggingface_hub", "sentence_transformers"):
         if importlib.util.find_spec(module) is None:
             pytest.skip(f"{module} is not installed: pip install '.[examples]'")
 
 
 def download_model(directory: Path) -> None:
-    """Into a folder there, as the tutorial has it. Skips where the hub is not reached."""
+    """Download the model into `directory`, as the tutorial does. Skip the test if the hub is unreachable."""
     needs_the_libraries()
     from huggingface_hub import snapshot_download
 
@@ -28,5 +28,5 @@ def download_model(directory: Path) -> None:
             allow_patterns=["*.json", "*.txt", "*.safetensors"],
             local_dir=directory / MODEL,
         )
-    except Exception as error:  # noqa: BLE001  (whatever its libraries call a network that is not there)
+    except Exception as error:  # noqa: BLE001  (its libraries raise many types for a network failure)
         pytest.skip(f"the model cannot be downloaded from the Hugging Face hub: {error!r}")

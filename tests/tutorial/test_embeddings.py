@@ -1,4 +1,4 @@
-"""The example that the tutorial runs: what serve.py refuses, how it ends, and that ask.py counts what is lost."""
+"""Test the tutorial's example: serve.py's validation and shutdown, and ask.py's count of lost requests."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from tests.tutorial.needs import download_model
 pytestmark = pytest.mark.full
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "embeddings"
-# Importing PyTorch takes 5 s on an idle machine, and a multiple of it on one whose cores are taken.
+# Importing PyTorch takes 5 s on an idle machine, and much longer on a busy one.
 LOAD_SECONDS_MAX = 240
 DIMENSIONS = 384
 
 
 @dataclass
 class Server:
-    """A serve.py that nobody supervises."""
+    """A serve.py process that runs without gpulayer."""
 
     process: subprocess.Popen[bytes]
     endpoint: str
@@ -134,23 +134,23 @@ def test_a_body_that_is_too_big_or_has_no_length_is_not_read(server: Server) -> 
 
 
 def test_half_a_surrogate_pair_is_a_text_with_an_unknown_character(server: Server) -> None:
-    """It is valid JSON, and no valid text: the tokenizer would fail on it."""
+    """It is valid JSON but not valid Unicode, so the tokenizer would fail on it."""
     assert server.ask("POST", "/embed", r'{"texts": ["\ud800"]}')[0] == 200
 
 
 def test_an_unknown_path_names_those_there_are(server: Server) -> None:
     for method in ("GET", "POST"):
         status, answer = server.ask(method, "/embeddings", b"{}")
-        assert (status, answer["error"]) == (404, "no /embeddings here; there are GET /healthz and POST /embed")
+        assert (status, answer["error"]) == (404, "unknown path /embeddings; use GET /healthz or POST /embed")
 
 
 def test_sigterm_lets_it_finish_what_it_has_begun(server: Server) -> None:
-    """The last test of this server: it ends here."""
+    """This stops the shared server, so it must be the last test that uses it."""
     answers: list[tuple[int, Any]] = []
     asking = threading.Thread(target=lambda: answers.append(server.embed(*["many words " * 900] * 32)))
     begun = server.log.read_text().count("texts: 32")
     asking.start()
-    # It takes seconds, so it is on when a shorter one that came later still waits for its turn.
+    # The request takes seconds, so it is still running when the signal arrives.
     wait_for(lambda: connections_of(server) >= 1)
     server.process.terminate()
     asking.join(60)
@@ -159,12 +159,12 @@ def test_sigterm_lets_it_finish_what_it_has_begun(server: Server) -> None:
     assert server.process.wait(60) == 0
     said = server.log.read_text()
     assert said.count("texts: 32") == begun + 1
-    assert re.search(r"SIGTERM: ending after the requests that are on\n(.*\n)*ended\n$", said), said
+    assert re.search(r"SIGTERM: finishing the running requests\n(.*\n)*ended\n$", said), said
     assert "Traceback" not in said
 
 
 def connections_of(server: Server) -> int:
-    """How many TCP connections it has accepted and not closed (/proc/net/tcp of its own file descriptors)."""
+    """Return the number of TCP connections that the server has accepted and not closed."""
     descriptors = Path(f"/proc/{server.process.pid}/fd").iterdir()
     inodes = {os.readlink(entry) for entry in descriptors if entry.is_symlink()}
     port = int(server.endpoint.rpartition(":")[2])
@@ -177,7 +177,7 @@ def connections_of(server: Server) -> int:
 
 
 def test_a_request_that_nobody_answers_is_counted_as_lost(tmp_path: Path) -> None:
-    """Against a service that is ready and refuses every POST: all that ask.py can say then is that they are lost."""
+    """The service is ready but rejects every POST."""
     daemon = Daemon(tmp_path).start()
     try:
         job = daemon.submit(["sh", "-c", "exec python3 -m http.server --bind $HOST $PORT"], name="deaf")
@@ -190,4 +190,4 @@ def test_a_request_that_nobody_answers_is_counted_as_lost(tmp_path: Path) -> Non
     finally:
         daemon.end()
     assert done.returncode == 1, done.stdout
-    assert re.search(r"answered 0 \(\), asked again \d+, lost 4;", done.stdout.splitlines()[-1]), done.stdout
+    assert re.search(r"answered 0 \(\), retried \d+, lost 4;", done.stdout.splitlines()[-1]), done.stdout

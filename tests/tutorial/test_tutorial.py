@@ -1,7 +1,6 @@
-"""docs/tutorial.md is walked as a newcomer walks it: its own commands in one shell, its Python pasted into an
-interpreter; and what it shows is what they print.
+"""Run the commands of docs/tutorial.md in one shell, and compare their output with the page.
 
-Only the installation is left out: the environment that runs the tests stands in for the one that it makes.
+Only the installation is skipped: the tests' own virtual environment replaces the one that the tutorial creates.
 """
 
 from __future__ import annotations
@@ -26,26 +25,25 @@ pytestmark = pytest.mark.full
 
 ROOT = Path(__file__).parents[2]
 DOCUMENT = ROOT / "docs" / "tutorial.md"
-# Some 70 s on two idle cores, most of it PyTorch being imported.
+# About 70 s on two idle cores, most of it PyTorch being imported.
 WALK_SECONDS_MAX = 480
 MARK = "=== block "
 
-# For the shell: what makes the environment, and what installs into it.
+# Shell functions that replace the installation commands.
 STAND_INS = """
 set -eu
 python3() { test "$*" = "-m venv .venv" && ln -s "$TEST_ENVIRONMENT" .venv; }
 pip() { test "$*" = "install $ROOT[examples]"; }
 """
-# What is shown but need not come: it depends on how fast the machine is, at which moment a connection breaks, and
-# whether there are GPUs.
+# Lines that depend on the machine's speed, on when a connection breaks, or on whether there are GPUs.
 MAY_BE_ABSENT = re.compile(
-    r"still waiting: |hint: see what it does|\S+ s \S+ failed: |\S+ s endpoints: \S+ \S+$|myhost alive "
+    r"still waiting: |hint: follow its output|\S+ s \S+ failed: |\S+ s endpoints: \S+ \S+$|myhost alive "
 )
 
 
 @dataclass
 class Block:
-    """Commands, and what the document shows behind them."""
+    """A code block, with the output that the page shows after it."""
 
     language: str
     code: str
@@ -63,17 +61,17 @@ def blocks_of(text: str) -> list[Block]:
 
 
 def script_of(blocks: list[Block]) -> str:
-    """One shell session, that says before each block which it is. It stops at the first command that fails."""
+    """Return a script that prints a marker before each block and stops at the first failure."""
     parts = [STAND_INS]
     for number, block in enumerate(blocks):
-        # An interpreter that thinks it is typed into, as for one who pastes: it takes a statement at a time.
+        # An interactive interpreter reads one statement at a time, as it does when a user pastes.
         pasted = f"python -i -q <<'PASTED'\n{block.code}PASTED\n" if block.language == "python" else block.code
         parts.append(f"echo '{MARK}{number}'\n{pasted}")
     return "\n".join(parts)
 
 
 def in_general(line: str, home: Path) -> str:
-    """A line without what differs from one walk to the next: numbers, ids, durations, the home directory."""
+    """Mask the numbers, ids, durations and home directory in a line."""
     line = re.sub(r"^(?:>>> )+", "", line.replace(str(home), "/home/you"))
     line = re.sub(r"\b([cj])-[0-9a-z]{10,16}\b", r"\1-ID", line)
     line = re.sub(r"(?:\d+(?:ms|s|m|h))+\b", "#", line)
@@ -89,7 +87,7 @@ def is_shown_truly(shown: str, said: list[str]) -> bool:
 
 @dataclass
 class Walk:
-    """One walk through the document: the whole output, and that of each block."""
+    """The output of one run of the tutorial, in total and by block."""
 
     home: Path
     output: str
@@ -114,7 +112,7 @@ def walk(blocks: list[Block], tmp_path_factory: pytest.TempPathFactory) -> Itera
     home = place / "home"
     home.mkdir()
     daemon = Daemon(place)
-    # gpulayer's variables would lead to another daemon; a proxy does not know this host's loopback.
+    # Inherited gpulayer variables would select another daemon, and a proxy cannot reach this host's loopback.
     environment = clean_environment() | {
         "HOME": str(home),
         "ROOT": str(ROOT),
@@ -150,7 +148,7 @@ def walk(blocks: list[Block], tmp_path_factory: pytest.TempPathFactory) -> Itera
         )
         daemon.wait_nothing_left()
     finally:
-        # What is left after a failure: the shell with the daemon and the clients, and the replicas.
+        # After a failure, end the shell with its daemon and clients, and then the replicas.
         try:
             os.killpg(shell.pid, signal.SIGKILL)
         except ProcessLookupError:
@@ -191,12 +189,12 @@ def test_the_model_finds_the_answer_that_shares_no_word_with_the_question(walk: 
 
 
 def test_nothing_is_left_in_the_newcomers_home(walk: Walk) -> None:
-    """But for the interpreter's own history of what was typed, and what `hf` remembers."""
+    """Except for the interpreter's history and the cache of `hf`."""
     assert {path.name for path in walk.home.iterdir()} <= {".python_history", ".cache"}
 
 
 def test_the_tutorial_can_be_pasted() -> None:
-    """A comment or a prompt in a command would be run; a line that is too long is cut or wrapped in a browser."""
+    """A pasted comment or prompt would be executed, and a browser cuts or wraps a long line."""
     wrong = [
         line
         for block in blocks_of(DOCUMENT.read_text())
