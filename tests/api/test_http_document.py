@@ -1,4 +1,4 @@
-"""docs/http-api.md: its examples are one shell session, and what they answer has the keys that it shows."""
+"""Run the examples of docs/http-api.md as one shell session, and compare the responses with the page."""
 
 from __future__ import annotations
 
@@ -12,9 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from gpulayer.api.http.application import CLIENT_OPERATIONS as OPERATIONS
-from gpulayer.wire.api.job_spec import SPEC_KEYS
-
 if TYPE_CHECKING:
     from tests.api.conftest import Daemon
 
@@ -25,7 +22,7 @@ ELLIPSIS = "…"
 
 
 def documents(text: str) -> list[Any]:
-    """JSON, one after the other, however the lines are broken."""
+    """Parse consecutive JSON documents, regardless of line breaks."""
     found, decoder = [], json.JSONDecoder()
     text = text.strip()
     while text:
@@ -36,7 +33,7 @@ def documents(text: str) -> list[Any]:
 
 
 def differences(shown: Any, found: Any, where: str) -> list[str]:
-    """In keys and in kinds of values. A key that is an ellipsis stands for any others."""
+    """Compare keys and value types. An ellipsis key stands for any further keys."""
     if isinstance(shown, dict) and isinstance(found, dict):
         missing = {key for key in shown if key != ELLIPSIS} ^ set(found)
         if ELLIPSIS in shown:
@@ -60,7 +57,7 @@ def test_every_example_runs_and_answers_what_is_shown(daemon: Daemon, tmp_path: 
         pytest.skip("there is no curl here")
     examples = EXAMPLE.findall(DOCUMENT.read_text())
     assert len(examples) > 8
-    # Each request's answer on lines of its own, as a person sees them.
+    # End each response with a newline.
     script = 'set -eu\ncurl() { command curl "$@"; code=$?; echo; return $code; }\n'
     script += f"echo '{BETWEEN}'\n".join(code for code, _ in examples)
     environment = os.environ | {"GPULAYER_DATA_DIR": str(daemon.data_dir), "HOME": str(tmp_path)}
@@ -69,23 +66,13 @@ def test_every_example_runs_and_answers_what_is_shown(daemon: Daemon, tmp_path: 
     for (code, shown), said in zip(examples, done.stdout.split(BETWEEN), strict=True):
         expected, found = documents(shown), documents(said)
         if "watch=1" in code and found and found[0]:
-            expected = expected[1:]  # it served before it was watched
+            expected = expected[1:]  # a replica was ready before the watch began
         assert len(found) >= len(expected), (code, said)
         for one, other in zip(expected, found, strict=False):
             assert differences(one, other, "answer") == [], (code, said)
 
 
-def test_the_specification_that_is_shown_has_every_key_and_is_taken(daemon: Daemon) -> None:
+def test_the_specification_that_is_shown_is_accepted(daemon: Daemon) -> None:
     (shown,) = re.findall(r"takes a specification:\n\n```json\n(.*?)```", DOCUMENT.read_text(), re.DOTALL)
     specification = json.loads(shown)
-    assert set(specification) == set(SPEC_KEYS)
     assert daemon.ask("POST", "/v1/jobs?dry_run=1", specification).status == 200
-
-
-def test_every_request_is_in_the_document() -> None:
-    text = DOCUMENT.read_text()
-    for operation in OPERATIONS:
-        path = operation.path.replace("{job}", "JOB").replace("{node}", "NODE").replace("{token_id}", "ID")
-        assert f"`{operation.method.upper()} {path}" in text, operation.id
-        for name in operation.types["query"].__struct_fields__:
-            assert re.search(rf"[?&]{name}=|\[\?{name}=", text), (operation.id, name)

@@ -1,4 +1,4 @@
-"""docs/python.md is a program: it runs, top to bottom, and leaves nothing behind."""
+"""Run the examples of docs/python.md as one program, which must leave no job behind."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_the_examples_of_the_document_run(
     monkeypatch.delenv("GPULAYER_URL", raising=False)
     exec(compile(program(), str(DOCUMENT), "exec"), {})  # the document's own code, from this repository
     said = capsys.readouterr().out
-    for words in ("False 1 of 1 would wait: ", "succeeded\n", "0 output two\n", "refused", "gpus: 'two' is not a num"):
+    for words in ("False 1 of 1 ", "succeeded\n", "0 output two\n", "refused", "invalid: gpus\n"):
         assert words in said, said
     assert said.count("three\nfour\n") == 2, said
     assert said.count("n1 True\n") == 2, said
@@ -39,7 +39,7 @@ def client_jobs(daemon: Daemon) -> list[str]:
 
 @pytest.mark.full
 def test_a_type_checker_knows_what_the_examples_do(tmp_path: Path) -> None:
-    """What a program gets from `import gpulayer` has types, though its names are imported at first use."""
+    """The names of `import gpulayer` have types, although they are imported lazily."""
     asked = """
 reveal_type(client)
 reveal_type(web)

@@ -1,14 +1,18 @@
-"""The documents: links lead somewhere, commands exist, and nothing of one machine is committed."""
+"""Check the documentation: links, commands, code tables and line lengths, and that nothing local is committed."""
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
+import tomllib
 from pathlib import Path
 
 import pytest
 
+from gpulayer.model.errors import BY_CODE
 from gpulayer.model.replica import REASON_CODES
+from gpulayer.wire.api.errors import _STATUS_OF_CODE
 from tests.house import references
 
 ROOT = Path(__file__).parents[2]
@@ -18,7 +22,7 @@ TOP_LEVEL = {"gpulayer", "tests", "fuzz", "docs", "examples", ".ci", ".gitignore
     "CHANGELOG.md",
     "LICENSE",
 }
-# One letter of each in brackets, so that this file does not find itself.
+# The brackets keep this file from matching itself.
 NOT_TO_BE_COMMITTED = re.compile(
     r"/wo[r]k/(?:main|shared)|/fa[r]m/|/ro[o]t/|py[p]i\.org|python[h]osted|npm[j]s|deb\.deb[i]an"
 )
@@ -38,14 +42,49 @@ def files_of_the_repository() -> list[Path]:
     return [path for name in listed.stdout.split("\0") if name and (path := ROOT / name).is_file()]
 
 
-def test_every_link_between_documents_leads_somewhere() -> None:
+def prose_of(document: Path) -> str:
+    """Return a document without its code blocks."""
+    return re.sub(r"^```.*?^```", "", document.read_text(), flags=re.MULTILINE | re.DOTALL)
+
+
+def anchors_of(document: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)", prose_of(document), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def test_every_link_leads_to_a_file_and_a_heading() -> None:
+    anchors = {document.resolve(): anchors_of(document) for document in documents()}
     broken = []
     for document in documents():
         for target in re.findall(r"\]\(([^)\s]+)\)", document.read_text()):
-            path = target.partition("#")[0]
-            if path and "://" not in path and not (document.parent / path).exists():
+            name, _, anchor = target.partition("#")
+            path = (document.parent / name if name else document).resolve()
+            if "://" not in target and (not path.exists() or (anchor and anchor not in anchors[path])):
                 broken.append(f"{document.relative_to(ROOT)}: {target}")
     assert not broken
+
+
+def test_no_prose_line_exceeds_120_columns() -> None:
+    assert not [
+        f"{document.relative_to(ROOT)}: {line[:60]}"
+        for document in documents()
+        for line in prose_of(document).splitlines()
+        if len(line) > 120 and not line.startswith("|")
+    ]
+
+
+def test_the_readme_links_to_every_page() -> None:
+    readme = (ROOT / "README.md").read_text()
+    assert not [page.name for page in (ROOT / "docs").glob("*.md") if f"](docs/{page.name})" not in readme]
+
+
+def test_every_source_path_in_the_documents_exists() -> None:
+    assert not [
+        f"{document.relative_to(ROOT)}: {path}"
+        for document in documents()
+        for path in re.findall(r"`(\w+/[\w/]+\.py)`", prose_of(document))
+        if not (ROOT / path).exists() and not (ROOT / "gpulayer" / path).exists()
+    ]
 
 
 def test_no_document_is_empty() -> None:
@@ -53,12 +92,12 @@ def test_no_document_is_empty() -> None:
 
 
 def commands_in(document: Path) -> set[tuple[str, ...]]:
-    """The words after `gpulayer`, in code blocks and code spans."""
+    """Return the arguments after `gpulayer` in code blocks and code spans."""
     text = document.read_text()
-    # Every fence is matched with its end, also those that are passed over.
+    # Match every fence, including skipped ones, so that a closing fence never opens a block.
     fenced = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     blocks = [block for language, block in fenced if language in ("", "sh")]
-    spans = re.findall(r"`([^`\n]+)`", re.sub(r"^```.*?^```", "", text, flags=re.MULTILINE | re.DOTALL))
+    spans = re.findall(r"`([^`\n]+)`", prose_of(document))
     code = re.findall(r"(?:^|[\s/;&|(])gpulayer ([a-z].*)$", "\n".join([*blocks, *spans]), re.MULTILINE)
     return {tuple(re.findall(r"[^\s`]+", words)) for words in code}
 
@@ -81,10 +120,37 @@ def test_the_generated_references_are_current(page: Path) -> None:
     assert page.read_text() == references.PAGES[page](), f"run {references.COMMAND}"
 
 
+def codes_listed_under(heading: str) -> set[str]:
+    """Return the codes in the first table column of one section of the troubleshooting page."""
+    section = (ROOT / "docs" / "troubleshooting.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return set(re.findall(r"`(\w+)`", "".join(re.findall(r"^\| ([^|]+)", section, re.MULTILINE))))
+
+
 def test_every_reason_code_is_listed_with_its_remedy() -> None:
-    services = (ROOT / "docs" / "services.md").read_text()
-    listed = set(re.findall(r"^\| `([a-z_]+)` \|[^|]+\|[^|]+\|$", services, re.MULTILINE))
-    assert set(REASON_CODES) <= listed, set(REASON_CODES) - listed
+    assert codes_listed_under("Reason codes") == set(REASON_CODES)
+
+
+def test_every_error_code_is_listed() -> None:
+    """Codes that reach an error through a variable are found only if they have an HTTP status of their own."""
+    classes = {kind.__name__ for kind in BY_CODE.values()}
+    codes = set(_STATUS_OF_CODE)
+    for path in (ROOT / "gpulayer").rglob("*.py"):
+        source = path.read_text()
+        codes.update(re.findall(r'default_code\b.* = "(\w+)"', source))
+        if "gpulayer.model.errors" not in source or 'code="' not in source:
+            continue
+        for call in ast.walk(ast.parse(source)):
+            if isinstance(call, ast.Call) and getattr(call.func, "id", "") in classes:
+                values = [keyword.value for keyword in call.keywords if keyword.arg == "code"]
+                codes.update(value.value for value in values if isinstance(value, ast.Constant))
+    assert not codes - codes_listed_under("Error codes") - codes_listed_under("Reason codes")
+
+
+def test_every_dependency_is_in_its_decision_record() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    groups = [project["dependencies"], *project["optional-dependencies"].values()]
+    names = {re.split(r"[^\w-]", requirement)[0] for group in groups for requirement in group}
+    assert not names - set(re.findall(r"[\w-]+", next(DECISIONS.glob("0003-*")).read_text()))
 
 
 def test_decisions_are_numbered_and_listed() -> None:
@@ -102,20 +168,22 @@ def texts() -> list[Path]:
 
 
 def test_every_document_that_is_named_is_there() -> None:
-    """In code by its path, as in docs/operating.md. Sections have no numbers to point at."""
+    """Code names a page by its path, such as docs/install.md, and never by a section number."""
     missing = []
     for path in texts():
         text = path.read_text()
+        # The generator writes links that are relative to its pages.
+        folder = references.DOCS if path.name == "references.py" else path.parent if path.suffix == ".md" else ROOT
         for name, section in re.findall(r"(?<![\w*./-])([\w./-]+\.md)\b( §)?", text):
-            is_there = (ROOT / name).is_file() or (path.suffix == ".md" and (path.parent / name).is_file())
-            # A path that is put together (`ROOT / "docs" / "cli.md"`) is opened by whoever does so.
+            is_there = (ROOT / name).is_file() or (folder / name).is_file()
+            # A path that is built from parts (`ROOT / "docs" / "cli.md"`) fails when it is opened.
             if section or not (is_there or f'/ "{name}"' in text):
                 missing.append(f"{path.relative_to(ROOT)}: {name}{section}")
     assert not missing
 
 
 def test_no_sentence_leans_on_a_number_that_is_explained_nowhere() -> None:
-    """The promises P1, P2, … are explained in docs/architecture.md. Cases of a list elsewhere are told in words."""
+    """Only the guarantees P1, P2, … of docs/architecture.md may be cited by number."""
     architecture = (ROOT / "docs" / "architecture.md").read_text()
     promises = set(re.findall(r"^- \*\*(P\d+)\*\* ", architecture, re.MULTILINE))
     unknown = []
