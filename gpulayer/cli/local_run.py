@@ -35,6 +35,11 @@ DRIVER_SECONDS_MAX = 30.0
 DRIVER_POLL_SECONDS = 0.5
 # The last lines may still be in transit when the job has ended.
 LOG_END_SECONDS_MAX = 2.0
+# The node's own hint refers to the daemon's PATH.
+_BAD_COMMAND_HINT = (
+    "check the command after --; a name without / is looked up in your PATH unless you set --env PATH, and a relative "
+    "path starts at --workdir"
+)
 
 
 def run_locally(connection: Connection, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
@@ -186,7 +191,7 @@ def _reason_for_here(reason: Mapping[str, Any] | None) -> Mapping[str, Any] | No
     # Only this command cancels the job, and it explains that itself.
     if reason is None or reason["code"] == "cancelled":
         return None
-    return {**reason, "hint": _for_here(reason["hint"])}
+    return {**reason, "hint": _BAD_COMMAND_HINT if reason["code"] == "bad_command" else _for_here(reason["hint"])}
 
 
 def _for_here(hint: str) -> str:

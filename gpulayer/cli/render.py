@@ -18,7 +18,7 @@ _GAP = "  "
 # No column is narrowed below this. The line wraps instead.
 _LAST_WIDTH_MIN = 12
 # Optional columns are hidden to give the last column this much room.
-_LAST_WIDTH_WANTED = 32
+_LAST_WIDTH_WANTED = 28
 _REFUSING_NODES_NAMED_MAX = 5
 # The width for a file or a pipe.
 _WIDTH_OTHERWISE = 80
@@ -217,6 +217,11 @@ def log_text(line: LogLine, prefixed: bool) -> str:
     """Format a log line. The shim's notes are marked with `---`."""
     marked = line.text if line.kind == "output" else f"--- {line.text}"
     return f"[{line.replica}] {marked}" if prefixed else marked
+
+
+def job_state(job: Mapping[str, Any]) -> str:
+    """Return a job's state, or `crash-looping`, which a 0.1.0 daemon does not report."""
+    return "crash-looping" if job.get("crash_looping") and job["state"] != "updating" else str(job["state"])
 
 
 def location(job: Mapping[str, Any]) -> str:

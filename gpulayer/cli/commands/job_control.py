@@ -28,7 +28,7 @@ from gpulayer.client.calls import Document
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import UntilEnded, ended
 from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, WaitTimeout
-from gpulayer.model.units import parse_duration
+from gpulayer.model.units import format_duration, parse_duration
 
 _NUMBER = re.compile(r"[+-]?[0-9]{1,9}")
 
@@ -256,8 +256,10 @@ def job_cancel(
             try:
                 if asked.id in answers:
                     answers[asked.id] = asked.wait(max(0.0, deadline - time.monotonic()))
-            except WaitTimeout as error:
-                failed.insert(0, error)
+            except WaitTimeout:
+                message = f"job {asked.name} is still stopping after {format_duration(wait_seconds)}"
+                hint = f"the cancellation continues; see gpulayer job status {asked.name}"
+                failed.insert(0, WaitTimeout(message, hint=hint))
     if json and (answers or len(job) > 1):
         say_json(next(iter(answers.values())) if len(job) == 1 else list(answers.values()))
     for answer in () if json else answers.values():

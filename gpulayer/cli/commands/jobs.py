@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
@@ -24,9 +25,11 @@ from gpulayer.cli.render import (
     clean,
     exit_text,
     fitted_table,
+    job_state,
     location,
     note,
     pairs,
+    reason_sentence,
     reason_text,
     refusal_lines,
     say,
@@ -43,6 +46,8 @@ from gpulayer.model.units import format_duration, parse_duration
 
 # An endpoint that has disappeared again meanwhile would never be listed.
 GOSSIP_SECONDS_MAX = 3.0
+# A shortened endpoint is useless, so WHERE is shortened only if it is wider than an IPv4 endpoint with a count.
+_ENDPOINT_WIDTH = 25
 
 
 def job_list(
@@ -76,30 +81,29 @@ def job_list(
                 job["name"],
                 job["id"],
                 job["kind"],
-                _shown_state(job),
+                job_state(job),
                 "-" if job["state"] in ENDED_STATES else f"{job['ready']}/{job['replicas']}",
                 job["restarts"],
                 f"{job['gpus']:g}" if job["gpus"] else "-",
                 ago(job["submitted_at_utc"]),
                 location(job) or "-",
-                reason_text(job["warning"] if _is_crash_looping(job) else job["reason"] or job["warning"]),
+                _list_reason(job),
             )
         )
         for job in found
     ]
     headers = ("NAME", "ID", "KIND", "STATE", "READY", "RESTARTS", "GPUS", "AGE", "WHERE", "REASON")
     # The id is needed only to tell apart jobs of the same name.
-    optional = ("ID", "KIND") if len({job["name"] for job in found}) == len(found) else ("KIND", "GPUS")
-    fitted_table(headers, rows, names=("NAME", "WHERE"), optional=optional, cuts_last=True, is_whole_elsewhere=True)
+    optional = ["ID"] if len({job["name"] for job in found}) == len(found) else []
+    optional += ["KIND", "AGE", "GPUS", "RESTARTS"]
+    names = ("NAME", "WHERE") if any(len(location(job)) > _ENDPOINT_WIDTH for job in found) else ("NAME",)
+    fitted_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
 
 
-def _is_crash_looping(job: Mapping[str, Any]) -> bool:
-    # A 0.1.0 daemon does not report it.
-    return bool(job.get("crash_looping")) and job["state"] != "updating"
-
-
-def _shown_state(job: Mapping[str, Any]) -> str:
-    return "crash-looping" if _is_crash_looping(job) else str(job["state"])
+def _list_reason(job: Mapping[str, Any]) -> str:
+    reason = job["warning"] if job_state(job) == "crash-looping" else job["reason"] or job["warning"]
+    # On a terminal, the code would leave no room for the text.
+    return reason_sentence(reason) if sys.stdout.isatty() else reason_text(reason)
 
 
 def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
@@ -123,7 +127,7 @@ def say_status(found: Mapping[str, Any], count: int) -> None:
             job=found["name"],
             id=found["id"],
             kind=found["kind"],
-            state=_shown_state(found),
+            state=job_state(found),
             ready=None if found["state"] in ENDED_STATES else f"{found['ready']}/{count}",
             revision=found["revision"],
             restarts=found["restarts"],

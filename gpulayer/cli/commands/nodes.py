@@ -141,7 +141,11 @@ def node_cells(node: Mapping[str, Any]) -> tuple[object, ...]:
 
 def free_of(node: Mapping[str, Any], free: object, total: object) -> str:
     """Format `free/total`. A node that accepts no new replicas shows `-/total`, because 0 would make it look full."""
-    return f"{'-' if node['marks'] else free}/{total}"
+    return f"{free if _accepts_replicas(node) else '-'}/{total}"
+
+
+def _accepts_replicas(node: Mapping[str, Any]) -> bool:
+    return node["state"] == "alive" and not node["marks"] and set(node.get("conditions", ())) <= {"isolated"}
 
 
 def _state_and_marks(node: Mapping[str, Any]) -> str:
@@ -203,7 +207,7 @@ def _device_row(node: Mapping[str, Any], name: str, device: Mapping[str, Any]) -
     held[:0] = ["unhealthy"] if device["unhealthy"] else []
     notes = [f"unhealthy: {device['unhealthy']}"] if device["unhealthy"] else []
     notes += [f"used by others: {device['foreign']}"] if device["foreign"] else []
-    free = "-" if node["marks"] or device["blocked"] else f"{device['share_free']:g}"
+    free = f"{device['share_free']:g}" if _accepts_replicas(node) and not device["blocked"] else "-"
     return Row(
         (node["name"], name, device["model"], format_size(device["memory_mib"]), free, ", ".join(held) or "-"), notes
     )

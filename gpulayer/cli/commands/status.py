@@ -12,6 +12,7 @@ from gpulayer.cli.render import (
     Row,
     clean,
     fitted_table,
+    job_state,
     location,
     pairs,
     reason_text,
@@ -73,7 +74,7 @@ def say_cluster(found: Mapping[str, Any]) -> None:
     say()
     by_state = ", ".join(f"{count} {state}" for state, count in found["jobs"].items() if count)
     if found["log_unknown"]:
-        say(f"running jobs: {by_state or 'none'} (as reported by the nodes)")
+        say(f"jobs: {by_state or 'none'} (as reported by the nodes)")
         _say_job(f"the queue is unknown: {clean(found['log_unknown'])}")
         return
     say(f"jobs: {by_state or 'none'}")
@@ -89,7 +90,7 @@ def say_cluster(found: Mapping[str, Any]) -> None:
         if job["id"] not in queued:
             why = reason_text(job["reason"])
             ready = f"{job['ready']} of {job['replicas']} ready"
-            _say_job(f"{job['name']} is {job['state']}, {ready}{why and ': ' + why}")
+            _say_job(f"{job['name']} is {job_state(job)}, {ready}{why and ': ' + why}")
 
 
 def _say_nodes(found: Mapping[str, Any], *, is_folded: bool) -> None:
