@@ -1,6 +1,4 @@
-"""A daemon of the test's own, asked through the real command line; it must be left clean: `leave --stop-all` exits
-0.
-"""
+"""Provide a daemon for CLI tests. Afterwards, `leave --stop-all` must succeed on it."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from tests.integration.daemon import Daemon
 
 @pytest.fixture(scope="module")
 def daemon(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
-    """One per file of tests, because a start costs a second; each test uses job names of its own."""
+    """Start one daemon per test file, because a start takes a second. Each test uses its own job names."""
     home: Path = tmp_path_factory.mktemp("cli")
     running = Daemon(home).start()
     try:

@@ -1,4 +1,4 @@
-"""What is said on the command line before any daemon is asked: options, commands, files, help, exit codes."""
+"""Test the command line without a daemon: options, commands, job files, help and exit codes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(*words: str, env: dict[str, str] | None = None, cwd: Path | None = None)
     )
 
 
-def test_options_that_say_which_daemon_may_come_before_the_command() -> None:
+def test_connection_options_may_precede_the_command() -> None:
     assert with_globals_last(["--url", "U", "--token=T", "job", "list", "--json"]) == [
         "job", "list", "--url", "U", "--token=T", "--json",
     ]  # fmt: skip
@@ -56,7 +56,7 @@ def test_options_that_say_which_daemon_may_come_before_the_command() -> None:
         (["submit", "--env", "A=1", "--", "--env"], 3),
     ],
 )
-def test_the_first_word_that_is_no_option_begins_the_command(words: list[str], place: int) -> None:
+def test_the_first_positional_argument_begins_the_command(words: list[str], place: int) -> None:
     assert command_place(words) == place
     marked = with_command_marked(words)
     assert "--" in marked[: place + 1] or place == len(words)
@@ -173,8 +173,8 @@ def test_no_daemon_is_exit_3_with_the_command_that_starts_one(tmp_path: Path) ->
     assert f"start it with: gpulayer up --data-dir {tmp_path}" in done.stderr
 
 
-def test_what_is_wrong_with_an_attached_batch_is_125(tmp_path: Path) -> None:
-    """Codes below that belong to the job, as in `docker run`."""
+def test_a_usage_error_of_an_attached_batch_exits_125(tmp_path: Path) -> None:
+    """Lower exit codes belong to the job, as in `docker run`."""
     no_daemon = {"GPULAYER_DATA_DIR": str(tmp_path)}
     assert run("submit", "--target", "remote", "--", "true", env=no_daemon).returncode == 125
     assert run("submit", "--gpsu", "1", "--", "true", env=no_daemon).returncode == 125
@@ -184,7 +184,7 @@ def test_what_is_wrong_with_an_attached_batch_is_125(tmp_path: Path) -> None:
     assert not is_attached_batch(["submit", "--gpus", "1", "--service", "ls"])
 
 
-def test_a_directory_that_was_removed_under_the_shell_is_said(tmp_path: Path) -> None:
+def test_a_deleted_current_directory_is_reported(tmp_path: Path) -> None:
     gone = tmp_path / "gone"
     gone.mkdir()
     words = shlex.join(
@@ -195,7 +195,7 @@ def test_a_directory_that_was_removed_under_the_shell_is_said(tmp_path: Path) ->
     pin(done.stderr)
 
 
-def test_a_workdir_that_does_not_exist_is_said_before_anything_is_sent(tmp_path: Path) -> None:
+def test_a_missing_workdir_is_refused_before_submitting(tmp_path: Path) -> None:
     done = run(
         "submit", "--detach", "--workdir", "nowhere", "true", env={"GPULAYER_DATA_DIR": str(tmp_path)}, cwd=tmp_path
     )
@@ -227,7 +227,7 @@ def test_a_job_file_is_read_strictly(tmp_path: Path, text: str) -> None:
     pin(done.stderr)
 
 
-def test_keys_become_the_request_that_they_say() -> None:
+def test_job_keys_become_a_request() -> None:
     request = request_from_keys(
         {
             "service": True,
@@ -249,7 +249,7 @@ def test_keys_become_the_request_that_they_say() -> None:
     assert (spec.timeout_seconds, spec.stop_signal, spec.retry_max_attempts, spec.port) == (900, "INT", 3, False)
 
 
-def test_what_only_services_have_is_refused_for_a_batch() -> None:
+def test_service_options_are_refused_for_a_batch() -> None:
     for key, value in (("restart", "always"), ("max_restarts", 1), ("start_timeout", "5s")):
         with pytest.raises(InvalidRequest, match="is for services"):
             request_from_keys({"command": ["ls"], key: value})
@@ -264,7 +264,7 @@ def test_an_env_file_is_read_line_by_line(tmp_path: Path, monkeypatch: pytest.Mo
     assert dict(request.spec.env) == {"A": "2", "B": "two words", "C": "x=y", "FROM_HERE": "here", "D": ""}
 
 
-def test_what_is_wrong_in_an_env_file_is_said_with_its_line(tmp_path: Path) -> None:
+def test_an_env_file_error_names_its_line(tmp_path: Path) -> None:
     file = tmp_path / "job.env"
     for text, words in (("A=1\n\nNOT_SET_HERE\n", "NOT_SET_HERE"), ("\n\nA B=1", "'A B'")):
         file.write_text(text)
@@ -272,13 +272,13 @@ def test_what_is_wrong_in_an_env_file_is_said_with_its_line(tmp_path: Path) -> N
             request_from_keys({"command": ["ls"], "env_file": [str(file)]})
 
 
-def test_help_and_version_are_understood_as_words_too() -> None:
+def test_help_and_version_also_work_as_commands() -> None:
     assert run("help").stdout == run("--help").stdout
     assert run("version").stdout == run("--version").stdout
     assert run("help", "submit").stdout == run("submit", "--help").stdout
 
 
-def test_help_says_what_a_value_is_and_which_is_taken_without_it() -> None:
+def test_help_shows_value_names_and_defaults() -> None:
     page = run("submit", "--help", env={"COLUMNS": "100"}).stdout
     for words in ("--gpus N ", "--timeout DURATION ", "--memory SIZE ", "--label K=V ", "Default: 10s"):
         assert words in page
@@ -302,7 +302,7 @@ def test_the_job_file_in_the_document_is_a_job(tmp_path: Path) -> None:
     (block,) = re.findall(r"^```toml\n(.*?)^```", DOCUMENT.read_text(), re.MULTILINE | re.DOTALL)
     file = tmp_path / "job.toml"
     file.write_text(block)
-    # Read, and sent: it gets as far as finding that nobody is there.
+    # The file is accepted, so the command fails only at connecting.
     words = ("submit", "--target", "remote", "--file", str(file))
     assert run(*words, env={"GPULAYER_DATA_DIR": str(tmp_path)}).returncode == 3
 
@@ -331,9 +331,7 @@ def test_the_one_argument_of_completion_is_named() -> None:
         ('api_port = "80"', ("api_port = '80' is not a whole number", "write it without quotes: api_port = 4")),
     ],
 )
-def test_a_wrong_value_in_the_configuration_is_told_with_how_to_write_it(
-    tmp_path: Path, text: str, words: tuple[str, str]
-) -> None:
+def test_an_invalid_configuration_value_gets_a_hint(tmp_path: Path, text: str, words: tuple[str, str]) -> None:
     config = tmp_path / "gpulayer.toml"
     config.write_text(text)
     done = run("up", "--config", str(config), "--data-dir", str(tmp_path / "data"))
@@ -347,9 +345,7 @@ def left(name: str, kind: str, *, stopping: bool = False, waits: str = "", text:
     return {"name": name, "replica": 0, "kind": kind, "stopping": stopping, "waits_for": waits_for}
 
 
-def test_a_drain_says_of_each_replica_what_becomes_of_it() -> None:
-    """One that had a place had "no other place: is about to be placed on n3", and a batch that the deadline stops
-    "runs to its end"."""
+def test_a_drain_describes_each_remaining_replica() -> None:
     there = [
         left("a", "service", waits="queued", text="is about to be placed on n3"),
         left("b", "service", waits="no_capacity", text="1 node: 0 of 1 GPU free on n1"),

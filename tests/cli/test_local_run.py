@@ -1,14 +1,16 @@
-"""`submit --target local`: the same rules in the foreground, without a daemon; nothing is left, whoever is killed."""
+"""Test `submit --target local`, which runs without a daemon and must clean up whichever process is killed."""
 
 from __future__ import annotations
 
 import json
 import os
 import pwd
+import re
 import shutil
 import signal
 import socket
 import subprocess
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -35,16 +37,17 @@ from tests.integration.daemon import (
     refuses,
     wait_for,
 )
+from tests.wording import pin
 
 SERVE = ("sh", "-c", "exec python3 -u -m http.server --bind $HOST $PORT")
-# Ends only by KILL.
+# Ignores SIGTERM.
 STUBBORN = ("sh", "-c", "trap '' TERM; echo up; while :; do sleep 0.1; done")
 NAMED_GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "A10"\nmemory = "24GiB"\nuuid = "GPU-a"\n'
 UNNAMED_GPU = '[[accelerators]]\nkind = "cuda"\nmodel = "A10"\nmemory = "24GiB"\n'
 
 
 class Host:
-    """A user's home with no daemon, and the commands that are started in it."""
+    """A user's home directory without a daemon, and the commands started in it."""
 
     def __init__(self, home: Path, config: str = "") -> None:
         self.home = home
@@ -72,7 +75,7 @@ class Host:
     def start(
         self, *words: str, command: str = "submit", env: Mapping[str, str] | None = None
     ) -> subprocess.Popen[str]:
-        """As a shell would, in a process group of its own."""
+        """Start a command in its own process group, as a shell would."""
         started = subprocess.Popen(
             [*GPULAYER, command, *words],
             env=self.env | dict(env or {}),
@@ -87,7 +90,7 @@ class Host:
         return started
 
     def node(self) -> int:
-        """The pid of the one private node that runs."""
+        """Return the pid of the private node."""
         wanted = b"\0gpulayer.node.private\0"
 
         def found() -> list[int]:
@@ -96,7 +99,7 @@ class Host:
         return wait_for(found)[0]
 
     def runs(self) -> list[int]:
-        """Living processes that run in a sandbox of ours."""
+        """Return the live processes in this host's sandboxes."""
         wanted = f"GPULAYER_SANDBOX={self.data_dir}/local/".encode()
         return [pid for pid in living() if any(value.startswith(wanted) for value in environment(pid))]
 
@@ -104,7 +107,7 @@ class Host:
         return [pid for pid in living() if opens_below(pid, f"{self.data_dir}/local/") and _is_shim(pid)]
 
     def processes(self) -> list[int]:
-        """All that was started by our commands, but these."""
+        """Return all processes that the commands started, without the commands themselves."""
         mine = {os.getpid(), *(command.pid for command in self.started)}
         mark = f"GPULAYER_CONFIG={self.config_path}".encode()
         found = {pid for pid in living() if mark in environment(pid)}
@@ -115,7 +118,7 @@ class Host:
         return sorted(found.iterdir()) if found.exists() else []
 
     def cgroups(self) -> list[Path]:
-        """Of the attempts that there are, with that of their node."""
+        """Return the cgroups of all attempts, and of their node."""
         named = [
             json.loads(path.read_text())["cgroup"] for path in self.data_dir.glob("local/*/sandboxes/*/attempt.json")
         ]
@@ -139,16 +142,16 @@ def _is_shim(pid: int) -> bool:
 
 @pytest.fixture
 def host(tmp_path: Path) -> Iterator[Host]:
-    yield from _tidied(Host(tmp_path))
+    yield from _cleaned_up(Host(tmp_path))
 
 
 @pytest.fixture
 def host_with_gpu(tmp_path: Path) -> Iterator[Host]:
-    yield from _tidied(Host(tmp_path, NAMED_GPU))
+    yield from _cleaned_up(Host(tmp_path, NAMED_GPU))
 
 
-def _tidied(host: Host) -> Iterator[Host]:
-    """Ends what a failed test left, by pid, and says so for one that did not fail."""
+def _cleaned_up(host: Host) -> Iterator[Host]:
+    """Yield the host, then kill leftover processes and fail if there were any."""
     yield host
     left = [*(command.pid for command in host.started if command.poll() is None), *host.processes()]
     for pid in left:
@@ -159,18 +162,28 @@ def _tidied(host: Host) -> Iterator[Host]:
 
 
 def lines_until(command: subprocess.Popen[str], text: str) -> list[str]:
-    """What it says on stderr up to a line with this in it."""
+    """Return the command's stderr lines up to the first that contains `text`. Kills the command after 60 s."""
     assert command.stderr is not None
-    said = []
-    for line in command.stderr:
-        said.append(line.rstrip("\n"))
-        if text in line:
-            return said
-    raise AssertionError(f"it ended without {text!r}: {said}")
+    lines = []
+    deadline = threading.Timer(60, command.kill)
+    deadline.start()
+    try:
+        for line in command.stderr:
+            lines.append(line.rstrip("\n"))
+            if text in line:
+                return lines
+    finally:
+        deadline.cancel()
+    raise AssertionError(f"stderr ended without {text!r}: {lines}")
+
+
+def pin_error(stderr: str) -> None:
+    """Pin the final error and its hint, without this host's name."""
+    pin(re.sub(r" on [^ ,]+", " on <node>", "\n".join(stderr.splitlines()[-2:])))
 
 
 def interrupt(command: subprocess.Popen[str], number: int = signal.SIGINT) -> None:
-    """As the terminal does it: to its whole group."""
+    """Signal the command's process group, as a terminal does."""
     os.killpg(command.pid, number)
 
 
@@ -180,9 +193,10 @@ def interrupt(command: subprocess.Popen[str], number: int = signal.SIGINT) -> No
 def test_a_batch_passes_output_and_exit_code_on(host: Host) -> None:
     done = host.submit("--target", "local", "--", "sh", "-c", "echo out; echo err >&2; exit 3")
     assert (done.returncode, done.stdout) == (3, "out\n")
-    said, ended = done.stderr.splitlines()
-    assert said == "err"
-    assert ended.startswith("gpulayer: job sh failed: replica 0 ended: exit code 3 after ")
+    output, ended = done.stderr.splitlines()
+    assert output == "err"
+    pin(ended, numbers=False)
+    assert "exit code 3 " in ended
     assert host.is_clean()
     assert host.submit("--target", "local", "--", "sh", "-c", "kill -TERM $$").returncode == 128 + 15
     done = host.submit("--target", "local", "--", "true")
@@ -190,7 +204,7 @@ def test_a_batch_passes_output_and_exit_code_on(host: Host) -> None:
     assert host.is_clean()
 
 
-def test_what_keeps_a_batch_from_running_is_125(host: Host) -> None:
+def test_a_batch_that_cannot_start_exits_125(host: Host) -> None:
     done = host.submit("--target", "local", "--", "no-such-program")
     assert (done.returncode, done.stdout) == (125, "")
     assert "no-such-program" in done.stderr
@@ -207,19 +221,19 @@ def test_replicas_share_the_machine_and_their_lines_are_prefixed(host: Host) -> 
     assert host.is_clean()
 
 
-def test_it_runs_also_where_the_daemon_is_to_listen_on_all_addresses(host: Host) -> None:
-    """What is configured for that is read here, too, and names no address."""
+def test_a_wildcard_bind_address_does_not_prevent_a_local_run(host: Host) -> None:
+    """The private node reads the daemon's configuration, but cannot advertise 0.0.0.0."""
     done = host.submit("--target", "local", "--", "echo", "out", env={"GPULAYER_BIND": "0.0.0.0"})
     assert (done.returncode, done.stdout) == (0, "out\n"), done.stderr
 
 
-def test_a_run_begins_as_clean_as_on_a_daemon(host: Host) -> None:
-    """Empty stdin, none of our descriptors, our environment but what identifies it."""
+def test_a_local_run_is_as_isolated_as_one_on_a_daemon(host: Host) -> None:
+    """It has an empty stdin, and inherits neither descriptors nor arbitrary variables."""
     script = "cat; ls /proc/self/fd | wc -l; echo $GPULAYER_NODE $GPULAYER_REPLICA; echo ${SECRET:-none}; pwd"
     done = host.submit("--target", "local", "--", "sh", "-c", script, env={"SECRET": "s"})
     assert done.returncode == 0, done.stderr
     descriptors, node, secret, directory = done.stdout.splitlines()
-    assert int(descriptors) == 4  # and the listing's own
+    assert int(descriptors) == 4  # including the one that ls opens
     assert node.endswith(" 0")
     assert secret == "none"
     assert directory.startswith(f"{host.data_dir}/local/")
@@ -227,7 +241,7 @@ def test_a_run_begins_as_clean_as_on_a_daemon(host: Host) -> None:
 
 @pytest.mark.full
 def test_a_data_directory_may_be_named_by_any_path(host: Host) -> None:
-    long = "d" * 120  # beyond what a socket's address holds
+    long = "d" * 120  # too long for a socket address
     done = host.submit("--target", "local", "--data-dir", f"below/{long}", "--", "pwd")
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith(f"{host.home}/below/{long}/local/")
@@ -245,8 +259,8 @@ def test_a_closed_output_ends_it(host: Host) -> None:
 
 
 @pytest.mark.parametrize("how", ['exec "$@"', 'trap "" INT; exec "$@"'], ids=["foreground", "background"])
-def test_an_output_without_room_ends_it_with_a_sentence(host: Host, how: str) -> None:
-    """What a script starts with `&` ignores SIGINT, by which it had told itself: it ran on, and kept its GPUs."""
+def test_a_full_stdout_stops_the_job_with_an_error(host: Host, how: str) -> None:
+    """A script's background job ignores SIGINT, so the command cannot use that signal to stop itself."""
     words = [*GPULAYER, "submit", "--target", "local", "--", "sh", "-c", "while echo y; do sleep 0.01; done"]
     with open("/dev/full", "w") as full:
         done = subprocess.run(
@@ -257,17 +271,17 @@ def test_an_output_without_room_ends_it_with_a_sentence(host: Host, how: str) ->
     assert host.is_clean()
 
 
-# --- where it runs ------------------------------------------------------------------------------------------------
+# --- choosing the target --------------------------------------------------------------------------------------------
 
 
 def test_without_a_daemon_it_runs_here_and_says_so(host: Host) -> None:
     done = host.submit("--", "echo", "hello")
     assert (done.returncode, done.stdout) == (0, "hello\n")
-    assert done.stderr.splitlines() == ["no daemon here: runs in the foreground; `gpulayer up` starts one"]
+    pin(done.stderr)
 
 
-def test_modules_of_the_users_own_are_not_taken_for_those_of_its_node(host: Host) -> None:
-    """PYTHONPATH is for the user's programs, and comes before Python's own modules."""
+def test_pythonpath_does_not_affect_the_private_node(host: Host) -> None:
+    """PYTHONPATH is meant for the job, and would shadow the standard library."""
     own = host.home / "project"
     own.mkdir()
     for name in ("secrets", "trio"):
@@ -277,53 +291,54 @@ def test_modules_of_the_users_own_are_not_taken_for_those_of_its_node(host: Host
 
 
 @pytest.mark.parametrize("words", [("submit", "--", "true"), ("status",)])
-def test_a_daemon_that_just_starts_is_waited_for(host: Host, words: tuple[str, ...]) -> None:
-    """The first lines of the README at once: `gpulayer up &`, and a submit."""
+def test_a_starting_daemon_is_waited_for(host: Host, words: tuple[str, ...]) -> None:
+    """The README runs `gpulayer up &` and submits immediately."""
     host.data_dir.mkdir()
     with open(host.data_dir / "lock", "w") as lock:
         lock.write(f"{os.getpid()}\n")
         lock.flush()
         command = host.start(*words[1:], command=words[0])
         assert command.stderr is not None
-        assert command.stderr.readline() == f"note: a daemon (pid {os.getpid()}) is starting: waiting for it\n"
+        pin(command.stderr.readline(), os.getpid())
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as made:
-            made.bind(str(host.data_dir / "gpulayer.sock"))  # and nobody listens: it is asked, all the same
+            made.bind(str(host.data_dir / "gpulayer.sock"))  # the command connects although nothing listens
             _, stderr = command.communicate(timeout=60)
     assert command.returncode == (125 if words[0] == "submit" else 3)
-    assert "no daemon answers at" in stderr
+    assert "no daemon" in stderr
+    assert "gpulayer.sock" in stderr
 
 
 @pytest.mark.full
-def test_the_lock_of_a_daemon_that_is_gone_is_no_daemon(host: Host) -> None:
+def test_a_stale_lock_file_is_not_a_starting_daemon(host: Host) -> None:
     host.data_dir.mkdir()
     for text in (f"{os.getpid()}\n", "999999999\n", "", "x"):
         (host.data_dir / "lock").write_text(text)
         done = host.submit("--", "sh", "-c", "exit 7")
         assert done.returncode == 7, done.stderr
-        assert "is starting" not in done.stderr
+        assert "(pid " not in done.stderr
 
 
-def test_no_daemons_path_is_spoken_of(host: Host) -> None:
+def test_the_path_hint_does_not_mention_a_daemon(host: Host) -> None:
     done = host.submit("--target", "local", "--", "no-such-program")
     assert done.returncode != 0
-    assert "the PATH of the job" in done.stderr
+    assert "--env PATH" in done.stderr
     assert "daemon" not in done.stderr
 
 
-def test_a_daemon_that_is_named_is_asked(host: Host) -> None:
+def test_a_configured_daemon_prevents_the_local_fallback(host: Host) -> None:
     done = host.submit("--", "true", env={"GPULAYER_URL": "http://127.0.0.1:1"})
     assert done.returncode == 125
-    assert "no daemon answers at http://127.0.0.1:1" in done.stderr
+    assert re.search(r"no daemon .*http://127.0.0.1:1\b", done.stderr)
     done = host.submit("--target", "remote", "--service", "--", "true")
     assert done.returncode == 3
-    # A daemon that was killed leaves its socket: whoever has one does not want its jobs to run elsewhere.
+    # A killed daemon leaves its socket behind. Jobs meant for it must not run locally.
     host.data_dir.mkdir()
     (host.data_dir / "gpulayer.sock").touch()
     assert host.submit("--service", "--", "true").returncode == 3
     assert not host.directories()
 
 
-def test_a_daemon_that_runs_is_asked(tmp_path: Path) -> None:
+def test_a_running_daemon_is_the_default_target(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path).start()
     try:
         assert daemon.cli("submit", "--", "true").returncode == 0
@@ -333,15 +348,15 @@ def test_a_daemon_that_runs_is_asked(tmp_path: Path) -> None:
         daemon.end()
 
 
-def test_nobody_would_look_after_a_detached_job(host: Host) -> None:
+def test_a_local_run_cannot_be_detached(host: Host) -> None:
     done = host.submit("--target", "local", "--detach", "--", "true")
     assert (done.returncode, done.stdout) == (2, "")
-    assert "--detach does not go with --target local" in done.stderr
+    pin(done.stderr)
     assert "gpulayer up" in done.stderr
-    # Without a daemon, and without having said so, it is the daemon that is missing.
+    # Without --target local, the error is the missing daemon.
     done = host.submit("--detach", "--", "true")
     assert done.returncode == 3
-    assert "start it with: gpulayer up" in done.stderr
+    assert re.search(r"^hint: .*gpulayer up", done.stderr, re.MULTILINE)
 
 
 def test_a_dry_run_says_where_it_would_go(host_with_gpu: Host) -> None:
@@ -353,15 +368,15 @@ def test_a_dry_run_says_where_it_would_go(host_with_gpu: Host) -> None:
 
 
 @pytest.mark.full
-def test_what_can_never_run_here_is_said_at_once(host_with_gpu: Host) -> None:
+def test_a_job_that_never_fits_fails_immediately(host_with_gpu: Host) -> None:
     done = host_with_gpu.submit("--target", "local", "--gpus", "1", "--gpu-model", "B200", "--", "true")
     assert (done.returncode, done.stdout) == (125, "")
-    assert "cannot ever run here: " in done.stderr
+    pin_error(done.stderr)
     assert "A10" in done.stderr
     assert "gpulayer job" not in done.stderr
     done = host_with_gpu.submit("--target", "local", "--service", "--gpus", "2", "--", "true")
     assert done.returncode == 1
-    assert "cannot ever run here: " in done.stderr
+    pin_error(done.stderr)
     done = host_with_gpu.submit("--target", "local", "--service", "--replicas", "2", "--", "true")
     assert done.returncode == 1
     assert "hint: add --spread any" in done.stderr
@@ -377,20 +392,20 @@ def test_a_service_stays_with_its_log_until_ctrl_c(host: Host) -> None:
     job_id, endpoint = command.stdout.readline().strip(), command.stdout.readline().strip()
     assert job_id.startswith("j-")
     assert "Directory listing" in get(endpoint)
-    said = lines_until(command, '"GET / HTTP/1.1" 200')
-    assert f"replica 0: ready at {endpoint}" in said
+    output = lines_until(command, '"GET / HTTP/1.1" 200')
+    assert f"replica 0: ready at {endpoint}" in output
     interrupt(command)
     stdout, stderr = command.communicate(timeout=60)
     assert command.returncode == 130
     assert stdout == ""
-    assert "gpulayer: stopping job web (TERM, KILL after 10s; Ctrl-C again kills it at once)" in stderr
-    assert stderr.splitlines()[-1] == "gpulayer: job web was stopped"
+    pin("\n".join(line for line in stderr.splitlines() if line.startswith("gpulayer: ")))
+    assert stderr.splitlines()[-1].startswith("gpulayer: job web ")
     assert refuses(endpoint)
     assert host.is_clean()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_sigterm_and_the_end_of_its_terminal_stop_it_in_good_order(host: Host, number: signal.Signals) -> None:
+def test_sigterm_and_sighup_stop_the_job_gracefully(host: Host, number: signal.Signals) -> None:
     script = "trap 'echo goodbye; exit 0' TERM; echo up; while :; do sleep 0.1; done"
     command = host.start("--target", "local", "--service", "--no-port", "--", "sh", "-c", script)
     lines_until(command, "up")
@@ -402,7 +417,7 @@ def test_sigterm_and_the_end_of_its_terminal_stop_it_in_good_order(host: Host, n
 
 
 @pytest.mark.full
-def test_the_second_ctrl_c_kills_what_does_not_want_to_end(host: Host) -> None:
+def test_a_second_ctrl_c_kills_a_job_that_ignores_sigterm(host: Host) -> None:
     for kind in ("batch", "service"):
         words = ("--service", "--no-port") if kind == "service" else ()
         command = host.start("--target", "local", "--stop-grace", "1h", *words, "--", *STUBBORN)
@@ -413,7 +428,7 @@ def test_the_second_ctrl_c_kills_what_does_not_want_to_end(host: Host) -> None:
             assert command.stdout is not None
             assert command.stdout.readline() == "up\n"
         interrupt(command)
-        lines_until(command, "Ctrl-C again kills it at once")
+        lines_until(command, "Ctrl-C")
         assert is_alive(run)
         interrupt(command)
         command.communicate(timeout=60)
@@ -423,7 +438,7 @@ def test_the_second_ctrl_c_kills_what_does_not_want_to_end(host: Host) -> None:
 
 
 @pytest.mark.full
-def test_a_service_that_ends_for_good_says_why(host: Host) -> None:
+def test_a_service_that_ends_permanently_reports_why(host: Host) -> None:
     script = "echo the cause; exit 7"
     done = host.submit("--target", "local", "--service", "--restart", "never", "--", "sh", "-c", script)
     assert (done.returncode, done.stdout) == (1, "")
@@ -446,10 +461,10 @@ def test_a_restart_says_the_new_address(host: Host) -> None:
     assert command.stdout is not None
     first = [command.stdout.readline(), command.stdout.readline()][1].strip()
     os.kill(host.runs()[0], signal.SIGKILL)
-    said = lines_until(command, "replica 0: ready at")
-    if said[-1].endswith(first):  # that was the one before
-        said = lines_until(command, "replica 0: ready at")
-    second = said[-1].rpartition(" ")[2]
+    output = lines_until(command, "replica 0: ready at")
+    if output[-1].endswith(first):  # that line was about the first run
+        output = lines_until(command, "replica 0: ready at")
+    second = output[-1].rpartition(" ")[2]
     assert second != first
     assert "Directory listing" in get(second)
     interrupt(command)
@@ -458,8 +473,8 @@ def test_a_restart_says_the_new_address(host: Host) -> None:
 
 
 @pytest.mark.full
-def test_an_address_that_changed_while_nobody_read_the_first_is_said(host: Host) -> None:
-    """The command waits for its stdout to be read, and its service does not wait for that."""
+def test_an_endpoint_change_is_reported_after_stdout_was_blocked(host: Host) -> None:
+    """The service restarts while the command is blocked on its stdout."""
     theirs, ours = os.pipe()
     os.set_blocking(ours, False)
     with suppress(BlockingIOError):
@@ -481,7 +496,7 @@ def test_an_address_that_changed_while_nobody_read_the_first_is_said(host: Host)
         first = lines_until(command, "replica 0: ready at")[-1].rpartition(" ")[2]
         (directory,) = (host.data_dir / "local").iterdir()
         job = connect(data_dir=directory).job("sh")
-        time.sleep(0.5)  # it is at its stdout now
+        time.sleep(0.5)  # the command is now blocked on stdout
         os.kill(host.runs()[0], signal.SIGKILL)
         wait_for(lambda: job.endpoints() not in ([], [first]))
         stdout.read(65536)
@@ -504,7 +519,7 @@ def test_a_service_that_keeps_its_other_replicas_stays(host: Host) -> None:
     interrupt(command)
     _, stderr = command.communicate(timeout=60)
     assert command.returncode == 130
-    assert "replica 1 has ended for good" in stderr
+    assert re.search(r"^gpulayer: .*replica 1 .*permanently", stderr, re.MULTILINE)
     assert host.is_clean()
 
 
@@ -517,19 +532,15 @@ def test_a_service_answers_in_json(host: Host) -> None:
 
 
 @pytest.mark.full
-def test_what_takes_longer_than_its_wait_is_stopped(host: Host) -> None:
+def test_a_job_is_stopped_when_wait_expires(host: Host) -> None:
     done = host.submit("--target", "local", "--wait", "4s", "--", "sh", "-c", "echo begun; sleep 300")
     assert (done.returncode, done.stdout) == (124, "begun\n")
-    assert "gpulayer: job sh has not ended after 4s" in done.stderr
-    assert "hint: it was stopped" in done.stderr
-    # Nobody has.
-    assert "cancelled by a user" not in done.stderr
-    assert "submit it again" not in done.stderr
+    pin(done.stderr)  # must not blame a user for the cancellation, or suggest submitting again
     done = host.submit("--target", "local", "--service", "--wait", "4s", "--", "sleep", "300")
     assert (done.returncode, done.stdout) == (124, "")
     assert "is not ready after 4s: replica 0 is starting: nothing listens on" in done.stderr
     assert host.is_clean()
-    # That it was ready in time is all that was asked for.
+    # --wait limits only the time until the service is ready.
     command = host.start("--target", "local", "--service", "--no-port", "--wait", "5s", "--", "sleep", "300")
     lines_until(command, "ready")
     time.sleep(5)
@@ -538,7 +549,7 @@ def test_what_takes_longer_than_its_wait_is_stopped(host: Host) -> None:
     command.communicate(timeout=60)
 
 
-# --- nothing is left ----------------------------------------------------------------------------------------------
+# --- clean-up -------------------------------------------------------------------------------------------------------
 
 FAMILY = ("sh", "-c", "setsid sleep 301 & sh -c 'sleep 302' & wait")
 
@@ -575,7 +586,7 @@ def test_a_node_that_is_killed_takes_its_replicas_along(host: Host) -> None:
 def test_both_killed_leave_a_directory_and_the_next_run_removes_it(host: Host) -> None:
     command = family(host)
     cgroups, node = host.cgroups(), host.node()
-    os.kill(node, signal.SIGSTOP)  # or it might tidy up between the two
+    os.kill(node, signal.SIGSTOP)  # keeps the node from cleaning up between the kills
     command.kill()
     os.kill(node, signal.SIGKILL)
     host.wait_for_nothing()
@@ -590,7 +601,7 @@ def test_both_killed_leave_a_directory_and_the_next_run_removes_it(host: Host) -
 
 
 @pytest.mark.full
-def test_a_run_that_lost_everybody_is_ended_by_the_next(host: Host) -> None:
+def test_the_next_run_kills_an_orphaned_run(host: Host) -> None:
     command = host.start("--target", "local", "--", "sh", "-c", "trap '' TERM; sleep 300; true")
     run = host.wait_for_run()
     killed = [host.node(), *host.shims()]
@@ -604,13 +615,13 @@ def test_a_run_that_lost_everybody_is_ended_by_the_next(host: Host) -> None:
 
 
 @pytest.mark.full
-def test_a_run_of_which_the_shim_lives_is_left_alone_by_the_next(host: Host) -> None:
+def test_the_next_run_spares_a_run_whose_shim_is_alive(host: Host) -> None:
     command = host.start("--target", "local", "--stop-grace", "12s", "--", *STUBBORN)
     assert command.stdout is not None
     assert command.stdout.readline() == "up\n"
     run = host.wait_for_run()
     node = host.node()
-    os.kill(node, signal.SIGSTOP)  # or it might tidy up between the two
+    os.kill(node, signal.SIGSTOP)  # keeps the node from cleaning up between the kills
     command.kill()
     os.kill(node, signal.SIGKILL)
     assert host.submit("--target", "local", "--", "sleep", "0.5").returncode == 0
@@ -627,18 +638,18 @@ def test_ctrl_c_before_anything_runs_leaves_nothing(host: Host) -> None:
         command = host.start("--target", "local", "--", "sleep", "300")
         time.sleep(milliseconds / 1000)
         _, stderr = interrupted(command)
-        # The first may come before Python itself is ready.
+        # The earliest signal may arrive during Python's startup.
         is_early = "import runpy" in stderr or "Fatal Python error" in stderr
         assert command.returncode in (130, -signal.SIGINT) or is_early, (milliseconds, stderr)
         host.wait_for_nothing()
-        # One that was interrupted before it could say where it is may be left to the next.
+        # A node that was interrupted before it reported its directory leaves it to the next run.
         assert len(host.directories()) <= 1
     assert host.submit("--target", "local", "--", "sleep", "0.5").returncode == 0
     assert host.is_clean()
 
 
 @pytest.mark.full
-def test_a_node_that_is_told_to_end_stops_its_job(host: Host) -> None:
+def test_sigterm_to_the_private_node_stops_its_job(host: Host) -> None:
     command = host.start(
         "--target", "local", "--", "sh", "-c", "trap 'echo goodbye; exit 0' TERM; echo up; while :; do sleep 0.1; done"
     )
@@ -661,8 +672,8 @@ def test_a_gpu_that_a_daemon_has_given_away_is_waited_for(tmp_path: Path, host_w
         held = daemon.submit(["sleep", "300"], gpus=1, port=False)
         daemon.wait_ready(held)
         command = host.start("--target", "local", "--gpus", "1", "--", "sh", "-c", "echo $CUDA_VISIBLE_DEVICES")
-        said = lines_until(command, "waits: ")
-        assert "GPU-a" in said[-1]
+        output = lines_until(command, "replica 0: waiting: ")
+        assert "GPU-a" in output[-1]
         assert not host.runs()
         daemon.cancel(held)
         stdout, _ = command.communicate(timeout=60)
@@ -684,7 +695,7 @@ def test_a_daemon_waits_for_a_gpu_that_a_local_run_has(tmp_path: Path, host_with
         )
         lock = DeviceLocks(tmp_path, host_with_gpu.data_dir).path("GPU-a", is_declared=True)
         holders = {"gpulayer shim", "gpulayer submit --target local"}
-        # A supervisor that has just begun is not called so yet.
+        # A new shim sets its process name only after a moment.
         wait_for(lambda: {holder.command for holder in who_holds(lock)} == holders, 60)
         interrupt(command)
         command.communicate(timeout=60)
@@ -694,14 +705,14 @@ def test_a_daemon_waits_for_a_gpu_that_a_local_run_has(tmp_path: Path, host_with
 
 
 @pytest.mark.full
-def test_a_gpu_that_the_driver_has_lost_is_named_where_it_is_missed(host: Host, tmp_path: Path) -> None:
+def test_a_lost_gpu_is_named_when_the_job_does_not_fit(host: Host, tmp_path: Path) -> None:
     fake = FakeNvml(tmp_path)
     try:
         fake.fault(1, "lost")
         done = host.submit("--target", "local", "--gpus", "2", "--", "true", env=fake.env())
         assert done.returncode == 125
-        assert "cannot ever run here: " in done.stderr
-        assert "not detected: GPU 1: the GPU is lost" in done.stderr
+        assert "not detected: GPU 1" in done.stderr
+        pin_error(done.stderr)
     finally:
         fake.remove_locks()
 
@@ -711,7 +722,7 @@ def test_a_gpu_is_free_as_soon_as_command_and_node_were_killed(host_with_gpu: Ho
     command = host_with_gpu.start("--target", "local", "--gpus", "1", "--", "sleep", "300")
     host_with_gpu.wait_for_run()
     node = host_with_gpu.node()
-    os.kill(node, signal.SIGSTOP)  # or it might tidy up between the two
+    os.kill(node, signal.SIGSTOP)  # keeps the node from cleaning up between the kills
     command.kill()
     os.kill(node, signal.SIGKILL)
     done = host_with_gpu.submit("--target", "local", "--gpus", "1", "--wait", "60s", "--", "true")
@@ -719,8 +730,8 @@ def test_a_gpu_is_free_as_soon_as_command_and_node_were_killed(host_with_gpu: Ho
 
 
 @pytest.mark.full
-def test_two_local_runs_do_not_share_a_gpu_that_has_no_name(tmp_path: Path) -> None:
-    """No daemon has ever run here: what such a GPU is called depends on the node that one would be."""
+def test_two_local_runs_do_not_share_a_gpu_without_a_uuid(tmp_path: Path) -> None:
+    """The generated id depends on the node id, although no daemon has run here yet."""
     for host in _hosts(tmp_path, UNNAMED_GPU):
         first = host.start(
             "--target", "local", "--gpus", "1", "--", "sh", "-c", "echo $CUDA_VISIBLE_DEVICES; sleep 300"
@@ -728,7 +739,7 @@ def test_two_local_runs_do_not_share_a_gpu_that_has_no_name(tmp_path: Path) -> N
         assert first.stdout is not None
         uuid = first.stdout.readline().strip()
         second = host.start("--target", "local", "--gpus", "1", "--", "sh", "-c", "echo $CUDA_VISIBLE_DEVICES")
-        lines_until(second, "waits: ")
+        lines_until(second, "replica 0: waiting: ")
         interrupt(first)
         first.communicate(timeout=60)
         stdout, _ = second.communicate(timeout=60)
@@ -740,11 +751,11 @@ def test_two_local_runs_do_not_share_a_gpu_that_has_no_name(tmp_path: Path) -> N
             daemon.end()
 
 
-# --- where it cannot be, and who ------------------------------------------------------------------------------------
+# --- permissions and disks ------------------------------------------------------------------------------------------
 
 
 def as_nobody(home: Path, *words: str, data_dir: str) -> subprocess.CompletedProcess[str]:
-    # The one right that is left to him is to read: the interpreter may lie in root's home.
+    # Keep the capability to read, because the interpreter may be in root's home directory.
     rights = ("--inh-caps", "-all,+dac_read_search", "--ambient-caps", "+dac_read_search")
     user = ("setpriv", "--reuid", "nobody", "--regid", "nogroup", "--clear-groups", *rights)
     return subprocess.run(
@@ -765,7 +776,7 @@ def as_nobody(home: Path, *words: str, data_dir: str) -> subprocess.CompletedPro
 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="becomes another user")
 @pytest.mark.full
-def test_a_user_without_rights_runs_in_a_directory_of_his_own() -> None:
+def test_an_unprivileged_user_needs_a_writable_data_directory() -> None:
     home = Path("/tmp") / f"gpulayer-test-{os.getpid()}"
     home.mkdir(mode=0o700)
     try:
@@ -779,17 +790,15 @@ def test_a_user_without_rights_runs_in_a_directory_of_his_own() -> None:
         assert not list((home / "data" / "local").iterdir())
         done = as_nobody(home, "--", "true", data_dir="/var/lib/gpulayer-of-root/deep")
         assert done.returncode == 125
-        assert "cannot make a directory for this run in /var/lib/gpulayer-of-root/deep/local: Permission denied" in (
-            done.stderr
-        )
-        assert "hint: choose a place where you may write with --data-dir" in done.stderr
+        assert "/var/lib/gpulayer-of-root/deep/local: Permission denied" in done.stderr
+        pin(done.stderr)
     finally:
         shutil.rmtree(home)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
 @pytest.mark.full
-def test_a_full_disk_is_said_in_a_sentence(host: Host) -> None:
+def test_a_full_disk_is_reported_without_a_traceback(host: Host) -> None:
     host.data_dir.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(host.data_dir)], check=True)
     try:
@@ -806,11 +815,11 @@ def test_a_full_disk_is_said_in_a_sentence(host: Host) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
 @pytest.mark.full
-def test_a_job_that_has_filled_its_disk_is_stopped_all_the_same(host: Host) -> None:
-    """What it has left no room for is written out of the reserve, without which it would not have been taken on."""
+def test_a_job_that_filled_the_disk_can_still_be_stopped(host: Host) -> None:
+    """The cancellation is written to the disk reserve."""
     host.data_dir.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=90m", "tmpfs", str(host.data_dir)], check=True)
-    # Its last words stand on another disk.
+    # The trap writes to another disk.
     filler = (
         "sh",
         "-c",
@@ -835,25 +844,25 @@ def test_a_job_that_has_filled_its_disk_is_stopped_all_the_same(host: Host) -> N
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system")
-def test_a_disk_that_cannot_be_written_is_said_in_a_sentence(host: Host) -> None:
+def test_a_read_only_disk_is_reported_with_a_hint(host: Host) -> None:
     host.data_dir.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "ro", "tmpfs", str(host.data_dir)], check=True)
     try:
         done = host.submit("--target", "local", "--", "true")
         assert done.returncode == 125
-        assert f"cannot make a directory for this run in {host.data_dir}/local: Read-only file system" in done.stderr
-        assert "hint: choose a place where you may write with --data-dir" in done.stderr
+        assert f"{host.data_dir}/local: Read-only file system" in done.stderr
+        pin(done.stderr)
     finally:
         subprocess.run(["umount", str(host.data_dir)], check=True)
 
 
-def test_a_wrong_configuration_is_said_as_the_daemon_says_it(tmp_path: Path) -> None:
+def test_an_invalid_configuration_is_a_usage_error(tmp_path: Path) -> None:
     for host in _hosts(tmp_path, "[log]\n"):
         done = host.submit("--target", "local", "--service", "--", "true")
         assert done.returncode == 2
-        assert "unknown key 'log'" in done.stderr
-        assert "hint: did you mean logs?" in done.stderr
+        assert "'log'" in done.stderr
+        pin(done.stderr)
 
 
 def _hosts(tmp_path: Path, config: str) -> Iterator[Host]:
-    yield from _tidied(Host(tmp_path, config))
+    yield from _cleaned_up(Host(tmp_path, config))

@@ -1,4 +1,4 @@
-"""What `submit --service` says to who waits long."""
+"""Test the progress that `submit` reports during a long wait."""
 
 from __future__ import annotations
 
@@ -8,25 +8,26 @@ from subprocess import PIPE
 import pytest
 
 from tests.integration.daemon import Daemon
+from tests.wording import pin
 
 
 @pytest.mark.full
-def test_who_waits_long_hears_once_how_to_see_what_is_done(daemon: Daemon) -> None:
-    """A model that loads for a minute looks like one that hangs: only its own log tells which it is."""
+def test_a_long_wait_prints_the_logs_hint_once(daemon: Daemon) -> None:
+    """Only the log distinguishes a model that loads slowly from one that hangs."""
     done = daemon.cli("submit", "--service", "--name", "slow", "--wait", "12s", "--", "sleep", "300")
     daemon.cli("job", "cancel", "slow", "--wait", "60s")
     assert done.returncode == 124
     lines = done.stderr.splitlines()
     reminders = [place for place, line in enumerate(lines) if line.startswith("still waiting: replica 0 is starting")]
-    assert len(reminders) == 1, done.stderr  # the same words come again after a minute
-    hint = "hint: see what it does with: gpulayer job logs slow -f; Ctrl-C ends only the waiting"
-    assert lines[reminders[0] + 1] == hint
+    assert len(reminders) == 1, done.stderr  # an unchanged reminder repeats only after a minute
+    hint = lines[reminders[0] + 1]
+    assert "gpulayer job logs slow -f" in hint
     assert lines.count(hint) == 1
+    pin(hint)
 
 
 @pytest.mark.full
-def test_who_stays_with_a_batch_hears_that_a_drain_makes_it_begin_anew(daemon: Daemon) -> None:
-    """It ran from its beginning again, and nobody was told."""
+def test_an_attached_batch_reports_that_a_drain_starts_it_over(daemon: Daemon) -> None:
     command = [*daemon.command, "submit", "--name", "work", "--", "sh", "-c", "echo begun; exec sleep 300"]
     env = daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)}
     with subprocess.Popen(command, env=env, cwd=daemon.home, stdout=PIPE, stderr=PIPE, text=True) as submit:
@@ -39,5 +40,5 @@ def test_who_stays_with_a_batch_hears_that_a_drain_makes_it_begin_anew(daemon: D
         finally:
             daemon.cli("job", "cancel", "work", "--wait", "60s")
             _, told = submit.communicate(timeout=60)
-    anew = "gpulayer: replica 0 of work is stopped by a drain of n1, and begins anew, elsewhere or later"
-    assert told.splitlines().count(anew) == 1, told
+    (line,) = (line for line in told.splitlines() if "work.0" in line)
+    pin(line)

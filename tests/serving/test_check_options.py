@@ -22,11 +22,11 @@ def node(tmp_path_factory):
 @pytest.mark.parametrize(
     ("options", "named"),
     [
-        ((*SERVICE, "--no-port"), "check: an HTTP check needs a port"),
+        ((*SERVICE, "--no-port"), "gpulayer: check: "),
         ((*SERVICE, "--check-interval", "0s"), "check-interval: "),
         ((*SERVICE, "--check-header", "X-Key: s3cret\nB: c"), "check-header: header 1 contains a newline"),
         ((*SERVICE, "--restart-after", "2"), "restart-after: 2 is below unready-after (3)"),
-        (("--check", "/health"), "check is for services"),
+        (("--check", "/health"), "gpulayer: check "),
     ],
 )
 def test_a_bad_check_is_a_usage_error_and_nothing_is_submitted(node, options, named):

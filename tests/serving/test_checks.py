@@ -152,7 +152,7 @@ def test_changing_the_check_restarts_nothing_and_a_wrong_check_is_rolled_back(no
     done = node.cli("job", "update", job, "--check", "/helth")
     assert "BROKEN" not in done.stderr
     assert done.returncode == 1
-    assert "the new check fails: GET /helth: HTTP 404" in done.stderr
+    assert "GET /helth: HTTP 404" in done.stderr
     node.wait_job(job, lambda status: status["state"] == "running")
     check = node.call("GET", f"/v1/jobs/{job}/spec")["check"]
     assert (check["path"], check["interval_seconds"]) == ("/v1/health", 0.1)

@@ -10,6 +10,7 @@ from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve, sh
 from tests.serving.models import ask, fifo, stand_in
+from tests.wording import pin
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +44,7 @@ def test_a_batch_that_was_never_executed_tries_another_node_and_errors_name_the_
     first = hosts[1].wait_ended(hosts[1].batch(["../../../program"]))
     assert (first["state"], first["replicas"][0]["attempt"]) == ("failed", 1)
     assert "(on n1)" in first["reason"]["text"]
-    assert "is on n1" in first["reason"]["hint"]
+    assert "on n1" in first["reason"]["hint"]
     hosts[1].call("POST", "/v1/nodes/n2/uncordon")
 
     nowhere = hosts[1].wait_ended(hosts[1].batch(["../../../program"]))
@@ -109,6 +110,7 @@ def test_a_crash_loop_is_shown_also_while_the_latest_run_is_ready(make_daemon, t
     job = node.submit([*sh(script), "sh", *serve()], name="flaky", workdir=str(tmp_path))
     status = node.wait_job(job, lambda status: status["state"] == "running")
     assert status["crash_looping"]
-    assert status["warning"]["text"] == "flaky.0 is crash-looping: 3 runs in a row ended early (last: exit code 7)"
+    assert status["warning"]["code"] == "crash_loop"
+    pin(status["warning"]["text"])
     assert node.cli("job", "list").stdout.splitlines()[1].split()[3] == "crash-looping"
     assert "state=crash-looping" in node.cli("job", "status", job).stdout

@@ -14,6 +14,7 @@ from tests.integration.daemon import wait_for
 from tests.integration.gpus import SLEEP, wait_device
 from tests.integration.programs import python, sh
 from tests.serving.replica_env import variables
+from tests.wording import pin
 
 NUMBERS_ONLY = python("import os; print([int(x) for x in os.environ['CUDA_VISIBLE_DEVICES'].split(',')])")
 
@@ -69,8 +70,9 @@ def test_the_node_default_applies_to_jobs_without_gpu_ids(make_daemon: DaemonMak
 def test_an_unknown_node_default_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "gpulayer.toml"
     path.write_text('[devices]\ngpu_ids = "indices"\n')
-    with pytest.raises(InvalidRequest, match=r"devices.gpu_ids: 'indices' is unknown"):
+    with pytest.raises(InvalidRequest, match=r"devices.gpu_ids: .*'indices'") as raised:
         load_config(UpOptions(config=str(path)), {}, uid=0)
+    pin(f"{raised.value.message}\nhint: {raised.value.hint}")
 
 
 def test_a_process_on_a_gpu_that_its_replica_does_not_hold_is_reported(

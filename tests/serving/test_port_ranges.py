@@ -13,6 +13,7 @@ from tests.integration.conftest import DaemonMaker
 from tests.integration.gpus import SLEEP
 from tests.own_ports import service_ports
 from tests.serving.replica_env import variables
+from tests.wording import pin
 
 ONE, TWO, THREE = (AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), index), 1) for index in range(3))
 
@@ -55,8 +56,9 @@ def test_a_range_avoids_a_port_that_another_program_has_bound(seed: int) -> None
     with socket.socket() as other:
         other.bind(("127.0.0.1", span[2]))
         assert ports.take(ONE, in_use=(), count=4) == span[3]
-        with pytest.raises(NoPort, match=r"no 3 consecutive .* 4 are held by replicas of this node, 1 by other"):
+        with pytest.raises(NoPort) as raised:
             ports.take(TWO, in_use=(), count=3)
+        pin(raised.value, span[0], span[-1])
 
 
 def test_releasing_a_range_keeps_the_neighbouring_range_reserved() -> None:

@@ -1,4 +1,4 @@
-"""The command line against a real daemon: what is printed where, and the exit codes."""
+"""Test the output and exit codes of commands against a real daemon."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ import pytest
 
 from gpulayer.cli.commands.status import say_events
 from tests.integration.daemon import Daemon, get, interrupted, wait_for
+from tests.wording import pin
 
 SERVE = ("sh", "-c", "exec python3 -u -m http.server --bind $HOST $PORT")
 SLEEP = ("--service", "--no-port", "--", "sleep", "300")
 
 
 def start(daemon: Daemon, *words: str) -> subprocess.Popen[str]:
-    """A command that stays, in a process group of its own, as a shell would start it."""
+    """Start a command in its own process group, as a shell would."""
     return subprocess.Popen(
         [*daemon.command, *words],
         env=daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)},
@@ -42,7 +43,7 @@ def start(daemon: Daemon, *words: str) -> subprocess.Popen[str]:
 
 
 def shell(daemon: Daemon, words: str) -> subprocess.CompletedProcess[str]:
-    """A command as `sh` reads it, redirections and all."""
+    """Run a command through `sh`, so that it can use redirections."""
     return subprocess.run(
         ["sh", "-c", f"{shlex.join(daemon.command)} {words}"],
         env=daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)},
@@ -53,19 +54,21 @@ def shell(daemon: Daemon, words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-# --- where the output goes ----------------------------------------------------------------------------------------
+# --- output errors --------------------------------------------------------------------------------------------------
 
 
-def test_an_output_that_cannot_be_written_is_said_in_a_sentence(daemon: Daemon) -> None:
+def test_an_unwritable_stdout_is_reported_in_one_line(daemon: Daemon) -> None:
     for words in (("status",), ("job", "list", "--json"), ("token", "list")):
         done = shell(daemon, f"{shlex.join(words)} > /dev/full")
-        assert (done.returncode, done.stderr) == (1, "gpulayer: cannot write the output: No space left on device\n")
+        assert done.returncode == 1
+        pin(done.stderr)
     done = shell(daemon, "submit -- sh -c 'echo first; sleep 0.5; exit 3' > /dev/full")
-    assert (done.returncode, done.stderr) == (125, "gpulayer: cannot write the output: No space left on device\n")
+    assert done.returncode == 125
+    pin(done.stderr)
 
 
 @pytest.mark.full
-def test_where_errors_cannot_be_said_the_exit_code_says_them(daemon: Daemon) -> None:
+def test_exit_codes_survive_an_unwritable_stderr(daemon: Daemon) -> None:
     for words, code in (
         ("job status nothing-of-that-name", 4),
         ("submit --bogus -- true", 125),
@@ -113,7 +116,7 @@ def test_a_service_that_fails_is_exit_1_with_reason_code_and_last_lines(daemon: 
     assert "    the cause" in status
 
 
-def test_a_wait_that_is_over_says_what_it_still_waits_for(daemon: Daemon) -> None:
+def test_a_wait_timeout_names_the_pending_replica(daemon: Daemon) -> None:
     for wait in ("2s", "10s", "50s"):  # a busy machine may take longer to start it
         done = daemon.cli("submit", "--service", "--name", "mute", "--wait", wait, "--", "sleep", "300")
         if f"{wait}: replica 0 is starting: nothing listens" in done.stderr:
@@ -129,13 +132,11 @@ def test_a_wait_that_is_over_says_what_it_still_waits_for(daemon: Daemon) -> Non
 def test_ctrl_c_leaves_a_service_running_and_says_how_to_stop_it(daemon: Daemon) -> None:
     command = start(daemon, "submit", "--service", "--name", "patient", "--", "sleep", "300")
     assert command.stderr is not None
-    command.stderr.readline()  # it has had its answer
+    command.stderr.readline()  # the job has been accepted
     daemon.wait_job("patient", lambda status: status["state"] == "starting")
     _, stderr = interrupted(command)
     assert command.returncode == 130
-    assert "job patient" in stderr
-    assert "goes on" in stderr
-    assert "gpulayer job cancel patient" in stderr
+    pin(stderr[stderr.index("gpulayer: ") :], daemon.job("patient")["id"])
     assert "Traceback" not in stderr
     assert daemon.cli_json("job", "status", "patient")["state"] in ("starting", "running")
     daemon.cli("job", "cancel", "patient", "--wait", "60s")
@@ -175,20 +176,20 @@ def test_lines_of_several_replicas_are_told_apart(daemon: Daemon) -> None:
     assert sorted(done.stdout.splitlines()) == ["[0] I am 0", "[1] I am 1"]
 
 
-def test_the_command_is_handed_on_untouched(daemon: Daemon) -> None:
+def test_the_command_is_passed_on_unchanged(daemon: Daemon) -> None:
     words = ["--service", "--", "a b", "", "$HOME", "--name=x", "-h", "*"]
     shown = ("python3", "-c", "import json, sys; print(json.dumps(sys.argv[1:]))")
     assert json.loads(daemon.cli("submit", "--", *shown, *words).stdout) == words
     assert json.loads(daemon.cli("submit", *shown, *words).stdout) == words
 
 
-def test_a_waiting_batch_says_why_and_waits_no_longer_than_it_is_told(daemon: Daemon) -> None:
+def test_a_waiting_batch_reports_its_reason_and_honours_wait(daemon: Daemon) -> None:
     done = daemon.cli("submit", "--name", "big", "--gpus", "1", "--wait", "1s", "--", "true")
     assert done.returncode == 124
-    assert "warning: replica 0 cannot ever run here: " in done.stderr
-    assert "job big has not ended after 1s: replica 0 is waiting: " in done.stderr
+    pin(next(line for line in done.stderr.splitlines() if "warning: " in line))
+    pin(done.stderr[done.stderr.index("gpulayer: job big") :])
     status = daemon.cli("status").stdout
-    assert "big waits: never_fits" in status
+    assert re.search(r"^  big .*never_fits", status, re.MULTILINE)
     explained = daemon.cli("job", "explain", "big").stdout
     assert "not on n1: " in explained
     daemon.cli("job", "cancel", "big")
@@ -205,10 +206,9 @@ def test_several_jobs_are_waited_for_together(daemon: Daemon) -> None:
     assert "job bad failed: " in done.stderr
     done = daemon.cli("job", "wait", "slow", "good", "--timeout", "500ms")
     assert done.returncode == 124
-    assert "job good has succeeded" in done.stderr, "it had ended in time"
-    assert "job slow is still running after 0.5s" in done.stderr
+    pin(done.stderr)
     done = daemon.cli("job", "wait", "slow", "bad", "--timeout", "0s")
-    assert done.returncode == 1, "it is certain already that not all will succeed"
+    assert done.returncode == 1, "a failure outranks a timeout"
     assert "slow is still running" in done.stderr
     assert daemon.cli("job", "wait").returncode == 2
     assert daemon.cli("job", "wait", "good", "nobody").returncode == 4
@@ -261,7 +261,7 @@ def test_a_job_file_is_submitted_and_options_win(daemon: Daemon) -> None:
     daemon.cli("job", "cancel", "filed", "--wait", "60s")
 
 
-def test_a_relative_workdir_counts_from_here(daemon: Daemon) -> None:
+def test_a_relative_workdir_is_resolved_against_the_current_directory(daemon: Daemon) -> None:
     (daemon.home / "here").mkdir()
     done = daemon.cli("submit", "--workdir", "here", "--", "pwd")
     assert done.stdout.splitlines() == [str(daemon.home / "here")]
@@ -312,13 +312,13 @@ def test_a_restart_is_a_new_run_and_a_line_in_the_log(daemon: Daemon) -> None:
     daemon.cli("job", "cancel", "again", "--wait", "60s")
 
 
-def test_scaling_says_how_the_new_ones_get_on_and_touches_no_other(daemon: Daemon) -> None:
-    """Also exactly one of them: it is gone, one less is left, and the others keep their processes."""
+def test_scaling_reports_progress_and_keeps_other_replicas(daemon: Daemon) -> None:
+    """`job stop --shrink` removes exactly the named replica."""
     assert daemon.cli("submit", "--name", "many", "--replicas", "3", "--spread", "any", *SLEEP).returncode == 0
     pids = [replica["pid"] for replica in daemon.cli_json("job", "status", "many")["replicas"]]
     done = daemon.cli("job", "stop", "many.1", "--shrink")
     assert done.returncode == 0, done.stderr
-    assert done.stderr.startswith("replica 1 of many is being stopped; it has 2 replicas from here on\n")
+    pin(done.stderr.splitlines()[0])
     left = daemon.cli_json("job", "status", "many")["replicas"]
     assert [(replica["index"], replica["pid"]) for replica in left] == [(0, pids[0]), (2, pids[2])]
     followed = start(daemon, "job", "logs", "many", "-f")
@@ -326,41 +326,40 @@ def test_scaling_says_how_the_new_ones_get_on_and_touches_no_other(daemon: Daemo
     assert "--- run 1" in followed.stdout.readline()
     done = daemon.cli("job", "scale", "many", "3")
     assert done.returncode == 0, done.stderr
-    said = done.stderr.splitlines()  # and where it was placed, if that takes longer than a second
-    assert (said[0], said[-1]) == ("many has 3 replicas from here on", "replica 1: ready")
+    output = done.stderr.splitlines()  # a slow start also reports its placement
+    pin(output[0])
+    assert output[-1] == "replica 1: ready"
     assert daemon.cli("job", "stop", "many.1").returncode == 0
     after = daemon.cli_json("job", "status", "many")["replicas"]
     assert [replica["attempt"] for replica in after] == [1, 3, 1]
     assert [after[0]["pid"], after[2]["pid"]] == [pids[0], pids[2]]
     assert daemon.cli_json("job", "scale", "many", "1", "--detach")["stopped"] == [1, 2]
     assert daemon.cli("job", "scale", "many", "0").returncode == 2
-    for typed, meant in (("+2", 3), ("-1", 1)):  # +2 was taken for 2
+    for typed, meant in (("+2", 3), ("-1", 1)):  # int("+2") would scale to 2
         refused = daemon.cli("job", "scale", "many", typed)
         assert refused.returncode == 2
-        assert refused.stderr == (
-            f"gpulayer: {typed} is no number of replicas: say how many there shall be; many has 1 now\n"
-            f"hint: gpulayer job scale many {meant}\n"
-        )
+        assert f"gpulayer job scale many {meant}\n" in refused.stderr
+        pin(refused.stderr)
     assert daemon.cli_json("job", "status", "many")["ready"] == 1
     daemon.cli("job", "cancel", "many", "--wait", "60s")
-    assert "[1] --- run 1" in followed.communicate(timeout=60)[0], "what is added is followed, too"
+    assert "[1] --- run 1" in followed.communicate(timeout=60)[0], "new replicas are followed too"
 
 
-def test_an_update_stays_until_all_are_replaced_and_says_why_it_went_back(daemon: Daemon) -> None:
+def test_an_update_waits_for_all_replicas_and_explains_a_rollback(daemon: Daemon) -> None:
     assert daemon.cli("submit", "--name", "new", *SLEEP).returncode == 0
     update = ("job", "update", "new", "--min-healthy", "0s")
     done = daemon.cli(*update, "--env", "A=1", "--env", "B=2", "--", "sleep", "301")
     assert done.returncode == 0, done.stderr
-    said = done.stderr.splitlines()
-    assert said[0] == "new has revision 2 from here on: command, env.A, env.B"
-    assert said[-1] == "replica 0: ready"
+    output = done.stderr.splitlines()
+    pin(output[0])
+    assert output[-1] == "replica 0: ready"
     assert daemon.cli_json("job", "status", "new")["replicas"][0]["attempt"] == 2
-    # Without a port it is ready after a second, which a busy machine may take to see its end.
+    # A service without a port is ready after a second, and a busy machine may notice its exit later than that.
     fails = ("--min-healthy", "1m", "--unset", "env.A", "--", "sh", "-c", "echo no model; exit 3")
     done = daemon.cli("job", "update", "new", *fails)
     assert done.returncode == 1
-    assert "revision 3 of new failed and is rolled back: replica 0: exited with" in done.stderr
-    # What was there before it serves on, and is the one whose log is shown else.
+    assert re.search(r"revision 3 of new .*rolled back: replica 0: .*code 3", done.stderr), done.stderr
+    # The output is that of the failed revision, although `job logs` defaults to the one that is serving.
     assert "\n  no model\n" in done.stderr
     assert "no model\n" in daemon.cli("job", "logs", "new", "--previous").stdout
     wait_for(lambda: daemon.cli_json("job", "status", "new")["state"] == "running")
@@ -379,35 +378,32 @@ def test_an_update_stays_until_all_are_replaced_and_says_why_it_went_back(daemon
         "env.B",
     ]
     assert daemon.cli("job", "rollback", "new", "--to", "1", "--min-healthy", "0s").returncode == 0
-    for words, hint in (
-        ((), "--renew replaces its processes all the same"),
-        (("--unset", "tmeout"), "did you mean timeout?"),
-        (("--gpus", "two"), "write 1, 2, or a share such as 0.5"),
-    ):
+    for words in ((), ("--unset", "tmeout"), ("--gpus", "two")):
         refused = daemon.cli(*update, *words)
-        assert (refused.returncode, hint in refused.stderr) == (2, True), refused.stderr
+        assert refused.returncode == 2, refused.stderr
+        pin(refused.stderr)
     daemon.cli("job", "cancel", "new", "--wait", "60s")
 
 
 @pytest.mark.full
-def test_who_has_enough_of_an_update_is_not_told_to_end_the_service(daemon: Daemon) -> None:
+def test_ctrl_c_during_an_update_suggests_rollback_instead_of_cancel(daemon: Daemon) -> None:
     assert daemon.cli("submit", "--name", "kept", *SLEEP).returncode == 0
     command = start(daemon, "job", "update", "kept", "--renew", "--min-healthy", "10m")
     assert command.stderr is not None
-    command.stderr.readline()  # it has had its answer
+    command.stderr.readline()  # the update has been accepted
     wait_for(lambda: daemon.cli_json("job", "status", "kept")["state"] == "updating")
     _, stderr = interrupted(command)
-    assert "go back with: gpulayer job rollback kept" in stderr
+    assert "gpulayer job rollback kept" in stderr
     assert "cancel" not in stderr
     done = daemon.cli("job", "rollback", "kept")
-    assert done.stderr.startswith("kept has revision 3 from here on: no more new processes\n")
+    pin(done.stderr.splitlines()[0])
     daemon.cli("job", "cancel", "kept", "--wait", "60s")
 
 
 def test_logs_can_be_chosen_by_run_by_tail_and_by_age(daemon: Daemon) -> None:
     script = "echo run of $GPULAYER_RUN_ID; echo more; exit 1"
     daemon.cli("submit", "--service", "--name", "runs", "--max-restarts", "1", "--", "sh", "-c", script)
-    wait_for(lambda: "ended, failed" in daemon.cli("job", "logs", "runs").stdout)
+    wait_for(lambda: "ended (failed)" in daemon.cli("job", "logs", "runs").stdout)
     every = daemon.cli("job", "logs", "runs").stdout.splitlines()
     assert len([line for line in every if line.startswith("run of ")]) == 2
     runs = [line for line in every if line.startswith("run of ")]
@@ -418,7 +414,7 @@ def test_logs_can_be_chosen_by_run_by_tail_and_by_age(daemon: Daemon) -> None:
     assert [line.split(" ", 1)[1] for line in stamped] == every
     assert all(re.match(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z ", line) for line in stamped)
     assert daemon.cli("job", "logs", "runs", "--previous", "--run", "1").returncode == 2
-    assert "nothing is kept of a run 9" in daemon.cli("job", "logs", "runs", "--run", "9").stderr
+    pin(daemon.cli("job", "logs", "runs", "--run", "9").stderr)
     assert len(daemon.cli("job", "logs", "runs", "--tail", "1").stdout.splitlines()) == 1
     assert "more" in daemon.cli("job", "logs", "runs", "--since", "10m").stdout
     time.sleep(1.1)
@@ -435,7 +431,7 @@ def test_followed_logs_end_with_the_job(daemon: Daemon) -> None:
 
 
 @pytest.mark.full
-def test_a_reader_that_goes_away_is_no_error(daemon: Daemon) -> None:
+def test_a_closed_stdout_exits_141_silently(daemon: Daemon) -> None:
     daemon.cli("submit", "--name", "chatty", "--", "seq", "1", "200000")
     command = start(daemon, "job", "logs", "chatty")
     assert command.stdout is not None
@@ -459,7 +455,7 @@ def test_waiting_for_a_job_tells_how_it_ended(daemon: Daemon) -> None:
     assert daemon.cli("job", "endpoints", "slow", "--wait", "1s").returncode == 1
 
 
-def test_events_go_on_behind_an_offset(daemon: Daemon) -> None:
+def test_events_resume_after_an_offset(daemon: Daemon) -> None:
     daemon.cli("submit", "--name", "evented", "--", "true")
     lines = daemon.cli("job", "events", "evented", "--offsets").stdout.splitlines()
     assert "evented submitted" in lines[0]
@@ -469,8 +465,8 @@ def test_events_go_on_behind_an_offset(daemon: Daemon) -> None:
     assert plain == [line.split(" ", 1)[1] for line in lines]
 
 
-def test_events_are_read_in_the_order_of_time(capsys: pytest.CaptureFixture[str]) -> None:
-    """What a node did while it was away is heard last. Who goes on behind an offset needs the order of offsets."""
+def test_events_are_sorted_by_time_unless_offsets_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
+    """An unreachable node delivers its events late. Resuming needs the offset order."""
     subject = {"job": "", "job_name": "", "replica": None, "node": "n1"}
     found = [{"offset": f"o{at}", "at_utc": at, "text": f"at {at}", **subject} for at in (1, 3, 2)]
     for is_raw, order in ((False, ["1", "2", "3"]), (True, ["1", "3", "2"])):
@@ -478,7 +474,7 @@ def test_events_are_read_in_the_order_of_time(capsys: pytest.CaptureFixture[str]
         assert [line.split()[-1] for line in capsys.readouterr().out.splitlines()] == order
 
 
-def test_replicas_that_wait_for_the_same_are_one_line(daemon: Daemon) -> None:
+def test_replicas_with_the_same_waiting_reason_share_one_line(daemon: Daemon) -> None:
     job = daemon.cli("submit", "--detach", "--replicas", "20", "--gpus", "1", "--", "true").stdout.strip()
     shown = daemon.cli("job", "status", job).stdout
     assert re.findall(r"^task=\S+ state=\S+", shown, re.MULTILINE) == ["task=0-19 state=waiting"]
@@ -487,7 +483,7 @@ def test_replicas_that_wait_for_the_same_are_one_line(daemon: Daemon) -> None:
     assert "\ntask=0-19 state=ended" in daemon.cli("job", "status", job).stdout
 
 
-def test_a_table_fits_the_terminal_and_is_whole_elsewhere(daemon: Daemon) -> None:
+def test_job_list_fits_a_terminal_and_is_complete_in_a_pipe(daemon: Daemon) -> None:
     name = "wide-" + "x" * 40
     daemon.cli("submit", "--detach", "--name", name, "--gpus", "1", "--", "true")
     piped = daemon.cli("job", "list").stdout
@@ -504,9 +500,7 @@ def test_a_table_fits_the_terminal_and_is_whole_elsewhere(daemon: Daemon) -> Non
     shown = re.sub(r"\033\[\d*m", "", os.read(main_side, 1 << 16).decode())
     os.close(main_side)
     assert max(len(line) for line in shown.splitlines()) <= 90
-    # Both ends of the name; the reason goes on below.
-    assert re.search(r"^wide-x+…x+ ", shown, re.MULTILINE)
-    assert "never_fits:" in shown
+    assert re.search(r"^wide-x+…x+ .* waiting .* no node .*…", shown, re.MULTILINE), shown
     for words in (("status",), ("job", "explain", name)):
         assert max(len(line) for line in daemon.cli(*words).stdout.splitlines()[:1]) <= 80
     queued = [line for line in daemon.cli("status").stdout.splitlines() if line.startswith("  ")]
@@ -514,30 +508,29 @@ def test_a_table_fits_the_terminal_and_is_whole_elsewhere(daemon: Daemon) -> Non
     daemon.cli("job", "cancel", name)
 
 
-# --- what is told while one waits ---------------------------------------------------------------------------------
+# --- progress reports -----------------------------------------------------------------------------------------------
 
 
-def test_the_first_run_that_fails_is_explained_and_each_restart_is_one_line(daemon: Daemon) -> None:
-    """Somebody submitted a service that crashed at once, and saw "restarting" for ever without a cause."""
+def test_the_first_failed_run_is_explained_and_each_restart_is_one_line(daemon: Daemon) -> None:
     script = "for i in 1 2 3 4 5 6 7; do echo line $i; done; echo the cause >&2; exit 3"
     submit = start(daemon, "submit", "--service", "--name", "loop", "--wait", "60s", "--", "sh", "-c", script)
     assert submit.stderr is not None
-    # What is said of a start that takes seconds.
-    slow = ("replica 0: placed on n1", "still waiting: ", "hint: see what it does")
+    # These lines appear only if the start is slow.
+    slow = ("replica 0: placed on n1", "still waiting: ", "hint: follow its output")
     lines = list(islice((line.rstrip() for line in submit.stderr if not line.startswith(slow)), 10))
     interrupted(submit)
-    # Who looks only when the next run has begun tells of the exit alone.
+    # If the next run has already begun, only the exit is reported.
     ended = r"replica 0: (exited with code 3 after .*; restarts in \d+ s|exit code 3 after .*)"
     assert re.fullmatch(ended, lines[0])
     assert lines[1:6] == ["  line 4", "  line 5", "  line 6", "  line 7", "  the cause"]
     if "restarts in" in lines[0]:
-        assert lines.pop(6) == "hint: `gpulayer job logs loop --previous` shows what it wrote"
-    assert lines[6].startswith("it is restarted until it is cancelled: Ctrl-C leaves it, `gpulayer job cancel loop`")
+        assert "`gpulayer job logs loop --previous`" in lines.pop(6)
+        pin(lines[6])
     assert all(re.fullmatch(ended, line) for line in lines[7:]), lines
     status = daemon.cli("job", "status", "loop").stdout
     assert status.count("reason: ") == 1
-    assert status.count("the cause") == 2  # in the command, and in the last lines: those of the last run only
-    # Right after a crash, while the next start is waited for: all of the runs are over.
+    assert status.count("the cause") == 2  # once in the command, and once in the last run's output
+    # During the backoff, every run counts as previous.
     daemon.wait_replica("loop", lambda replica: replica["state"] == "backing_off" and replica["run"] >= 3)
     previous = daemon.cli("job", "logs", "loop", "--previous").stdout
     assert previous.count("the cause") >= 3
@@ -554,14 +547,14 @@ def test_a_service_that_is_never_ready_or_cannot_start_is_explained_as_well(daem
     ):
         done = daemon.cli("submit", "--service", "--name", name, "--wait", "6s", *words)
         assert done.returncode == 124
-        assert done.stderr.count("it is restarted until it is cancelled") == 1
+        assert done.stderr.count("until it is cancelled") == 1
         assert done.stderr.count("replica 0: placed on n1") <= 1
         assert ("  loading\n" in done.stderr) == (name == "mute-2")
     daemon.cli("job", "cancel", "mute-2", "absent-2", "--wait", "60s")
 
 
 @pytest.mark.full
-def test_what_the_present_run_writes_is_no_previous_output(daemon: Daemon) -> None:
+def test_previous_logs_exclude_the_current_run(daemon: Daemon) -> None:
     script = "echo run of $GPULAYER_RUN_ID; test -e once || { touch once; exit 1; }; exec sleep 300"
     assert daemon.cli("submit", "--service", "--no-port", "--name", "second", "sh", "-c", script).returncode == 0
     wait_for(lambda: daemon.replica("second")["run"] == 2 and daemon.replica("second")["state"] == "ready")
@@ -574,24 +567,24 @@ def test_what_the_present_run_writes_is_no_previous_output(daemon: Daemon) -> No
     assert daemon.cli("job", "logs", "second", "--previous").stdout.count("run of ") == 2
 
 
-def test_a_service_that_is_ready_at_once_is_told_in_one_line(daemon: Daemon) -> None:
+def test_a_service_that_is_ready_quickly_prints_one_line(daemon: Daemon) -> None:
     done = daemon.cli("submit", "--service", "--name", "swift", "--", *SERVE)
     assert done.returncode == 0
     assert done.stderr.splitlines()[-1] == f"replica 0: ready at {done.stdout.splitlines()[1]}"
-    # On a machine that takes seconds for it, that is said as well.
+    # A slow start adds reminders, which are ignored here.
     at_once = done.stderr.partition("still waiting: ")[0].partition("replica 0: ready at ")[0]
     assert set(at_once.splitlines()) <= {"replica 0: placed on n1"}
     daemon.cli("job", "cancel", "swift", "--wait", "60s")
 
 
 @pytest.mark.full
-def test_two_replicas_on_one_node_are_told_what_would_help(daemon: Daemon) -> None:
+def test_two_replicas_on_one_node_get_the_spread_hint(daemon: Daemon) -> None:
     done = daemon.cli(
         "submit", "--service", "--no-port", "--replicas", "2", "--name", "apart", "--wait", "3s", "sleep", "300"
     )
     assert done.returncode == 124
-    assert done.stderr.count("\nhint: add a node, or submit with --spread any") + done.stderr.startswith("hint") == 2
-    assert "replica 1: waits: " in done.stderr
+    assert len(re.findall(r"^hint: .*--spread any", done.stderr, re.MULTILINE)) == 2
+    assert "replica 1: waiting: " in done.stderr
     detached = daemon.cli("submit", "--detach", "--replicas", "2", "--name", "apart-too", "sleep", "300")
     assert detached.returncode == 0
     assert detached.stdout.startswith("j-")
@@ -602,27 +595,27 @@ def test_two_replicas_on_one_node_are_told_what_would_help(daemon: Daemon) -> No
     daemon.cli("job", "cancel", "apart", "apart-too", "--wait", "60s")
 
 
-def test_who_stays_with_a_batch_that_can_never_run_hears_how_to_be_rid_of_it(daemon: Daemon) -> None:
+def test_an_attached_batch_that_never_fits_shows_how_to_cancel_it(daemon: Daemon) -> None:
     done = daemon.cli("submit", "--name", "stuck", "--gpus", "64", "--wait", "2s", "--", "true")
     daemon.cli("job", "cancel", "stuck")
     assert done.returncode == 124
-    hint = "hint: it stays in the queue; Ctrl-C leaves it there, `gpulayer job cancel stuck` removes it"
-    assert done.stderr.splitlines().count(hint) == 1
+    (hint,) = (line for line in done.stderr.splitlines() if "`gpulayer job cancel stuck`" in line)
+    pin(hint)
 
 
 @pytest.mark.full
-def test_what_can_never_run_is_a_warning_also_for_who_does_not_stay(daemon: Daemon) -> None:
+def test_a_job_that_never_fits_warns_when_detached_too(daemon: Daemon) -> None:
     detached = daemon.cli("submit", "--detach", "--gpus", "2", "--name", "never", "true")
     assert detached.returncode == 0
-    assert "warning: cannot ever run here: " in detached.stderr
+    pin(detached.stderr)
     assert "JOB" not in detached.stderr
     assert "`gpulayer resources detect`" in detached.stderr
     explained = daemon.cli("job", "explain", "never").stdout
     assert "gpulayer job explain" not in explained
-    assert "starts when a node has what it needs" in explained
+    pin(explained, detached.stdout.strip())
     attached = daemon.cli("submit", "--gpus", "2", "--wait", "8s", "--name", "never-2", "true")
     assert attached.returncode == 124
-    assert "gpulayer: still waiting: replica 0 is waiting: cannot ever run here" in attached.stderr
+    assert "gpulayer: still waiting: replica 0 " in attached.stderr
     assert daemon.cli("submit", "--detach", "--name", "plain", "true").stderr == ""
     done = daemon.cli("job", "cancel", "never", "never-2")
     assert done.returncode == 0
@@ -630,34 +623,33 @@ def test_what_can_never_run_is_a_warning_also_for_who_does_not_stay(daemon: Daem
 
 
 @pytest.mark.full
-def test_a_file_of_this_directory_is_pointed_out_where_the_job_would_not_see_it(daemon: Daemon) -> None:
+def test_a_local_file_outside_the_sandbox_gets_a_note(daemon: Daemon) -> None:
     (daemon.home / "train.py").write_text("print('trained')\n")
     done = daemon.cli("submit", "--", "python3", "train.py")
     assert done.returncode == 2
-    note = "note: train.py is in this directory, but the job runs in a sandbox of its own; add --workdir ."
-    assert note in done.stderr.splitlines()
+    (note,) = (line for line in done.stderr.splitlines() if line.startswith("note: train.py "))
+    pin(note)
     done = daemon.cli("submit", "--workdir", ".", "--", "python3", "train.py")
     assert (done.returncode, done.stdout, done.stderr) == (0, "trained\n", "")
     assert "note:" not in daemon.cli("submit", "--", "echo", "data").stderr
 
 
 @pytest.mark.full
-def test_a_cancel_of_several_tells_of_each_what_was_not_done(daemon: Daemon) -> None:
-    """The first that did not stop in time was all that was said."""
+def test_cancelling_several_jobs_reports_each_failure(daemon: Daemon) -> None:
     deaf = ("--service", "--no-port", "--stop-grace", "60s", "--", "sh", "-c", "trap '' TERM; sleep 300 & wait; wait")
     daemon.cli("submit", "--name", "deaf", *deaf)
     daemon.cli("submit", "--name", "deaf-too", *deaf)
     daemon.cli("submit", "--name", "over", "--", "true")
     done = daemon.cli("job", "cancel", "deaf", "over", "deaf-too", "--wait", "300ms")
     assert done.returncode == 124
-    for words in ("job deaf is still stopping", "job deaf-too is still stopping", "job over ended already"):
-        assert words in done.stderr, done.stderr
+    assert sorted(re.findall(r"^gpulayer: job (\S+) ", done.stderr, re.MULTILINE)) == ["deaf", "deaf-too", "over"]
+    pin("\n".join(line for line in done.stderr.splitlines() if "deaf" in line))
     for name in ("deaf", "deaf-too"):
         os.killpg(daemon.replica(name)["pid"], signal.SIGKILL)
     assert daemon.cli("job", "wait", "deaf", "--timeout", "60s").returncode == 1
 
 
-def test_ctrl_c_before_the_daemon_answered_says_that_nobody_knows(daemon: Daemon, tmp_path: Path) -> None:
+def test_ctrl_c_before_the_response_reports_an_unknown_outcome(daemon: Daemon, tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(tmp_path / "s"))
         listener.listen()
@@ -668,21 +660,21 @@ def test_ctrl_c_before_the_daemon_answered_says_that_nobody_knows(daemon: Daemon
             assert connection.recv(1)
             stdout, stderr = interrupted(command)
     assert (command.returncode, stdout) == (130, "")
-    assert "the daemon had not said yet whether it took the job limbo" in stderr
+    pin(stderr)
     assert "gpulayer job list" in stderr
 
 
 @pytest.mark.full
 def test_a_batch_whose_output_cannot_be_merged_keeps_its_exit_code(daemon: Daemon) -> None:
-    """There is a bound to the replicas whose logs are merged; it ended in 125, whatever the batch had done."""
+    """At most 100 logs can be merged."""
     done = daemon.cli("submit", "--replicas", "101", "--spread", "any", "--", "sh", "-c", "exit 3")
     assert (done.returncode, done.stdout) == (3, "")
-    assert "gpulayer: its output is not shown here: sh has 101 replicas" in done.stderr
+    assert re.search(r"^gpulayer: .* 101 replicas", done.stderr, re.MULTILINE)
     assert "--replica 0" in done.stderr
 
 
-class Heard:
-    """What a command has said on stderr so far."""
+class StderrReader:
+    """Collects a command's stderr in the background."""
 
     def __init__(self, command: subprocess.Popen[str]) -> None:
         self.text = ""
@@ -696,7 +688,7 @@ class Heard:
             self.text += line
 
     def interrupted(self) -> str:
-        """All that it has said when Ctrl-C has ended it; pressed again if need be, as interrupted() does."""
+        """Send Ctrl-C until the command exits, and return its stderr."""
         for _ in range(6):
             os.killpg(self._command.pid, signal.SIGINT)
             with suppress(subprocess.TimeoutExpired):
@@ -707,7 +699,7 @@ class Heard:
 
 
 def holds_a_socket(pid: int) -> bool:
-    """It has connected; none of these has another use for one."""
+    """Return whether a command has connected. These commands open no other socket."""
     try:
         held = [os.readlink(f"/proc/{pid}/fd/{name}") for name in os.listdir(f"/proc/{pid}/fd")]
     except OSError:
@@ -716,7 +708,7 @@ def holds_a_socket(pid: int) -> bool:
 
 
 @pytest.mark.full
-def test_who_stays_hears_that_the_daemon_is_away_and_that_it_is_back(tmp_path: Path) -> None:
+def test_following_commands_report_a_daemon_outage_and_its_end(tmp_path: Path) -> None:
     own = Daemon(tmp_path).start()
     try:
         own.cli("submit", "--name", "on", *SLEEP)
@@ -733,25 +725,25 @@ def test_who_stays_hears_that_the_daemon_is_away_and_that_it_is_back(tmp_path: P
         ]
         wait_for(lambda: len(own.cli_json("job", "list")) == 3)
         wait_for(lambda: all(holds_a_socket(command.pid) for command in commands))
-        time.sleep(3)  # that each has begun to hear its answer shows nowhere; it takes some milliseconds
+        time.sleep(3)  # the start of each response stream is not observable
         own.kill9()
-        heard = {command.pid: Heard(command) for command in commands}
-        wait_for(lambda: all("no daemon answers" in each.text for each in heard.values()))
+        collected = {command.pid: StderrReader(command) for command in commands}
+        wait_for(lambda: all("no daemon" in each.text for each in collected.values()))
         own.start()
         assert own.replica("on")["started_at_utc"] < time.time() - 2
         assert re.search(r" up=\d+s", own.cli("job", "status", "on").stdout)
         assert " up=0s" not in own.cli("job", "status", "on").stdout
-        wait_for(lambda: all("the daemon is back" in each.text for each in heard.values()))
+        wait_for(lambda: all("the daemon is back" in each.text for each in collected.values()))
         for command in commands:
-            stderr = heard[command.pid].interrupted()
-            assert stderr.count("no daemon answers; waiting for it to come back (") == 1, (command.args, stderr)
+            stderr = collected[command.pid].interrupted()
+            assert stderr.count("no daemon") == 1, (command.args, stderr)
             assert stderr.count("the daemon is back\n") == 1, (command.args, stderr)
             assert "Traceback" not in stderr
     finally:
         own.end()
 
 
-def test_devices_are_listed_with_who_holds_them(tmp_path: Path) -> None:
+def test_devices_are_listed_with_their_holders(tmp_path: Path) -> None:
     config = '[[accelerators]]\nkind = "cuda"\nmodel = "NVIDIA H100 80GB HBM3"\nmemory = "80GiB"\ncount = 2\n'
     own = Daemon(tmp_path, config=config).start()
     try:
@@ -766,14 +758,14 @@ def test_devices_are_listed_with_who_holds_them(tmp_path: Path) -> None:
         ]
         assert max(map(len, lines)) <= 80
         node, shown, *_ = rows[0]
-        blocked = own.cli("node", "block", node, "--gpu", shown)  # what is read there can be typed
+        blocked = own.cli("node", "block", node, "--gpu", shown)  # a displayed name is accepted as an argument
         assert "blocked until" in blocked.stdout, blocked.stderr
     finally:
         own.end()
 
 
 @pytest.mark.full
-def test_a_batch_that_did_what_it_was_to_do_gets_no_advice(daemon: Daemon) -> None:
+def test_a_successful_batch_has_no_reason_or_hint(daemon: Daemon) -> None:
     daemon.cli("submit", "--name", "fine", "--", "sh", "-c", "echo 'a b'")
     status = daemon.cli("job", "status", "fine").stdout
     assert "reason" not in status
@@ -789,11 +781,11 @@ def test_a_batch_that_did_what_it_was_to_do_gets_no_advice(daemon: Daemon) -> No
     assert "background" not in daemon.cli("job", "status", "stopped").stdout
 
 
-def test_a_program_that_is_not_there_is_told_without_the_whole_path(daemon: Daemon) -> None:
+def test_a_missing_program_is_reported_without_the_value_of_path(daemon: Daemon) -> None:
     done = daemon.cli("submit", "--name", "absent", "no-such-program-anywhere")
     assert done.returncode == 125
-    assert "command 'no-such-program-anywhere' was not found in PATH (on n1)\n" in done.stderr
-    assert "looked up in the PATH of the job" in done.stderr
+    assert re.search(r"'no-such-program-anywhere' .*PATH \(on n1\)\n", done.stderr)
+    assert "--env PATH" in done.stderr
 
 
 def test_several_jobs_are_cancelled_or_none_where_a_name_is_wrong(daemon: Daemon) -> None:
@@ -801,7 +793,7 @@ def test_several_jobs_are_cancelled_or_none_where_a_name_is_wrong(daemon: Daemon
         assert daemon.cli("submit", "--detach", "--name", name, *SLEEP).returncode == 0
     wrong = daemon.cli("job", "cancel", "many-1", "many-2", "nobody")
     assert wrong.returncode == 4
-    assert "there is no job 'nobody'; nothing was cancelled\n" in wrong.stderr
+    pin(wrong.stderr.splitlines()[0])
     assert daemon.job("many-1")["state"] != "cancelled"
     done = daemon.cli("job", "cancel", "many-1", "many-2", "--wait", "60s", "--json")
     assert done.returncode == 0, done.stderr
@@ -810,7 +802,7 @@ def test_several_jobs_are_cancelled_or_none_where_a_name_is_wrong(daemon: Daemon
     assert again.returncode == 5
 
 
-def test_a_live_job_is_what_is_meant_rather_than_one_that_ended(daemon: Daemon) -> None:
+def test_a_suggestion_prefers_live_jobs(daemon: Daemon) -> None:
     daemon.cli("submit", "--name", "serve-one", "true")
     assert daemon.cli("submit", "--name", "serving-one", *SLEEP).returncode == 0
     done = daemon.cli("job", "status", "srve-one")
@@ -818,19 +810,19 @@ def test_a_live_job_is_what_is_meant_rather_than_one_that_ended(daemon: Daemon) 
     daemon.cli("job", "cancel", "serving-one", "--wait", "60s")
 
 
-def test_a_token_that_is_missing_is_asked_for_in_words_of_the_command_line(daemon: Daemon) -> None:
+def test_a_missing_token_names_the_flag_and_the_variable(daemon: Daemon) -> None:
     port = json.loads((daemon.data_dir / "api.json").read_text())["port"]
     done = daemon.cli("status", "--url", f"http://127.0.0.1:{port}")
     assert done.returncode == 5
-    assert "hint: give --token or set GPULAYER_TOKEN" in done.stderr
+    assert re.search(r"^hint: .*--token.*GPULAYER_TOKEN", done.stderr, re.MULTILINE)
 
 
 def test_a_wrong_declaration_names_its_file_and_the_nearest_key(tmp_path: Path) -> None:
     own = Daemon(tmp_path, config='[[accelerators]]\nkind = "cuda"\nmodle = "H100"\nmemory = "80GiB"\n')
     done = own.cli("up", "--config", str(own.config_path), "--data-dir", str(own.data_dir))
     assert done.returncode == 2
-    assert f"{own.config_path}: accelerators: entry 1: 'modle' is unknown" in done.stderr
-    assert "did you mean model?" in done.stderr
+    assert str(own.config_path) in done.stderr
+    pin(done.stderr)
 
 
 # --- tokens -------------------------------------------------------------------------------------------------------
@@ -873,16 +865,16 @@ def test_leave_stops_all_and_the_daemon_ends_with_0(tmp_path: Path) -> None:
         own.cli("submit", "--name", "last", *SLEEP)
         done = own.cli("leave", "--stop-all")
         assert done.returncode == 0, done.stderr
-        assert "left; the daemon has ended" in done.stderr
+        pin(done.stderr.splitlines()[-1])
         assert own.process is not None
-        # It has ended by the time that this is said: what comes next may need its data directory.
+        # The daemon must have exited already, because the next command may need its data directory.
         assert own.process.wait(0.5) == 0
         assert not own.runs_on_host()
     finally:
         own.end()
 
 
-def test_audit_is_exit_1_where_a_process_of_ours_is_unknown(daemon: Daemon) -> None:
+def test_audit_exits_1_for_an_unknown_replica_process(daemon: Daemon) -> None:
     wait_for(lambda: daemon.cli("audit").returncode == 0)
     stray = subprocess.Popen(
         ["sleep", "60"],

@@ -1,4 +1,4 @@
-"""The demo shows a restart, leaves nothing behind, and cleans up after Ctrl-C too."""
+"""Test that the demo shows a restart and cleans up, also after Ctrl-C."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gpulayer.client.requests import service
 from tests.integration.daemon import living, read
 
 DEMO_SECONDS_MAX = 180.0
-"""It takes twenty; a machine that does much else takes longer."""
+"""The demo takes 20 s on an idle machine."""
 
 
 def start(tmp_path: Path) -> subprocess.Popen[str]:
@@ -32,7 +32,7 @@ def start(tmp_path: Path) -> subprocess.Popen[str]:
     )
 
 
-def of_the_demo(tmp_path: Path) -> list[int]:
+def demo_processes(tmp_path: Path) -> list[int]:
     mark = str(tmp_path).encode()
     return [pid for pid in living() if pid != os.getpid() and mark in read(f"/proc/{pid}/cmdline")]
 
@@ -46,12 +46,12 @@ def test_the_demo_shows_a_restart_and_leaves_nothing(tmp_path: Path) -> None:
     assert ports[0] != ports[1]
     assert "restarts=1" in stdout
     assert "audit: 0 differences" in stdout
-    answered, failed = map(int, re.findall(r"requests: (\d+) answered, (\d+) failed", stdout)[0])
+    answered, failed = map(int, re.findall(r"requests: (\d+) \w+, (\d+) failed", stdout)[0])
     assert answered > 20
-    # One endpoint was gone for a second, and listed no longer than its next check.
+    # The killed replica stays listed only until its next check.
     assert failed < answered
     assert not list(tmp_path.iterdir())
-    assert not of_the_demo(tmp_path)
+    assert not demo_processes(tmp_path)
 
 
 @pytest.mark.full
@@ -65,7 +65,7 @@ def test_ctrl_c_in_the_demo_leaves_nothing_either(tmp_path: Path) -> None:
     process.communicate(timeout=DEMO_SECONDS_MAX)
     assert process.returncode == 130
     assert not list(tmp_path.iterdir())
-    assert not of_the_demo(tmp_path)
+    assert not demo_processes(tmp_path)
 
 
 @pytest.mark.full
@@ -73,9 +73,9 @@ def test_a_demo_that_fails_keeps_the_logs_of_its_daemons_and_nothing_else(tmp_pa
     process = start(tmp_path)
     assert process.stdout is not None
     for line in process.stdout:
-        if "are one cluster" in line:
+        if "n1, n2, n3" in line:
             break
-    for pid in of_the_demo(tmp_path):
+    for pid in demo_processes(tmp_path):
         if b" up " in read(f"/proc/{pid}/cmdline").replace(b"\0", b" "):
             os.kill(pid, signal.SIGKILL)
     stdout, stderr = process.communicate(timeout=DEMO_SECONDS_MAX)
@@ -83,13 +83,12 @@ def test_a_demo_that_fails_keeps_the_logs_of_its_daemons_and_nothing_else(tmp_pa
     (directory,) = tmp_path.iterdir()
     assert str(directory) in stdout
     assert sorted(entry.name for entry in directory.iterdir()) == ["n1.log", "n2.log", "n3.log"]
-    assert not of_the_demo(tmp_path)
+    assert not demo_processes(tmp_path)
 
 
 @pytest.mark.full
-def test_requests_go_on_while_a_daemon_is_killed_wherever_the_replicas_are(tmp_path: Path) -> None:
-    """Two on n1 and n3: the daemon that is killed was the one that was asked for the endpoints, and half of all
-    requests were never sent."""
+def test_requests_continue_while_a_daemon_is_killed_wherever_the_replicas_are(tmp_path: Path) -> None:
+    """With replicas on n1 and n3, the demo must not ask the killed daemon for the endpoints."""
     with demo._Cluster(tmp_path, time.monotonic()) as cluster:
         script = tmp_path / "serve.py"
         script.write_text(demo._SERVER)

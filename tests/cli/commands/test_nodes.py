@@ -1,4 +1,4 @@
-"""A second node on this host, by the words that the first one prints; what `leave` says on either."""
+"""Test joining, draining and leaving with two nodes on this host."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import pytest
 
 from gpulayer.cli.commands.nodes import troubles
 from tests.integration.daemon import Daemon, wait_for
+from tests.wording import pin
 
 SLEEP = ("--service", "--no-port", "--", "sleep", "300")
 
@@ -32,7 +33,7 @@ def first(tmp_path: Path) -> Iterator[Daemon]:
 
 @pytest.fixture
 def second(tmp_path: Path) -> Iterator[Daemon]:
-    """Not started yet."""
+    """Provide a daemon that is not started yet."""
     made = Daemon(tmp_path / "n2", name="n2")
     try:
         yield made
@@ -40,8 +41,8 @@ def second(tmp_path: Path) -> Iterator[Daemon]:
         made.end()
 
 
-def command_for_the_next(daemon: Daemon, *words: str) -> tuple[str, list[str]]:
-    """The token, and the words of the command, as they are printed."""
+def join_command(daemon: Daemon, *words: str) -> tuple[str, list[str]]:
+    """Create a join token, and return it with the printed `gpulayer up` arguments."""
     done = daemon.cli("token", "create", "--join", "--advertise", "127.0.0.1", *words)
     assert done.returncode == 0, done.stderr
     variable, *command = shlex.split(done.stdout)
@@ -51,7 +52,7 @@ def command_for_the_next(daemon: Daemon, *words: str) -> tuple[str, list[str]]:
 
 
 def join(first: Daemon, second: Daemon) -> None:
-    token, command = command_for_the_next(first)
+    token, command = join_command(first)
     second.start("--join", command[command.index("--join") + 1], env={"GPULAYER_JOIN_TOKEN": token})
 
 
@@ -74,16 +75,16 @@ def test_a_node_on_loopback_says_what_a_join_token_needs(first: Daemon) -> None:
 
 
 def test_the_printed_command_has_ports_and_a_directory_of_its_own(first: Daemon) -> None:
-    token, command = command_for_the_next(first)
+    token, command = join_command(first)
     assert token.startswith("gpj_")
     assert command[:2] == ["gpulayer", "up"]
     assert command.count("0") == 2
     assert "--data-dir" in command
-    assert token not in command, "ps shows a command's words to everybody"
+    assert token not in command, "ps would show it to other users"
 
 
 @pytest.mark.full
-def test_the_words_of_the_two_kinds_of_tokens_are_not_mixed(first: Daemon) -> None:
+def test_join_and_api_token_options_cannot_be_mixed(first: Daemon) -> None:
     for words in (
         ("--join", "--role", "read"),
         ("--role", "read", "--uses", "2"),
@@ -109,15 +110,15 @@ def test_a_second_node_joins_is_seen_by_both_and_leaves(first: Daemon, second: D
     assert done.returncode == 0, done.stderr
     unasked = second.cli("node", "remove", "n1", "--abandon-replicas")
     assert unasked.returncode == 2
-    assert "given up with n1: web." in unasked.stderr
-    assert "add --yes" in unasked.stderr
+    assert re.search(r"n1: web\.\d", unasked.stderr)
+    pin(unasked.stderr, numbers=False)
     refused = second.cli("leave")
     assert refused.returncode == 5
-    assert re.search(r"1 job has not ended here \(web with 1 of its 2 replicas\)", refused.stderr)
+    pin(refused.stderr)
 
     done = second.cli("leave", "--stop-all")
     assert done.returncode == 0, done.stderr
-    assert done.stderr.startswith("ends job web, 1 of its 2 replicas not on n2\n"), done.stderr
+    pin(done.stderr.splitlines()[0])
     assert second.process is not None
     assert second.process.wait(60) == 0
     wait_for(lambda: nodes(first) == {"n1"})
@@ -125,18 +126,21 @@ def test_a_second_node_joins_is_seen_by_both_and_leaves(first: Daemon, second: D
         assert "gpj_" not in daemon.log_path.read_text()
 
 
-def test_a_drained_node_is_called_so_once_nothing_of_it_is_left(first: Daemon) -> None:
+def test_a_draining_node_becomes_drained_once_it_is_empty(first: Daemon) -> None:
     job = first.batch(["sleep", "300"], name="long")
     first.wait_replica(job, lambda replica: replica["state"] == "ready")
     assert "long.0 runs to its end" in first.cli("node", "drain", "n1").stdout
     assert "alive,draining" in first.cli("node", "list").stdout
     words = [*first.command, "node", "drain", "n1", "--wait", "--data-dir", str(first.data_dir)]
     with subprocess.Popen(words, env=first.env, stderr=subprocess.PIPE, text=True) as waiting:
-        assert waiting.stderr is not None
-        assert waiting.stderr.readline().startswith("1 replica left: long.0 runs to its end")
-        first.restart9()
-        first.cancel(job)
-        assert waiting.wait(20) == 0, "a drain takes hours, and daemons are restarted meanwhile"
+        try:
+            assert waiting.stderr is not None
+            pin(waiting.stderr.readline())
+            first.restart9()
+            first.cancel(job)
+            assert waiting.wait(20) == 0, "a drain takes hours, so the wait must survive a daemon restart"
+        finally:
+            waiting.kill()
     assert "alive,drained" in first.cli("node", "list").stdout
     assert "state=alive,drained" in first.cli("node", "status", "n1").stdout
     assert document(first, "node", "status", "n1")["marks"] == ["drained"]
@@ -145,16 +149,17 @@ def test_a_drained_node_is_called_so_once_nothing_of_it_is_left(first: Daemon) -
     assert "drained" not in first.cli("node", "list").stdout
 
 
-def test_a_node_whose_record_is_not_here_yet_is_said_to_join() -> None:
+def test_a_node_without_a_record_is_shown_as_joining() -> None:
     node = {"state": "alive", "reason": None, "is_self": False, "devices": [], "blocks": [], "gpu_detect": "ok"}
     node |= {"undetected": []}
-    assert troubles(node | {"record": "none"}) == ["it is joining: what it has and runs is not known here yet"]
+    (note,) = troubles(node | {"record": "none"})
+    pin(note)
     assert troubles(node | {"record": "current"}) == []
 
 
 @pytest.mark.full
-def test_a_node_that_joined_comes_back_without_a_word_of_it(first: Daemon, second: Daemon) -> None:
-    """Also after both were killed: their ports were others with each start, and none knew where the other one was."""
+def test_a_joined_node_restarts_without_join_options(first: Daemon, second: Daemon) -> None:
+    """Both nodes are killed, and use ephemeral ports."""
     join(first, second)
     wait_for(lambda: nodes(first) == nodes(second) == {"n1", "n2"})
     for daemon in (first, second):
@@ -167,7 +172,7 @@ def test_a_node_that_joined_comes_back_without_a_word_of_it(first: Daemon, secon
 
 
 @pytest.mark.full
-def test_a_copied_configuration_gives_no_node_the_name_of_another(first: Daemon, second: Daemon) -> None:
+def test_a_copied_configuration_does_not_rename_a_node(first: Daemon, second: Daemon) -> None:
     join(first, second)
     wait_for(lambda: nodes(first) == nodes(second) == {"n1", "n2"})
     second.stop()
@@ -176,14 +181,12 @@ def test_a_copied_configuration_gives_no_node_the_name_of_another(first: Daemon,
     wait_for(lambda: nodes(first) == nodes(second) == {"n1", "n2"})
     for daemon in (first, second):
         told = wait_for(lambda daemon=daemon: document(daemon, "node", "status", "n2")["warnings"])  # type: ignore[misc]
-        assert "calls this node n1; its cluster knows it as n2" in told[0]
-    assert "calls this node n1" in second.log_tail()
+        pin(told[0])
+        assert told[0] in second.log_tail()
 
 
 @pytest.mark.full
-def test_a_node_that_lost_its_certificate_comes_back_with_a_token_made_for_it_and_no_other(
-    first: Daemon, second: Daemon
-) -> None:
+def test_a_node_that_lost_its_certificate_rejoins_only_with_its_own_token(first: Daemon, second: Daemon) -> None:
     join(first, second)
     wait_for(lambda: nodes(first) == nodes(second) == {"n1", "n2"})
     second.stop()
@@ -194,18 +197,18 @@ def test_a_node_that_lost_its_certificate_comes_back_with_a_token_made_for_it_an
         return all(each["state"] != "alive" for each in document(first, "node", "list") if each["name"] == "n2")
 
     wait_for(is_away)
-    token, command = command_for_the_next(first)
+    token, command = join_command(first)
     words = command[command.index("--join") :]
     assert second.spawn(*words, env={"GPULAYER_JOIN_TOKEN": token}).wait(60) == 5
-    said = second.log_tail()
-    assert "is a member already, under the name n2" in said
-    assert "gpulayer token create --join --node n2" in said
+    output = second.log_tail()
+    assert re.search(r"already a member.* n2", output)
+    assert "gpulayer token create --join --node n2" in output
 
     done = first.cli("token", "create", "--join", "--advertise", "127.0.0.1", "--node", "n2")
     assert done.returncode == 0, done.stderr
-    assert "lets node n2 in again" in done.stderr
+    pin(done.stderr, re.findall(r"revoke (\S+)$", done.stderr)[0])
     variable, *command = shlex.split(done.stdout)
-    assert command[:3] == ["gpulayer", "up", "--join"], "it has a directory and ports of its own"
+    assert command[:3] == ["gpulayer", "up", "--join"], "the node keeps its own directory and ports"
     (own,) = (each for each in document(first, "token", "list") if each["node"] == "n2")
     assert own["uses_left"] == 1
     assert "for node n2: 1 use left" in first.cli("token", "list").stdout
@@ -217,17 +220,16 @@ def test_a_node_that_lost_its_certificate_comes_back_with_a_token_made_for_it_an
 def test_a_node_of_one_cluster_joins_no_other(first: Daemon, second: Daemon) -> None:
     second.start()
     second.stop()
-    token, command = command_for_the_next(first)
+    token, command = join_command(first)
     process = second.spawn("--join", command[-1], env={"GPULAYER_JOIN_TOKEN": token})
     assert process.wait(60) == 5
-    assert "is that of a node of cluster" in second.log_tail()
+    assert str(second.data_dir) in second.log_tail().splitlines()[-2]
     assert "--abandon-state" in second.log_tail()
 
 
 @pytest.mark.full
-def test_ctrl_c_ends_a_host_that_asks_to_be_let_in_without_another_word(first: Daemon, second: Daemon) -> None:
-    """Where something was connected to just then, it ended with a page of Python."""
-    token, _ = command_for_the_next(first)
+def test_ctrl_c_during_a_join_exits_without_a_traceback(first: Daemon, second: Daemon) -> None:
+    token, _ = join_command(first)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         asking = second.spawn("--join", f"127.0.0.1:{silent.getsockname()[1]}", env={"GPULAYER_JOIN_TOKEN": token})
         silent.settimeout(60)
@@ -239,7 +241,7 @@ def test_ctrl_c_ends_a_host_that_asks_to_be_let_in_without_another_word(first: D
 
 @pytest.mark.full
 def test_a_spent_token_ends_the_start_with_its_reason(first: Daemon, second: Daemon, tmp_path: Path) -> None:
-    token, command = command_for_the_next(first)
+    token, command = join_command(first)
     second.start("--join", command[-1], env={"GPULAYER_JOIN_TOKEN": token})
     third = Daemon(tmp_path / "n3", name="n3")
     try:

@@ -1,4 +1,4 @@
-"""`resources detect` on machines of every kind, by a fake driver; `resources list` and `status` of a daemon there."""
+"""Test `resources detect`, `resources list` and `status` with a fake GPU driver."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Hold, shared
 from tests.configs import clean_environment
 from tests.fakes.nvml import FakeNvml
 from tests.integration.daemon import Daemon, wait_for
+from tests.wording import pin
 
 GPULAYER = (sys.executable, "-m", "gpulayer")
 COLUMNS = 80
@@ -26,7 +27,7 @@ LONG_NAME = "gpu-cluster-datacenter-frankfurt-rack-0012-position-03-node-007"
 
 
 class Machine:
-    """Where `resources detect` is run: a driver, a configuration, a data directory that nobody has made yet."""
+    """A host for `resources detect`: a driver, a configuration, and a data directory that does not exist yet."""
 
     def __init__(self, home: Path, fake: FakeNvml | None) -> None:
         self.home, self.fake = home, fake
@@ -46,7 +47,7 @@ class Machine:
         )
 
     def detect(self, code: int = 0) -> str:
-        """What people see. No line is wider than a terminal."""
+        """Return the text output, and check that it fits 80 columns."""
         done = self.run()
         assert done.returncode == code, done.stdout + done.stderr
         assert done.stderr == ""
@@ -78,13 +79,13 @@ def fake_of(machine: Machine) -> FakeNvml:
 
 
 def joined(text: str) -> str:
-    """Sentences that were broken at the end of a line are whole again."""
+    """Undo line wrapping."""
     return " ".join(text.split())
 
 
 @pytest.fixture
 def process() -> Iterator[subprocess.Popen[bytes]]:
-    """Somebody's program."""
+    """Provide a process that gpulayer did not start."""
     running = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)", "--batch", "64"])
     try:
         yield running
@@ -93,7 +94,7 @@ def process() -> Iterator[subprocess.Popen[bytes]]:
         running.wait(60)
 
 
-# --- what is there ----------------------------------------------------------------------------------------------------
+# --- detection ------------------------------------------------------------------------------------------------------
 
 
 def test_eight_gpus_fit_a_terminal_and_each_can_be_found_by_its_uuid(machine: Machine) -> None:
@@ -106,10 +107,10 @@ def test_eight_gpus_fit_a_terminal_and_each_can_be_found_by_its_uuid(machine: Ma
     for index, uuid in enumerate(fake.uuids):
         assert re.search(rf"^{index} +{uuid} +0000:0{index + 1}:00.0$", shown, re.MULTILINE)
     assert re.search(r"^drivers +cuda 12.4, nvidia 550.54.15$", shown, re.MULTILINE)
-    assert re.search(r"^nvlink +0-7, each to each$", shown, re.MULTILINE)
+    pin(*re.findall(r"^nvlink +0-7.*$", shown, re.MULTILINE))
 
 
-def test_the_host_is_shown_with_what_jobs_may_have_of_it(machine: Machine) -> None:
+def test_the_host_is_shown_with_its_capacity_for_jobs(machine: Machine) -> None:
     machine.configure('[resources]\ncpus = 0.5\nmemory = "1GiB"\n')
     shown = machine.detect()
     for label in ("host", "cpu", "memory", "disk"):
@@ -124,7 +125,7 @@ def test_the_host_is_shown_with_what_jobs_may_have_of_it(machine: Machine) -> No
     assert found["kernel"] == f"Linux {os.uname().release}"
 
 
-def test_no_daemon_is_asked_and_nothing_is_made(machine: Machine) -> None:
+def test_detection_needs_no_daemon_and_creates_no_files(machine: Machine) -> None:
     machine.detect()
     assert not machine.data_dir.exists()
 
@@ -177,7 +178,7 @@ def test_links_are_listed_one_by_one_where_not_all_have_one(machine: Machine) ->
     assert re.findall(r"^nvlink +(.*)$", shown, re.MULTILINE) == ["0 to 1", "1 to 0,2", "2 to 1"]
 
 
-def test_instances_stand_under_their_gpu_which_is_not_handed_out(machine: Machine) -> None:
+def test_mig_instances_are_listed_under_their_unusable_gpu(machine: Machine) -> None:
     fake = fake_of(machine)
     instances = fake.split(0, 2)
     shown = machine.detect()
@@ -196,8 +197,8 @@ def test_declared_devices_are_listed_behind_the_others(machine: Machine) -> None
     assert [each["source"] for each in machine.devices()] == ["nvml", "nvml", "declared", "declared"]
 
 
-def test_the_names_of_declared_devices_are_short_also_where_a_daemon_has_run(bare: Machine) -> None:
-    """They are made up for the node, whose id is known then."""
+def test_declared_devices_have_short_names_when_the_node_id_is_known(bare: Machine) -> None:
+    """Their generated ids start with the node id."""
     bare.configure('[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\n')
     bare.data_dir.mkdir()
     (bare.data_dir / "node.json").write_text('{"node_id": "n-0123456789abcdef"}')
@@ -206,7 +207,7 @@ def test_the_names_of_declared_devices_are_short_also_where_a_daemon_has_run(bar
     assert "n-0123456789abcdef-cuda-h100-1" in shown
 
 
-# --- who is on it, and what is left out -------------------------------------------------------------------------------
+# --- processes and exclusions ---------------------------------------------------------------------------------------
 
 
 def test_a_process_on_a_gpu_is_named_with_user_command_and_memory(
@@ -223,7 +224,7 @@ def test_a_process_on_a_gpu_is_named_with_user_command_and_memory(
     assert user["command"].endswith("--batch 64")
 
 
-def test_foreign_processes_that_are_allowed_are_listed_and_in_nobodys_way(
+def test_allowed_foreign_processes_are_listed_and_leave_the_gpu_usable(
     machine: Machine, process: subprocess.Popen[bytes]
 ) -> None:
     machine.configure('[devices]\nforeign_processes = "allow"\n')
@@ -257,7 +258,8 @@ def test_excluded_devices_are_shown_with_the_entry_that_excludes_them(machine: M
     machine.configure('[devices]\nexclude = ["01:00.0", "*A100*"]\n')
     done = machine.run()
     assert "no, excluded by '01:00.0' in [devices] exclude" in joined(done.stdout)
-    assert "warning: devices.exclude: '*A100*' is about no device of this machine" in done.stderr
+    assert "'*A100*'" in done.stderr
+    pin(done.stderr)
     first, second = machine.devices()
     assert (first["share_free"], second["share_free"]) == (0, 1)
     assert "01:00.0" in first["why_not"]
@@ -267,14 +269,13 @@ def test_an_index_as_exclusion_is_refused(machine: Machine) -> None:
     machine.configure("[devices]\nexclude = [0]\n")
     done = machine.run()
     assert done.returncode == 2
-    assert "is an index, which may be another device's after a reboot" in done.stderr
-    assert "hint: name its UUID" in done.stderr
+    pin(done.stderr)
 
 
-# --- what is not well, and what could not be detected -----------------------------------------------------------------
+# --- faults ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_device_that_is_lost_is_told_and_the_others_are_as_before(machine: Machine) -> None:
+def test_an_unhealthy_gpu_does_not_affect_the_others(machine: Machine) -> None:
     fake_of(machine).ecc_errors(1, 7)
     shown = machine.detect()
     assert re.search(r"^1 .* no, unhealthy\n +7 uncorrected ECC errors", shown, re.MULTILINE)
@@ -293,7 +294,7 @@ def test_declared_devices_need_no_driver(bare: Machine) -> None:
     assert re.search(r"^cuda-h100-1 +H100 +80GiB +- +- +yes, declared$", bare.detect(), re.MULTILINE)
 
 
-def test_a_driver_and_no_gpu_is_a_good_answer(machine: Machine) -> None:
+def test_a_driver_without_gpus_is_not_an_error(machine: Machine) -> None:
     fake = fake_of(machine)
     fake.gpus = []
     fake.write()
@@ -302,7 +303,7 @@ def test_a_driver_and_no_gpu_is_a_good_answer(machine: Machine) -> None:
 
 
 @pytest.mark.full
-def test_a_driver_that_hangs_costs_seconds_and_not_the_answer(machine: Machine) -> None:
+def test_a_hung_driver_times_out_and_the_host_is_still_shown(machine: Machine) -> None:
     fake_of(machine).hang("nvmlDeviceGetCount_v2")
     shown = machine.detect(code=1)
     assert re.search(r"^memory ", shown, re.MULTILINE)
@@ -311,7 +312,7 @@ def test_a_driver_that_hangs_costs_seconds_and_not_the_answer(machine: Machine) 
 
 
 @pytest.mark.parametrize("fault", ["crash", "garbage", "mismatch"])
-def test_a_driver_that_fails_is_told_with_what_to_do(machine: Machine, fault: str) -> None:
+def test_a_driver_failure_is_reported_with_a_fix(machine: Machine, fault: str) -> None:
     fake = fake_of(machine)
     if fault == "crash":
         fake.crash("nvmlDeviceGetMemoryInfo")
@@ -326,7 +327,7 @@ def test_a_driver_that_fails_is_told_with_what_to_do(machine: Machine, fault: st
         assert "reboot" in shown
 
 
-def test_a_broken_configuration_is_told_as_everywhere(machine: Machine) -> None:
+def test_an_invalid_configuration_is_a_usage_error(machine: Machine) -> None:
     machine.configure("[devices]\nexclud = []\n")
     done = machine.run()
     assert done.returncode == 2
@@ -349,12 +350,12 @@ def test_detection_imports_neither_rich_nor_the_daemon(machine: Machine) -> None
     assert done.stdout.splitlines()[-1] == "set()"
 
 
-# --- the stock and the status of a daemon -----------------------------------------------------------------------------
+# --- resources list and status --------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[Daemon]:
-    """Three H100, one of them with an instance; two with long names; a name as long as one may be."""
+    """Start a daemon with three H100s, two GPUs with long model names, and the longest valid node name."""
     fake = FakeNvml(tmp_path, gpus=3)
     fake.add(2, model=LONG_MODEL, memory_mib=97887)
     running = Daemon(tmp_path / "home", env=fake.env(), name=LONG_NAME).start()
@@ -370,7 +371,7 @@ def fitting(text: str) -> str:
     return text
 
 
-def test_the_stock_counts_each_device_once(daemon: Daemon, process: subprocess.Popen[bytes]) -> None:
+def test_resources_list_counts_each_device_once(daemon: Daemon, process: subprocess.Popen[bytes]) -> None:
     fake: FakeNvml = daemon.fake  # type: ignore[attr-defined]
     daemon.batch(["sleep", "60"], name="half", gpus=0.5, gpu_model="*H100*")
     daemon.wait_job("half", lambda job: job["state"] == "running")
@@ -396,7 +397,7 @@ def test_the_stock_counts_each_device_once(daemon: Daemon, process: subprocess.P
     shown = fitting(daemon.cli("resources", "list").stdout)
     most = r"1 +gpu-cluster\S*…\S*node-007"
     assert re.search(
-        rf"^NVIDIA H100 80GB HBM3 +79.6GiB +1 +3 +{most}\n +1 held, 1 used by others, 0.5 open for shares$",
+        rf"^NVIDIA H100 80GB HBM3 +79.6GiB +1 +3 +{most}\n +1 held, 1 used by others, 0.5 .*shares$",
         shown,
         re.MULTILINE,
     ), shown

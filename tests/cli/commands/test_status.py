@@ -1,4 +1,4 @@
-"""Nodes on the screen, from documents as a node makes them: within 80 columns, and one screen however many."""
+"""Test that `status` fits 80 columns and one screen, however many nodes there are."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.node_view import NodeSeen, NodeState
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.nodes import away_to_json, gpu_stock, node_to_json, nodes_by_state
+from tests.wording import pin
 
 
 def stock(number: int, state: NodeState = "alive", *, conditions: tuple[str, ...] = ()) -> NodeStock:
@@ -26,11 +27,11 @@ def stock(number: int, state: NodeState = "alive", *, conditions: tuple[str, ...
         id=id,
         name=name,
         state=state,
-        reason="" if state == "alive" else "nothing of it has answered for 42s",
+        reason="" if state == "alive" else "no response for 42s",
         age_seconds=0.2 if state == "alive" else 42.0,
         facts=None,
         conditions=conditions,
-        is_self=state == "alive",  # so that nobody waits for its record
+        is_self=state == "alive",  # avoids the note about a missing record
     )
     return make_stock(seen, Node(id=id, name=name, capabilities=has, advertise="10.0.0.7", admitted_at_utc=0.0), ())
 
@@ -64,36 +65,35 @@ def test_two_hundred_nodes_are_one_screen_and_those_in_trouble_are_named(capsys:
     assert max(map(len, lines)) <= 80
     assert "nodes: 198 alive, 1 unsupervised, 1 silent" in lines
     text = "\n".join(lines)
-    assert all(word in text for word in ("silent 42s", "unsupervised 42s", "sluggish", "nothing of it has answered"))
+    assert all(word in text for word in ("silent 42s", "unsupervised 42s", "sluggish", "no response for 42s"))
     assert "t198" in text
     assert "t196" not in text
     assert lines[-1] == "jobs: 3 running"
 
 
-def test_when_half_of_many_are_away_it_is_one_screen_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_stays_short_when_half_of_many_nodes_are_silent(capsys: pytest.CaptureFixture[str]) -> None:
     say_cluster(status([stock(number, "silent" if number % 2 else "alive") for number in range(200)]))
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) <= 40
     assert "and 90 more: gpulayer node list" in lines
 
 
-def test_of_few_each_has_its_line_and_its_devices(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_small_cluster_lists_every_node_and_device(capsys: pytest.CaptureFixture[str]) -> None:
     say_cluster(status([stock(0), stock(1)]))
     lines = capsys.readouterr().out.splitlines()
     assert max(map(len, lines)) <= 80
     assert sum("H100" in line for line in lines) == 1 + 16
 
 
-def test_what_is_not_known_without_a_leader_is_said(capsys: pytest.CaptureFixture[str]) -> None:
-    say_cluster(status([stock(0)], log_unknown="n1, which leads the cluster, is silent since 9s"))
-    said = " ".join(capsys.readouterr().out.split())
-    assert "leader=" not in said
-    assert "jobs that run: 3 running (by the nodes' own word)" in said
-    assert "what is queued is not known here: n1, which leads the cluster, is silent since 9s" in said
+def test_without_a_leader_the_queue_is_reported_as_unknown(capsys: pytest.CaptureFixture[str]) -> None:
+    say_cluster(status([stock(0)], log_unknown="the leader n1 has been silent for 9s"))
+    output = capsys.readouterr().out
+    assert "leader=" not in output
+    pin(output.rpartition("\n\n")[2])
 
 
-def test_a_node_that_is_away_says_since_when() -> None:
+def test_a_silent_node_shows_when_it_was_last_seen() -> None:
     assert state_of(node_to_json(stock(1))) == "alive"
     assert state_of(node_to_json(stock(1, "silent"))) == "silent 42s"
     (sentence,) = away_sentences(away_to_json([stock(1, "silent"), stock(2, "left")]))
-    assert sentence == ("gpu-cluster-rack00-host001 is silent 42s, with 8 GPUs: nothing of it has answered for 42s")
+    pin(sentence)

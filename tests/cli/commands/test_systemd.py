@@ -1,4 +1,4 @@
-"""The unit: systemd itself finds nothing to say about it, and it does not end replicas."""
+"""Test that the systemd unit is valid and leaves replicas running."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def printed(*words: str) -> str:
     return done.stdout
 
 
-def test_the_unit_keeps_replicas_and_says_how_it_is() -> None:
+def test_the_unit_keeps_replicas_and_notifies_systemd() -> None:
     unit = printed().splitlines()
     for line in (
         "Type=notify", "NotifyAccess=main", "KillMode=process", "Delegate=yes", "WatchdogSec=30", "Restart=on-failure",
@@ -33,14 +33,14 @@ def test_the_unit_keeps_replicas_and_says_how_it_is() -> None:
     assert command[-1] == "up"
 
 
-def test_paths_are_carried_in_absolute_and_quoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_are_absolute_and_quoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     line = next(line for line in unit_text("a b", "50%.toml").splitlines() if line.startswith("ExecStart="))
     assert line.endswith(f'up --data-dir "{tmp_path}/a b" --config {tmp_path}/50%%.toml')
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd-analyze is not here")
-def test_systemd_finds_nothing_to_say(tmp_path: Path) -> None:
+def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
     unit = tmp_path / "gpulayer.service"
     unit.write_text(printed("--data-dir", str(tmp_path / "a b"), "--config", "gpulayer.toml"))
     done = subprocess.run(

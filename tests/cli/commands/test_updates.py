@@ -1,4 +1,4 @@
-"""What `job update` says, and `job logs` while two copies of a replica run."""
+"""Test the output of `job update`, and of `job logs` while two instances of a replica run."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tests.integration.daemon import Daemon, wait_for
 
 
 @pytest.mark.full
-def test_an_update_that_fails_says_of_nothing_that_it_is_ready(daemon: Daemon) -> None:
-    """That the old copy was ready, still, read as half a success."""
+def test_a_failed_update_reports_no_replica_as_ready(daemon: Daemon) -> None:
+    """Reporting the old instance as ready would look like a partial success."""
     serve = 'exec python3 -m http.server --bind "$HOST" "$PORT"'
     done = daemon.cli("submit", "--service", "--name", "web", "--", "sh", "-c", serve)
     assert done.returncode == 0, done.stderr
@@ -29,11 +29,11 @@ def test_the_log_says_which_revision_writes(daemon: Daemon) -> None:
     new = "echo loading; exec sleep 300"
     daemon.cli("job", "update", "llm", "--min-healthy", "5m", "--detach", "--", "sh", "-c", new)
 
-    def said() -> list[str]:
+    def output() -> list[str]:
         return daemon.cli("job", "logs", "llm").stdout.splitlines()
 
-    wait_for(lambda: "loading" in said())
+    wait_for(lambda: "loading" in output())
     more.touch()
-    lines = wait_for(lambda: "more" in (lines := said()) and lines)
+    lines = wait_for(lambda: "more" in (lines := output()) and lines)
     assert lines[-3:] == ["loading", "--- revision 1:", "more"], lines
     daemon.cli("job", "cancel", "llm", "--wait", "60s")
