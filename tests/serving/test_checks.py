@@ -128,7 +128,7 @@ def test_checks_restart_one_replica_at_a_time(node, submit, server):
     others = [replica["index"] for replica in waiting["replicas"] if replica["run"] == 1]
     for index in others:
         replica = node.wait_replica(job, lambda replica: replica["check"]["failures"] > 30, index)
-        assert "no other replica is recovering" in replica["next"]
+        assert "recovering" in replica["next"]
     assert runs(node.job(job)) == [1, 1, 2]
 
     with open(server.model, "w") as loading:

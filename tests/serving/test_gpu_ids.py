@@ -40,7 +40,7 @@ def test_programs_that_need_indices_get_them_while_they_are_provable(
     assert daemon.cli("submit", "--gpus", "2", "--gpu-ids", "index", "--", *NUMBERS_ONLY).stdout == "[1, 2]\n"
     crashed = daemon.cli("submit", "--gpus", "2", "--", *NUMBERS_ONLY)
     assert crashed.returncode == 1
-    assert "hint: the program needs numeric GPU ids: use --gpu-ids index" in crashed.stderr
+    assert "--gpu-ids index" in crashed.stderr.rpartition("\nhint: ")[2]
     assert "--gpu-ids" not in daemon.wait_ended(daemon.batch(python("int('x')"), gpus=1))["reason"]["hint"]
 
     nvml.fault(1, "lost")
@@ -50,7 +50,9 @@ def test_programs_that_need_indices_get_them_while_they_are_provable(
     assert "GPU 1 is lost or unreadable" in refused["text"]
 
     submitted = daemon.cli("submit", "--service", "--no-port", "--name", "llm", "--gpus", "1", "--", vllm, "serve")
-    assert "warning: CUDA_VISIBLE_DEVICES has UUIDs although vLLM may need indices" in submitted.stderr
+    (warning,) = (line for line in submitted.stderr.splitlines() if line.startswith("warning: "))
+    assert "vLLM" in warning
+    pin(warning)
     found = variables(daemon, "llm")
     assert (found["CUDA_VISIBLE_DEVICES"], found["GPULAYER_GPU_INDICES"]) == (nvml.uuids[2], "")
     assert daemon.replica("llm")["warning"]["code"] == "no_gpu_index"
@@ -108,4 +110,5 @@ def test_submit_notes_a_missing_check_and_a_launcher_that_picks_gpus(make_daemon
     service = ("submit", "--detach", "--service", "--gpus", "1")
     assert "; add --check /health\n" in daemon.cli(*service, "--", vllm, "serve").stderr
     launcher = daemon.cli(*service, "--", "deepspeed", "--num_gpus", "1", "train.py")
-    assert "DeepSpeed ignores CUDA_VISIBLE_DEVICES when given --num_gpus" in launcher.stderr
+    assert "--num_gpus" in launcher.stderr
+    pin(launcher.stderr.splitlines()[0])

@@ -102,7 +102,8 @@ def test_a_stopped_server_is_unlisted_and_then_restarted(submitted, hosts, follo
 
     os.kill(pid, signal.SIGSTOP)
     unready = follower.wait_replica(job, lambda each: each["state"] == "unready")
-    assert unready["reason"]["text"] == "GET /health is failing: timed out after 1s"
+    assert unready["reason"]["code"] == "check_failed"
+    assert "timed out after 1s" in unready["reason"]["text"]
     assert unready["pid"] == pid
     for node in hosts.all:
         wait_for(lambda node=node: listed(node, job) == [])

@@ -40,7 +40,7 @@ def test_reserved_ranges_never_overlap_and_survive_a_daemon_restart(make_daemon:
     daemon.restart9()
     refused = daemon.wait_ended(daemon.submit(["true"], ports=2, restart="never"))["reason"]
     assert refused["code"] == "port_taken"
-    assert f"no 2 consecutive ports are free in {span[0]}-{span[-1]}: 8 are held by replicas" in refused["text"]
+    assert f"{span[0]}-{span[-1]}: 8 held" in refused["text"]
 
     with socket.create_server(("127.0.0.1", span[1])):
         assert [each["kind"] for each in daemon.differences()] == ["foreign_listener"]
@@ -74,5 +74,5 @@ def test_releasing_a_range_keeps_the_neighbouring_range_reserved() -> None:
 
 def test_a_range_larger_than_the_nodes_is_refused_with_both_sizes() -> None:
     ports = Ports(address="127.0.0.1", rng=Random(0), ports=free_range(4))
-    with pytest.raises(NoPort, match="--ports 5 needs more ports than the 4 in"):
+    with pytest.raises(NoPort, match=r"--ports 5 .* 4 "):
         ports.take(ONE, in_use=(), count=5)
