@@ -183,8 +183,7 @@ class Agreement:
         self.state = state
         self._write, self._read = write, read
         self._tip: ClusterState | None = None
-        """The state after applying uncommitted entries. Intermediate states are not kept, since each may cost 0.5
-        MB."""
+        """The state after the uncommitted entries. Intermediate states, up to 0.5 MB each, are not kept."""
         self._tip_events: list[Event] = []
         """The events of the entries between `state` and the tip."""
         self._pending: deque[_Pending] = deque()

@@ -51,8 +51,7 @@ class Replica(Struct, frozen=True, kw_only=True):
     lost_at_utc: float = 0.0
     """The time of a service's latest loss."""
     retired: bool = False
-    """Removed by scaling. A later replica reuses the index and continues the attempt count, so attempt ids stay
-    unique."""
+    """Removed by scaling. A later replica reuses the index and the attempt count, to keep attempt ids unique."""
     weighed: str = ""
     """The scores of its latest placement, as encoded by core/placement/score.py."""
     failed_placements: tuple[FailedPlacement, ...] = ()

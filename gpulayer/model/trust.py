@@ -18,8 +18,7 @@ Rotation: TypeAlias = Literal["", "installing", "using"]
 
 
 class Authority(WithSecrets, frozen=True, kw_only=True):
-    """The cluster's CA, created once. Its private key is stored in the log, so only nodes with a log replica have
-    it."""
+    """The cluster's CA, created once. Its private key is in the log, so only log replicas have it."""
 
     secrets: ClassVar = ("private_key_pem",)
 

@@ -1,4 +1,4 @@
-"""The node, as the HTTP handlers see it: api.facade.NodeFacade, of what the parts of the daemon know and do."""
+"""Implement NodeFacade, the HTTP handlers' view of the node, on top of the daemon's components."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
 
-# A shim answers `quit` at once; one that hangs must not keep the daemon.
+# A shim normally answers `quit` at once. A hung one must not block the daemon's exit.
 LEAVE_SECONDS = 15.0
 # Two elections.
 HAND_OVER_SECONDS = 3.0
@@ -73,7 +73,7 @@ class Facade:
         view: Watch[int],
         lag: LagMonitor,
     ) -> None:
-        """`view`: rises with every change of what is shown."""
+        """`view` is incremented whenever anything that the API shows changes."""
         self.node_id: NodeId = data.node_id
         self.node_name = config.name
         self.started_at_utc = time.time()
@@ -87,7 +87,7 @@ class Facade:
         self._view, self._lag = view, lag
         self._observed: tuple[ClusterState, int, ClusterState] | None = None
 
-    # --- what is known --------------------------------------------------------------------------------------------
+    # --- state ----------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
@@ -95,7 +95,7 @@ class Facade:
 
     @property
     def _is_stuck(self) -> bool:
-        """Its disk has failed, and nobody else has a vote: what it knows is all that is agreed, and stays so."""
+        """Whether this is a sole voter with failed storage, whose state is therefore final and still readable."""
         return self._context.raft.failed is not None and self._context.raft.is_alone
 
     @property
@@ -122,7 +122,7 @@ class Facade:
             last_term=consensus.log.last_term,
             members={
                 node: LogMember(
-                    match=progress.durable,  # what it has only received is gone with its daemon
+                    match=progress.durable,  # unsynced entries would be lost with the daemon
                     answered_seconds_ago=now - progress.acked_at if progress.acked_at is not None else None,
                 )
                 for node, progress in consensus.followers.items()
@@ -143,7 +143,7 @@ class Facade:
         return sum(status.state != "ended" for status in self._agent.statuses().values())
 
     def end_all_here(self) -> None:
-        assert self.disowned, "its leader says what runs here"
+        assert self.disowned, "only a removed node may drop its assignments"
         if self._context.leader_session is not None:
             self._context.leader_session.forget_orders()
 
@@ -159,7 +159,7 @@ class Facade:
 
     @property
     def observed_state(self) -> ClusterState:
-        """The state, with every node as it is seen now: what a node says of itself is committed a little later."""
+        """The state with each node's current capabilities, which are committed only a little later."""
         state, view = self.state, self._view.value
         made = self._observed
         if made is None or made[0] is not state or made[1] != view:
@@ -203,11 +203,11 @@ class Facade:
         own = table.nodes.get(self.node_id)
         if own is None:
             return table
-        # What is said here is heard by gossip a moment later.
+        # Gossip lags slightly behind this node's own record.
         record = self._own_record.now()
         fresh = replace(own, name=self.node_name, facts=record.facts, load=record.load, replicas=record.replicas)
         nodes = {**table.nodes, self.node_id: fresh}
-        # Who has begun to vote just now may end before it has told everybody; it stands in the log.
+        # Trust the log over gossip: a new voter may fail before it has announced its role.
         if electors := self._context.raft.electors:
             wrong = [node for node in nodes.values() if node.is_voter != (node.id in electors)]
             nodes |= {node.id: replace(node, is_voter=not node.is_voter) for node in wrong}
@@ -222,12 +222,12 @@ class Facade:
         if raft.failed is not None:
             found.append(f"voter: storage failed: {raft.failed.message}")
         elif raft.leads and raft.store is not None and raft.store.disk_low:
-            found.append(f"the disk of {self._data.path} is nearly full: nothing new is accepted until there is room")
+            found.append(f"the disk of {self._data.path} is nearly full: new work is refused until space is freed")
         elif self._says_of_itself(DISK_LOW):
             found.append(
-                f"the disk of {self._data.path} is nearly full: nothing new is placed here until there is room"
+                f"the disk of {self._data.path} is nearly full: this node gets no new replicas until space is freed"
             )
-        found += [f"voter: this node has no vote: {text}" for text in sorted({*raft.objections.values()})]
+        found += [f"voter: this node cannot vote: {text}" for text in sorted({*raft.objections.values()})]
         if leader_session is not None:
             found += leader_session.warnings
         if self._context.mesh is not None:
@@ -298,7 +298,7 @@ class Facade:
     def loop_lag_seconds(self, part: float) -> float:
         return self._lag.quantile(part)
 
-    # --- time and chance ------------------------------------------------------------------------------------------
+    # --- time and randomness --------------------------------------------------------------------------------------
 
     def now_utc(self) -> float:
         return time.time()
@@ -316,11 +316,13 @@ class Facade:
     def new_secret(self) -> bytes:
         return secrets.token_bytes(32)
 
-    # --- what is asked for ----------------------------------------------------------------------------------------
+    # --- requests -------------------------------------------------------------------------------------------------
 
     def ask(self, node: NodeId, head: RequestHead) -> AbstractAsyncContextManager[PeerAnswer]:
         if self._context.bulk is None:
-            raise Unreachable("this node speaks to no other one", hint="it is starting, or it is a private node")
+            raise Unreachable(
+                "this node has no peer connections", hint="retry once it has started; a private node never has peers"
+            )
         return self._context.bulk.ask(node, head)
 
     async def propose(self, command: Command) -> Accepted:
@@ -344,28 +346,30 @@ class Facade:
         with trio.move_on_after(HAND_OVER_SECONDS):
             while raft.status.value.role == "leader":
                 if self.node_id in agreement.consensus.config.voters:
-                    raft.hand_over()  # declined while one is under way, and given up where the successor is busy
+                    raft.hand_over()  # retried: a transfer may be in progress, or the successor busy
                 with trio.move_on_after(HAND_OVER_AGAIN_SECONDS):
                     await raft.status.wait_for(lambda status: status.role != "leader")
             while self._context.leads:
                 await self.wait_for_change(self._view.value)
             return
         raise Refused(
-            f"{self.node_name} leads the cluster, and no other node could take over within {HAND_OVER_SECONDS:g} s",
-            hint="gpulayer cluster status shows who votes, and who is missing",
+            f"{self.node_name} is the leader, and no other node could take over within {HAND_OVER_SECONDS:g} s",
+            hint="run gpulayer cluster status to see which voters are missing",
         )
 
     async def recover(self) -> None:
         await self._context.raft.recover()
 
     async def _give_the_vote_away(self, standbys: frozenset[NodeId]) -> None:
-        """The only voter, to a node that has its log."""
+        """Move the sole voter's vote to a standby."""
         error: GpulayerError = Refused(
-            f"{self.node_name} has the log of the cluster, and no other node is there that has it",
-            hint="gpulayer cluster status shows who stands by. If the others are gone for good, leaving would end the "
-            "cluster: stop the jobs and the daemon, and remove its data directory",
+            f"{self.node_name} has the cluster's log, and no reachable node has a copy",
+            hint=(
+                "run gpulayer cluster status to see the standbys. If the other nodes are permanently gone, leaving "
+                "would end the cluster: stop the jobs and the daemon, and delete its data directory"
+            ),
         )
-        # One that leaves at the same time would take it with it, and nobody could agree on anything any more.
+        # Skip standbys that are leaving too, or the cluster would lose its only voter.
         for standby in sorted(standbys & self.state.nodes.keys() - self.leaving()):
             try:
                 await self._context.raft.change_members(frozenset({standby}), standbys - {standby} | {self.node_id})
@@ -397,11 +401,11 @@ class Facade:
             note_left(path)
         except OSError as error:
             log.warning("leave.not_noted", path=str(path), reason=error.strerror)
-            return f"the cluster's keys and log stay on {self.node_name} ({error.strerror}): remove {path} by hand"
+            return f"the cluster's keys and log remain on {self.node_name} ({error.strerror}): delete {path} manually"
         return ""
 
     async def leave(self) -> None:
-        # Released is the log's word; the shims are still being told to go, and one that is not told stays.
+        # The log may show the replicas as released before their shims were told to exit.
         with trio.move_on_after(LEAVE_SECONDS):
             await self._supervisor.wait_for_nothing()
         if self._context.mesh is not None and self.has_left:

@@ -102,8 +102,7 @@ def _end_what_was_abandoned(data_dir: Path) -> None:
 
 @contextmanager
 def _peer_sockets(config: Config, data: DataDir) -> Iterator[PeerSockets | None]:
-    """Bind the peer port. Port 0 reuses the previous run's port if it is free, so that peers can still find this node
-    after all nodes were restarted."""
+    """Bind the peer port. Port 0 prefers the previous run's, so that peers find it after a full restart."""
     if config.peer_port is None:
         yield None
         return
@@ -210,8 +209,7 @@ async def run_node(
     *,
     beside: Callable[[Facade], Awaitable[None]],
 ) -> int:
-    """Open the stores and run a node. `beside` runs alongside and requests the stop. `peers` is None for a private
-    node."""
+    """Open the stores and run a node, with `beside` to request the stop. A private node has no `peers`."""
     assert config.advertise, "the address is chosen by now"
     member = membership(data.path)
     events = await open_event_store(data.path / "events.db")

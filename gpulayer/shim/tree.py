@@ -205,10 +205,7 @@ def kill_all(
     timeout_seconds: float = 5.0,
     cgroup: str | None = None,
 ) -> list[ProcessStat]:
-    """Signal the results of `find` until none remain or the timeout expires, and return the survivors.
-
-    Blocks. Zombies count as gone.
-    """
+    """Signal what `find` returns until only zombies remain or the timeout expires. Returns the survivors."""
     deadline = time.monotonic() + timeout_seconds
     pause_seconds = 0.002
     while True:

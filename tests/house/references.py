@@ -13,7 +13,8 @@ import re
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
-from unittest import mock
+
+import pytest
 
 from gpulayer.api.http.application import CLIENT_OPERATIONS, openapi_document
 from gpulayer.cli.app import make_app
@@ -71,7 +72,8 @@ def cli_reference() -> str:
 
 
 def _help_of(command: str) -> str:
-    with mock.patch.dict(os.environ, COLUMNS="100"), contextlib.redirect_stdout(io.StringIO()) as output:
+    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(io.StringIO()) as output:
+        patch.setenv("COLUMNS", "100")
         make_app().help_print(command.split())
     return output.getvalue()
 

@@ -138,8 +138,7 @@ class _AtTcp:
 
 
 async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
-    """Authenticate a request from a node, whose certificate the link has verified. A forwarded token is checked
-    here."""
+    """Authenticate a request from a node that the link has verified. A forwarded token is checked here."""
     head: RequestHead = scope[ASKED_BY_PEER]
     if head.role == "node":
         return NODE

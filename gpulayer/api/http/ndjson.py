@@ -139,8 +139,7 @@ class Stream(Response):
             # The status has been sent, so cut the stream. The client gets the error when it retries.
             log.warning("api.stream_cut", path=scope["path"], reason=str(group.exceptions[0]))
         if has_ended:
-            # Send this outside the nursery. The server turns it into a disconnect, which would cancel the send and
-            # leave the connection open.
+            # Outside the nursery: the resulting disconnect would cancel this send and leave the connection open.
             await send({"type": "http.response.body", "body": b"", "more_body": False})
         if self._afterwards is not None:
             await self._afterwards()

@@ -72,8 +72,7 @@ _PLAIN = (
 )
 
 Tls: TypeAlias = Callable[[], ssl.SSLContext]
-"""Called for each connection, so that a certificate can be replaced without a restart. The provider caches the
-context."""
+"""Called for each connection, so that a certificate can change without a restart. The provider caches it."""
 
 
 # --- the sockets ----------------------------------------------------------------------------------------------------

@@ -49,10 +49,7 @@ class NoLeader(Unreachable):
 
 
 async def wait_for_leader(node: NodeFacade, *, beside: NodeId | None = None) -> NodeId:
-    """Return the leader, waiting for an election if necessary. Raises NoLeader.
-
-    `beside` excludes a node that has just reported that it is not the leader.
-    """
+    """Return the leader, other than `beside`, waiting for an election if necessary. Raises NoLeader."""
     with trio.move_on_after(ELECTION_SECONDS):
         while True:
             if node.disowned:
@@ -170,10 +167,7 @@ def _error_in(content: bytes, status: int) -> GpulayerError:
 async def forward(
     node: NodeFacade, scope: Scope, body: bytes, receive: Receive, send: Send, *, role: str, token_digest: str
 ) -> None:
-    """Forward a request and stream the leader's response back.
-
-    Raises NoLeader only before anything was sent. If the leader's stream is cut, this one is cut too.
-    """
+    """Forward a request and stream the response back, cut if the leader's is. Raises only before sending."""
     head = _head(scope, body, role, token_digest)
     failed: GpulayerError | None = None
     has_ended = False
@@ -230,8 +224,7 @@ async def _relay(node: NodeFacade, leader: NodeId, head: RequestHead, send: Send
                     (key.encode(), value.encode("latin-1")) for key, value in answer.headers if key in RESPONSE_HEADERS
                 ]
                 start = {"type": "http.response.start", "status": answer.status, "headers": kept}
-                # Hold back the header of a fixed-length response until its body arrives, so that a retry stays
-                # possible.
+                # Hold back a fixed-length response until its body arrives, so that a retry stays possible.
                 is_whole = any(name == b"content-length" for name, _ in kept)
                 if not is_whole:
                     _begin(has_started, waiting)

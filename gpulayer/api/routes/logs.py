@@ -350,10 +350,7 @@ async def _lines(
 
 
 async def _tail(reader: _Reader, count: int, asked: _Selection) -> list[LogLineJson]:
-    """Return the last `count` lines. Each log was opened about that far from its end.
-
-    Without `follow`, an unterminated last line is included.
-    """
+    """Return the last `count` lines, including an unterminated one unless the log is followed."""
     kept: deque[LogLineJson] = deque(maxlen=count)
     await reader.until_now()
     while (lines := await reader.lines()) is not None:

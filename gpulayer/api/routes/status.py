@@ -142,10 +142,7 @@ async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> _Jobs:
 
 
 def _jobs_of_records(current: ClusterView) -> dict[str, int]:
-    """Count jobs by state from gossip records.
-
-    Only the log knows the desired replica count, so a job counts as running if all its known replicas run.
-    """
+    """Count jobs by state from gossip, where a job is running if all of its known replicas are."""
     is_well: dict[str, list[bool]] = {}
     for seen in current.table.nodes.values():
         for attempt, said in seen.replicas.items():

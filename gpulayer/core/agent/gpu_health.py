@@ -102,8 +102,7 @@ class _Device:
     reported_mib: dict[int, int | None] = field(default_factory=dict)
     """The memory of each foreign pid, as stated in `foreign`."""
     gone_since: dict[int, Instant] = field(default_factory=dict)
-    """Since when the driver has listed each dead pid. Tracked per pid, because under churn most readings include
-    one."""
+    """Since when the driver has listed each dead pid. Per pid, because under churn there is always one."""
     elsewhere: Elsewhere | None = None
     lock_trouble: str = ""
 
@@ -446,8 +445,7 @@ def _processes_on(devices: Iterable[DeviceReading], seen: Mapping[int, SeenProce
 
 
 def _named_once(devices: Sequence[DeviceReading]) -> dict[str, DeviceReading]:
-    """Index devices by UUID. For a duplicate UUID keep the first, as unhealthy: a replica could not be confined to
-    it."""
+    """Index devices by UUID. A duplicate UUID is unhealthy, because a replica cannot be confined to it."""
     times = Counter(device.uuid for device in devices)
     named: dict[str, DeviceReading] = {}
     for device in devices:

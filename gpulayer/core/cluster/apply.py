@@ -570,8 +570,7 @@ def _counted_against_node(applied: Applied, job: Job, assignment: Assignment, co
 
 
 def _is_outcome_of_the_replica(job: Job, replica: Replica, outcome: Outcome) -> bool:
-    """Return whether a secondary instance's outcome ends the replica: a finished batch, with no newer attempt
-    placed."""
+    """Return whether a secondary instance's outcome is final: a finished batch with no newer attempt."""
     is_its_end = job.spec.kind == "batch" and outcome.result in ("succeeded", "failed")
     return is_its_end and replica.assignment is None and replica.outcome is None
 

@@ -33,10 +33,7 @@ class RaiseFeatureLevel(Struct, frozen=True, kw_only=True):
 
 
 class AdmitNode(Struct, frozen=True, kw_only=True):
-    """Register a node, or update its name, address or capabilities.
-
-    With `only_if_known`, the command is an update, and is rejected if the node has been removed.
-    """
+    """Register a node or update its details. With `only_if_known`, a removed node is rejected."""
 
     node: NodeId
     name: str
@@ -299,8 +296,7 @@ class MarkLost(Struct, frozen=True, kw_only=True):
 
 
 class Reconcile(Struct, frozen=True, kw_only=True):
-    """Readmit a lost node, which reported the attempts that are running or have an outcome. It gets assignments
-    again."""
+    """Readmit a lost node, which has reported the attempts that are running or have an outcome."""
 
     node: NodeId
     generation: int
@@ -332,10 +328,7 @@ class DrainNode(Struct, frozen=True, kw_only=True):
 
 
 class StopDrained(Struct, frozen=True, kw_only=True):
-    """Stop and requeue the replicas that remain at a drain's deadline.
-
-    Rejected if the deadline is no longer `by_utc`. Old logs do not have that field.
-    """
+    """Stop and requeue what remains at a drain's deadline, if that is still `by_utc` (unset in old logs)."""
 
     node: NodeId
     by_utc: float | None = None
@@ -410,8 +403,7 @@ class MoveReplica(Struct, frozen=True, kw_only=True):
 
 
 class ForgetJobs(Struct, frozen=True, kw_only=True):
-    """Garbage-collect ended jobs, idempotency results, expired join tokens and lost nodes after their retention
-    period."""
+    """Garbage-collect ended jobs, idempotency results, join tokens and lost nodes past their retention."""
 
     jobs: tuple[JobId, ...] = ()
     answers: tuple[str, ...] = ()

@@ -30,8 +30,7 @@ from gpulayer.model.replica import Assignment, Outcome, Reason
 
 
 def is_leaving(job: Job, copy: Assignment, node: Node) -> bool:
-    """Return whether an instance must move: drained node, failed GPU, old revision, or a block after its failed
-    start."""
+    """Return whether an instance must move: a drain, a failed GPU, an old revision, or a block it caused."""
     if job.spec.kind != "service":
         return False
     if job.is_outdated(copy):

@@ -66,10 +66,7 @@ def _by_job(attempts: Collection[AttemptId]) -> dict[JobId, set[AttemptId]]:
 
 
 def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], reason: Reason) -> Applied:
-    """Remove a job's lost instances, and requeue the replicas that have retries left.
-
-    Replicas that start together share one retry count.
-    """
+    """Remove lost instances and requeue replicas with retries left. Those that start together share retries."""
     now_utc, is_service = state.time_utc, job.spec.kind == "service"
     job = replace(job, replicas=tuple(replace(replica, losses=replica.losses_at(now_utc)) for replica in job.replicas))
     most_losses = max(replica.losses for replica in job.replicas)

@@ -104,8 +104,7 @@ def uncordon(state: ClusterState, command: UncordonNode) -> Applied:
 
 
 def overdue_drains(state: ClusterState, now_utc: float) -> list[StopDrained]:
-    """Return the StopDrained commands that are due. One can recur if a node returns with replicas after its
-    deadline."""
+    """Return the StopDrained commands that are due. One recurs if a node returns after its deadline."""
     due = {
         node.id for node in state.nodes.values() if node.drained_by_utc is not None and node.drained_by_utc <= now_utc
     }

@@ -110,8 +110,7 @@ def changeable(state: ClusterState, id: JobId) -> Job | Rejected:
 
 
 def _first_to_go(job: Job, not_ready: Collection[int]) -> list[int]:
-    """Return the indexes in removal order: ended, waiting, not ready, leaving, the rest; highest index first in
-    each."""
+    """Return the indexes in removal order: ended, waiting, unready, leaving, the rest; highest first."""
 
     def merit(replica: Replica) -> tuple[int, int]:
         if replica.outcome is not None:

@@ -197,10 +197,7 @@ def _rolled_back(state: ClusterState, job: Job, failed: Reason) -> tuple[Job, tu
 def _revised(
     state: ClusterState, job: Job, spec: JobSpec, rollout: Rollout, failed: Reason | None, *, adopts: bool = True
 ) -> Job:
-    """Return the job with a new revision.
-
-    `failed` is why the current revision failed. With `adopts`, instances that would run unchanged are kept.
-    """
+    """Add a revision. `failed` is why the current one failed; `adopts` keeps instances that are unchanged."""
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
     before = PastRevision(
         number=job.revision, spec=job.spec, since_utc=since_utc, failed=failed, was_complete=job.rollout is None

@@ -146,8 +146,7 @@ class Log:
         self._configs = [(at, config) for at, config in self._configs if at > index]
 
     def install(self, base: Base) -> bool:
-        """Install a leader's snapshot. Keep later entries only if they continue it (§5.1), and return whether they
-        do."""
+        """Install a snapshot, and return whether later entries continue it (§5.1) and were therefore kept."""
         continues = self.term_at(base.index) == base.term and base.index <= self.last
         self._begin(base, self.slice(base.index + 1, self.last) if continues else ())
         return continues

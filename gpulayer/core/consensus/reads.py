@@ -44,8 +44,7 @@ class Reads:
         self._new.append(read)
 
     def begin(self, commit: int | None) -> int:
-        """Start a heartbeat round. `commit` is None until an entry of this term has committed; reads wait until
-        then."""
+        """Start a heartbeat round. Reads wait while `commit` is None: no entry of this term has committed."""
         self.round += 1
         if self._new and commit is not None:
             self._rounds.append((self.round, commit, self._new))

@@ -178,8 +178,7 @@ def _key(rumour: Rumour) -> _Key:
 
 
 def _overtakes(new: Rumour, old: Rumour) -> bool:
-    """Return whether `new` supersedes `old` (SWIM §4.2). Record rumours are independent, but an Alive includes a
-    Newer."""
+    """Return whether `new` supersedes `old` (SWIM §4.2). Among record rumours, an Alive includes a Newer."""
     if isinstance(old, Newer):
         return isinstance(new, Alive) and _version(old) <= _version(new)
     if isinstance(new, Delta | Newer) or isinstance(old, Delta):

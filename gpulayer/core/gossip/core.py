@@ -172,8 +172,7 @@ class Gossip:
         return self._contacts.is_isolated(self._now)
 
     def members(self) -> Mapping[NodeId, Member]:
-        """Return all members including this node. Dead and departed ones stay until they are removed or their tombstone
-        expires."""
+        """Return all members: this node, and dead and departed ones until their removal or expiry."""
         return self._members.all
 
     def member(self, node: NodeId) -> Member | None:

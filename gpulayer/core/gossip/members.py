@@ -56,8 +56,7 @@ class Members:
         self._own = own.id
         self._members: dict[NodeId, Member] = {own.id: own}
         self._words: dict[NodeId, Alive] = {}
-        """Each peer's latest Alive. Only this is forwarded in its name, since an accusation may have a higher
-        incarnation."""
+        """Each peer's latest Alive, to forward in its name. An accusation may have a higher incarnation."""
         self._live: dict[NodeId, None] = {}
         """Peers that are alive or suspect."""
         self.suspects: set[NodeId] = set()

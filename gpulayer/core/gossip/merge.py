@@ -181,8 +181,7 @@ class Words:
             self._outbox.datagram(member.id, [], now, at)
 
     def _notice_clone(self, held: Member, alive: Alive, now: Instant) -> None:
-        """Handle two runs with the same id and epoch: tell each about the other, and flag the member as
-        unschedulable."""
+        """Handle two runs with one id and epoch: notify both, and flag the member as unschedulable."""
         if self._members.mark(held.id, DUPLICATE):
             self._outbox.changed(held, held.id, "two daemons claim its id", now)
         self._outbox.warn("duplicate_id", held.id, f"two daemons claim to be {held.id}", now)

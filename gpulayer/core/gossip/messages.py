@@ -19,10 +19,7 @@ from gpulayer.model.member import DeathCause, Member, MemberState, Run
 
 
 class Ping(Struct, frozen=True, kw_only=True):
-    """Probe the run (`target`, `epoch`). Another run at that address does not acknowledge.
-
-    `incarnation` and `version` are the sender's own.
-    """
+    """Probe exactly the run (`target`, `epoch`). `incarnation` and `version` are the sender's own."""
 
     seq: int
     target: NodeId

@@ -112,10 +112,7 @@ class Probes:
     def next_target(
         self, live: Collection[NodeId], is_known_to_live: Callable[[NodeId], bool] = lambda node: False
     ) -> NodeId | None:
-        """Return the next member to probe, or None.
-
-        Each pass visits every live member once, in a new random order, and skips those that are known to be alive.
-        """
+        """Return the next member to probe. Each pass is a new shuffle, and skips those known to be alive."""
         members = set(live)
         while members:
             if not self._order:

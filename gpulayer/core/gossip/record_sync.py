@@ -347,8 +347,7 @@ class RecordSync:
         return self._digests, self._hashes
 
     def _last_word_of(self, member: Member) -> Alive:
-        """Return a member's Alive for a sync. A departed one gets its final incarnation, so no late Alive can revive
-        it."""
+        """Return a member's Alive for a sync. A departed one's final incarnation prevents a late revival."""
         word = self._members.word_of(member.id)
         return replace(word, incarnation=member.incarnation) if member.state == "left" else word
 

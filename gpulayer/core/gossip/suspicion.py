@@ -61,8 +61,7 @@ class Suspicion:
         return self.run.node
 
     def proves(self, word: Suspect, now: Instant) -> bool:
-        """Return whether `word` counts as a refusal. One soon after a vouch may predate it, and a real one will
-        recur."""
+        """Return whether `word` counts as a refusal. One just after a vouch may predate it; real ones recur."""
         return word.cause == "refused" and now >= self.vouched_at + VOUCH_ECHO
 
     def has_counted(self, word: Suspect, now: Instant) -> bool:

@@ -118,8 +118,7 @@ def said_by(
 
 
 class ProposalFailed(Struct, frozen=True, kw_only=True):
-    """A proposal was rejected or may not have committed, or was skipped because the `unanswered` nodes did not
-    respond."""
+    """A proposal was rejected, may not have committed, or was skipped for the `unanswered` nodes."""
 
     command: Command
     unanswered: frozenset[NodeId] = frozenset()
@@ -176,8 +175,7 @@ class Leader:
         self._planner = planner or Planner()
         self._planned: _Inputs | None = None
         self._tried: deque[tuple[_Inputs, Instant]] = deque(maxlen=TRIED_MAX)
-        """The inputs and times of recent non-empty plans, until the nodes change. Recurring inputs mean that a plan
-        failed."""
+        """The inputs and times of recent plans, until the nodes change. A recurrence means a failed plan."""
         self._again_at: Instant = NEVER
         self._unanswered: dict[NodeId, Instant] = {}
         """Nodes that missed a pre-placement probe, and until when they are skipped."""
@@ -340,8 +338,7 @@ class Leader:
         )
 
     def _placeable(self) -> Mapping[NodeId, str]:
-        """Return why nodes are unschedulable. A registered node that gossip has not seen may have died while
-        joining."""
+        """Return why nodes are unschedulable. One that gossip has not seen may have died while joining."""
         told = self._placeable_told
         found = {node: told.get(node, _NOT_SEEN) for node in self._state.nodes} if told else {}
         return {**found, **{node: found.get(node) or _UNANSWERED for node in self._unanswered}}
@@ -431,8 +428,7 @@ def _closed(placeable: Mapping[NodeId, str]) -> tuple[Closed, ...]:
 
 
 def overdue(state: ClusterState) -> ForgetJobs:
-    """Return up to FORGET_BATCH jobs, idempotency keys, join tokens and lost nodes past their retention, oldest
-    first."""
+    """Return the oldest FORGET_BATCH jobs, idempotency keys, join tokens and lost nodes that have expired."""
     ended = sorted((job.ended_at_utc, job.id) for job in state.jobs.values() if job.ended_at_utc is not None)
     surplus = max(0, len(ended) - ENDED_JOBS_MAX)
     jobs = [
@@ -459,8 +455,7 @@ def overdue(state: ClusterState) -> ForgetJobs:
 
 
 def _long_lost(state: ClusterState) -> list[NodeId]:
-    """Return the lost nodes past their retention. One that is still a voter is kept, since it counts towards the
-    quorum."""
+    """Return the expired lost nodes, except voters, which still count towards the quorum."""
     old = [
         node.id
         for _, node in sorted(state.nodes.items())

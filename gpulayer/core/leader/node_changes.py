@@ -31,8 +31,7 @@ class NodeChanges:
         return min(self._differing.values(), default=NEVER)
 
     def follow(self, before: ClusterState, after: ClusterState, now: Instant) -> None:
-        """Process a newer state. ReplicaRefused also updates devices, which must be corrected once the cause is
-        gone."""
+        """Process a newer state. Devices that ReplicaRefused changed are corrected once the cause is gone."""
         if after.nodes is before.nodes:
             return
         for node_id, node in after.nodes.items():

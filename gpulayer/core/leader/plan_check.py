@@ -23,8 +23,7 @@ def can_be_checked(made: PlanMade) -> bool:
 
 
 def difference(planner: Planner, made: PlanMade, *, placements_max: int) -> str:
-    """Describe how a plan differs from the local result, or return an empty string. Checks `placements_max`
-    placements."""
+    """Describe how a plan's first `placements_max` placements differ from the local result, if they do."""
     state, theirs = made.before, made.command
     planner.index.follow(state)
     digest = planner.index.digest()

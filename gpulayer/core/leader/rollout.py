@@ -240,8 +240,7 @@ class Rollouts:
     def _needs_its_place(
         self, job: Job, replica: Replica, own: Assignment, now: Instant, wanted: set[tuple[JobId, int, int]]
     ) -> bool:
-        """Return whether the old instance must stop first: only then does its replacement fit, and the service stays
-        up."""
+        """Return whether the old instance must stop first to make room, and the service stays up meanwhile."""
         if not self._serves(own, now):
             return self._fits_instead(job, [replica.index])
         key = job.id, job.revision, replica.index

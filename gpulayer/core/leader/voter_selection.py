@@ -71,8 +71,7 @@ class Follower(Struct, frozen=True, kw_only=True):
     """The leader's view of another Raft member."""
 
     silent_since: Instant
-    """The latest of its last response, the start of its session, the election, and the end of the leader's last
-    stall."""
+    """The latest of: its last response, its session's start, the election, and the leader's last stall."""
     caught_up_since: Instant | None = None
     lag: int = 0
     """How many committed entries it lacks. For display only."""

@@ -138,10 +138,7 @@ LeaderToNode: TypeAlias = Orders | OrdersDelta | OrdersConfirmed | OrdersDenied 
 
 
 class HeardOrders(Struct, frozen=True, kw_only=True):
-    """The orders that a node persists across restarts.
-
-    If `is_whole` is false, the stored copy was damaged, and only the stamp is reliable.
-    """
+    """The orders that a node persists. Unless `is_whole`, they were damaged and only the stamp is reliable."""
 
     stamp: OrderStamp
     orders: tuple[Order, ...] = ()

@@ -98,8 +98,7 @@ class Follower:
 
     @property
     def refused(self) -> str:
-        """Why the latest response was rejected, or an empty string. Shown to users, since it does not resolve
-        itself."""
+        """Why the latest response was rejected, if it was. Users see it, since it does not resolve itself."""
         return self._refused
 
     def history(self) -> tuple[tuple[Instant, str], ...]:
@@ -213,8 +212,7 @@ class Follower:
                 assert_never(message)
 
     def _part(self, part: Orders, now: Instant) -> list[FollowerEffect]:
-        """Collect one part of a response. Parts arrive in order, so one that does not fit belongs to a lost
-        response."""
+        """Collect one part of a response. Parts arrive in order, so a misfit belongs to a lost response."""
         if part.part == 0:
             self._parts = []
         elif part.part != len(self._parts) or self._parts[0].stamp != part.stamp or self._parts[0].parts != part.parts:

@@ -133,10 +133,7 @@ class Choice(Struct, frozen=True, kw_only=True):
 
 
 def fit(needs: Requirements, node: Node, free: Free) -> Choice | Refusal:
-    """Return the node's best devices for one replica, or the first refusal.
-
-    Permanent refusals come first, because the user can act on them.
-    """
+    """Return the node's best devices for a replica, or a refusal: a permanent one first, as users can fix it."""
     place = _place_refusal(needs, node)
     devices = _gpus(needs, node, free)
     host = _host(needs, node, free)
@@ -249,8 +246,7 @@ def gpus_of(node: Node) -> list[Accelerator]:
 
 
 def _matching(needs: Requirements, node: Node) -> list[Accelerator] | Refusal:
-    """Return the devices that match, whether or not they are free and healthy, or the first test that all of them
-    fail."""
+    """Return the matching devices, free and healthy or not, or the first test that all of them fail."""
     devices = gpus_of(node)
     if not devices:
         has = node.capabilities

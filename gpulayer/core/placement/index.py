@@ -405,8 +405,7 @@ def _changes(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> list[tu
     if before is after:
         return []
     get = before.get
-    # apply() preserves order, so most values match by position. This scan is the only cost of a plan when little
-    # changed.
+    # apply() preserves order, so most values match by position. When little changed, this scan is the whole cost.
     moved = compress(after.items(), map(is_not, after.values(), chain(before.values(), repeat(None))))
     found: list[tuple[Value | None, Value | None]] = [
         (old, value) for key, value in moved if (old := get(key)) is not value

@@ -90,8 +90,7 @@ class Plan(Struct, frozen=True, kw_only=True):
 
 
 def plan(state: ClusterState, placeable: Mapping[NodeId, str]) -> Plan:
-    """Return a plan. `placeable` maps closed nodes to the reason; nodes that are absent or have an empty text are
-    open."""
+    """Return a plan. `placeable` maps closed nodes to their reason; all other nodes are open."""
     return Planner().plan(state, placeable)
 
 
@@ -241,8 +240,7 @@ class Planner:
     def said_to(
         self, job: JobId, state: ClusterState, placeable: Mapping[NodeId, str], *, placed_before: int
     ) -> tuple[Verdict, ...]:
-        """Replay the plan for `state` up to placement number `placed_before`, and return each node's verdict on
-        `job`."""
+        """Replay the plan for `state` up to placement `placed_before`, and return each verdict on `job`."""
         self.index.follow(state)
         with _Draft(self.index, placeable, why_of=()) as draft:
             queue = self.queue()

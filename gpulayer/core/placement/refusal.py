@@ -160,8 +160,7 @@ class DevicesInUse(Struct, frozen=True, kw_only=True):
 
 
 class NotEnoughGpusFree(Struct, frozen=True, kw_only=True):
-    """Too few whole GPUs are free. `free` and `all` count matching GPUs; `excluded` counts those disabled in the
-    config."""
+    """Too few whole GPUs are free. `free` and `all` count matching ones, `excluded` the disabled ones."""
 
     node: str
     needed: int
@@ -461,8 +460,7 @@ def _nearest(patterns: Iterable[str], models: Sequence[str]) -> str:
     plain = {_plain(model): model for model in models}
     for pattern in map(_plain, patterns):
         holding = [model for name, model in plain.items() if pattern and pattern in name]
-        # Users rarely type the whole name. Different letters may be a typo, but different digits mean another model,
-        # and H100 must not suggest A100.
+        # Accept partial names and mistyped letters, but not other digits: H100 must not suggest A100.
         words = {_plain(word): model for model in models for word in [model, *re.split(r"[\s-]+", model)]}
         near = [word for word in words if re.sub(r"\D", "", word) == re.sub(r"\D", "", pattern)]
         alike = difflib.get_close_matches(pattern, near, n=1, cutoff=0.8)

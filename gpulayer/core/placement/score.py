@@ -39,8 +39,7 @@ class Score(NamedTuple):  # a tuple, for speed: thousands are compared per repli
     replicas_there: int
     """Replicas of any job on the node. This spreads the use of unrequested CPUs and memory."""
     stranded_milli: int
-    """Capacity that typical jobs could no longer use, beyond what the replica takes. Negative if it fills an unusable
-    gap."""
+    """The extra capacity that typical jobs could no longer use. Negative if it fills an unusable gap."""
     parted_milli: int
     """The cost of breaking up a node's whole free GPUs, which multi-GPU jobs need. It grows with their number."""
     sought_milli: int
@@ -64,8 +63,7 @@ def read(text: str) -> tuple[Score, list[tuple[NodeId, int]]]:
 
 
 def told(score: Score) -> str:
-    """Describe a score, such as `score 0.662 (fragmentation 0.062, scarcity 0.6); lower is better; GPUs left free:
-    2`."""
+    """Describe a score: `score 0.662 (fragmentation 0.062, scarcity 0.6); lower is better; …`."""
     parts = [
         f"{what} {milli / MILLI:g}"
         for milli, what in (
@@ -86,8 +84,7 @@ Job: TypeAlias = tuple[int, int, int, int]
 
 
 class CapacityValue:
-    """Estimates how useful a node's free resources are, in milli-GPUs, for one job mix and device inventory. Caches
-    results."""
+    """Estimates and caches the value of a node's free resources, in milli-GPUs, for one job mix and inventory."""
 
     def __init__(self, sample: Sequence[Requirements], devices: Mapping[DeviceKind, int]) -> None:
         self.sample, self.devices = sample, devices

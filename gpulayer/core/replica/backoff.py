@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from gpulayer.model.units import Duration
 
-# A one-off crash costs a second, and a crash loop two starts a minute. A fixed cause, such as a restored mount, is
-# noticed within 30 s.
+# One crash costs a second, a crash loop starts twice a minute, and a fixed cause is noticed within 30 s.
 FIRST_DELAY = Duration(1.0)
 LONGEST_DELAY = Duration(30.0)
 

@@ -705,8 +705,7 @@ class _RunEnd(Struct, frozen=True, kw_only=True):
 def _start_failed(life: Lifecycle, event: StartFailed, now: Instant, *, ended: Instant) -> Step:
     match life.phase:
         case Launching(cancelled=None):
-            # Neither the job nor the host is at fault. Retry soon, since the run can start once the leader is
-            # reachable.
+            # Neither the job nor the host is at fault. Retry soon: it can start once the leader is reachable.
             has_no_orders = event.reason.code == "no_current_orders"
             failures = min(life.failures, ORDERLESS_FAILURES) if has_no_orders else life.failures
             life = replace(life, exit_warning=None, failures=failures)
@@ -972,8 +971,7 @@ def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> 
 
 
 def is_worth_telling(life: Lifecycle) -> bool:
-    """Return whether the attempt is worth reconciling: it has a process, a pending restart or an unrequested
-    outcome."""
+    """Return whether the attempt has a process, a pending restart or an unrequested outcome to reconcile."""
     match life.phase:
         case Ended(outcome=outcome):
             return outcome is not None and outcome.result in ("succeeded", "failed")

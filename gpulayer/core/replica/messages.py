@@ -84,8 +84,7 @@ class CheckReported(Struct, frozen=True, kw_only=True):
 
 
 class ShimDied(Struct, frozen=True, kw_only=True):
-    """The shim died, and the shell is killing the remaining processes. TreeGone follows. `run` is the last known
-    run."""
+    """The shim died during or after `run`, and the remaining processes are being killed. TreeGone follows."""
 
     run: int
     at_utc: float
@@ -99,8 +98,7 @@ class Unkillable(Struct, frozen=True, kw_only=True):
 
 
 class DevicesNotClear(Struct, frozen=True, kw_only=True):
-    """All processes have exited, but the driver still lists some. TreeGone follows when they clear, or after a
-    timeout."""
+    """All processes have exited, but the driver lists some. TreeGone follows when they clear or time out."""
 
     run: int
     text: str

@@ -97,8 +97,7 @@ def timed_out(spec: JobSpec) -> Reason:
 
 
 def never_ready(spec: JobSpec, last_seen: Reason | None) -> Reason:
-    """Return the reason for a start timeout. `last_seen` is the last readiness result, which usually names the
-    cause."""
+    """Return the reason for a start timeout. The last readiness result, `last_seen`, usually names the cause."""
     limit = spec.start_timeout_seconds
     text = "not ready within the start timeout" + (f" of {format_duration(limit)}" if limit is not None else "")
     return Reason(

@@ -110,10 +110,7 @@ def make_table(
 
 
 def why_closed(node: NodeSeen) -> str:
-    """Return why the leader must not place replicas on a node, or an empty string.
-
-    The text contains no durations, because any change of it triggers a new plan.
-    """
+    """Return why a node is unschedulable, if it is. It has no durations, since a change triggers a new plan."""
     if node.state != "alive":
         return node.state
     if node.troubles:

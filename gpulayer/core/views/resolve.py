@@ -84,10 +84,7 @@ def _is_there(replica: Replica) -> bool:
 
 
 def resolve_node(names: Mapping[NodeId, str], text: str) -> NodeId:
-    """Return the node with this name, id or prefix of either.
-
-    Raises InvalidRequest for an ambiguous prefix, and NotFound with suggestions.
-    """
+    """Return the node with this name, id or prefix. Raises InvalidRequest if it is ambiguous, or NotFound."""
     if not text:
         raise InvalidRequest("no node specified", hint="give a node name or id; see `gpulayer node list`")
     found = [id for id, name in names.items() if name == text]
@@ -119,10 +116,7 @@ def _is_numbered_otherwise(text: str, name: str) -> bool:
 
 
 def resolve_gpu(node: Node, text: str) -> str:
-    """Return the UUID of the GPU that has this displayed name or unambiguous prefix.
-
-    A number is the driver's current index, which a reboot may change.
-    """
+    """Return the UUID of a GPU by displayed name, unique prefix or current driver index."""
     there = [device for device in node.capabilities.accelerators if device.kind != "cpu"]
     found = [device.uuid for device in there if text in _names(node, device)] or [
         device.uuid for device in there if _begins_so(node, device, text)

@@ -308,8 +308,7 @@ class RaftServer:
         return self.status.value.term
 
     def now_utc(self) -> float:
-        """Return cluster time. If the wall clock was set back, it advances monotonically, so that timeouts still
-        expire."""
+        """Return cluster time. It keeps advancing if the wall clock is set back, so that timeouts expire."""
         return max(self.callbacks.now_utc(), self._stamped_utc + now() - self._stamped_at)
 
     async def propose(self, command: Command) -> Accepted:

@@ -41,8 +41,7 @@ class NodeEvents:
         self._untold[change.after.id] = change if known is None else replace(change, before=known.before)
 
     def leader_named(self, leader: NodeId) -> None:
-        """Drop the kept changes, because another leader reports them. A leader that is known to be down is stale
-        news."""
+        """Drop the kept changes, which another leader reports, unless that leader is known to be down."""
         of_leader = self._untold.get(leader)
         if of_leader is None or of_leader.after.state == "alive":
             self._untold.clear()

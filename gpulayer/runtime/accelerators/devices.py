@@ -365,8 +365,7 @@ class Devices:
         failure = await self._lock(attempt, missing)
         if failure is not None or not self.can_tell(missing):
             return failure
-        # Poll again now that the devices are locked: the last reading may be a second old, and a process may have
-        # outlived its lock.
+        # Poll again under the locks: the last reading may be a second old, and a process may outlive its lock.
         await self.poll_now()
         if obstacle := self._obstacle(missing) or self._leftover(missing):
             self.release(attempt)

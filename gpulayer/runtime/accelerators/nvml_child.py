@@ -409,8 +409,7 @@ class Driver:
     # --- NVLink ---
 
     def _linked(self, handles: dict[int, _DeviceQuery]) -> dict[str, list[str]]:
-        """Map each UUID to its NVLink peers. GPUs on NVSwitches all reach each other. Link errors are not GPU
-        problems."""
+        """Map each UUID to its NVLink peers, which on NVSwitches are all GPUs. Link errors are ignored."""
         by_bus_id: dict[str, str] = {}
         remote: dict[str, set[str]] = {}
         on_switch: list[str] = []

@@ -380,8 +380,7 @@ class ListenerChecks:
         return min([self._next_round, *first_checks])
 
     def _check(self, due: list[_Watched], nursery: trio.Nursery) -> bool:
-        """Check the due runs against one table dump; return False if the dump fails. Slow work runs in background
-        tasks."""
+        """Check the due runs against one table dump, with slow work in the background. False if it fails."""
         now = trio.current_time()
         for watched in due:
             while watched.first_checks and watched.first_checks[-1] <= now:

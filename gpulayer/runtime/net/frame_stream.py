@@ -40,8 +40,7 @@ _CLOSED_ERRORS = (errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED)
 
 
 class LinkEnded(Unreachable):
-    """A connection failed or ended. `why` is as in LinkDown, `code` names the fault, and `is_ours` means that this side
-    detected it."""
+    """A connection ended. `why` is as in LinkDown, `code` names the fault, and `is_ours` that we detected it."""
 
     def __init__(
         self, why: Why, message: str, *, hint: str = "", code: str | None = None, is_ours: bool = False

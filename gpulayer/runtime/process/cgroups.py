@@ -64,10 +64,7 @@ class CgroupBase(Struct, frozen=True):
 def prepare(
     name: str, *, mode: CgroupMode = "auto", mountinfo: str | None = None, own: str | None = None
 ) -> CgroupBase | Unavailable:
-    """Check that `<own cgroup>/<name>` can be created and used.
-
-    `mountinfo` and `own` override the contents of /proc/self/mountinfo and /proc/self/cgroup.
-    """
+    """Check that `<own cgroup>/<name>` is usable. `mountinfo` and `own` override the files in /proc/self."""
     if mode == "off":
         return Unavailable("disabled in the configuration")
     try:

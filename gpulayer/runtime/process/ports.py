@@ -81,8 +81,7 @@ class Ports:
         raise NoPort(Reason(code="port_taken", text=text, hint=hint))
 
     def _offsets(self, count: int) -> Iterator[int]:
-        """Yield each possible start of a block, from the cursor on. Aligned starts come first, so that blocks of one
-        size leave no unusable gaps."""
+        """Yield the possible starts of a block from the cursor on, aligned ones first to avoid unusable gaps."""
         size = len(self._ports)
         for is_aligned in (True, False):
             for step in range(size):

@@ -73,8 +73,7 @@ def _check_depth(body: bytes) -> None:
     if body.count(b"[") + body.count(b"{") <= DEPTH_MAX:
         return
     left = _STRING.sub(b"", body).translate(_BRACKETS, _NO_BRACKET)
-    # Each round removes the innermost pairs. What remains is nested too deeply, or is invalid JSON that the parser will
-    # report.
+    # Each round removes the innermost pairs. What remains is too deep, or invalid JSON for the parser to report.
     for _ in range(DEPTH_MAX):
         if b"[]" not in left:
             break
