@@ -158,11 +158,6 @@ class Requirements(Struct, frozen=True, kw_only=True):
         """The requested version ranges, each with the name of its option."""
         return [(OPTIONS[each].cli, getattr(self, each)) for each in _VERSIONS if getattr(self, each)]
 
-    @property
-    def which_gpus(self) -> list[str]:
-        """The options that are set and that only a GPU can satisfy, other than its kind."""
-        return [OPTIONS[each].cli for each in _WHICH_GPUS if getattr(self, each)]
-
 
 class JobSpec(Struct, frozen=True, kw_only=True):
     """One revision of a job: everything that decides what runs and how. An invalid one cannot be built."""

@@ -127,9 +127,6 @@ def _literals(hint: Any) -> tuple[str, ...]:
     return tuple(value for argument in get_args(hint) for value in _literals(argument))
 
 
-# --- errors -----------------------------------------------------------------------------------------------------------
-
-
 @contextmanager
 def blaming(field: str) -> Iterator[None]:
     """Set the `field` of any InvalidRequest that the block raises."""

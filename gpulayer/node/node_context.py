@@ -45,8 +45,6 @@ class NodeContext:
         self.relay: EventRelay | None = None
         self._to_self = to_self
 
-    # --- Raft -----------------------------------------------------------------------------------------------------
-
     @property
     def has_log(self) -> bool:
         return self.raft.has_log
@@ -67,8 +65,6 @@ class NodeContext:
         """The state of the local log; empty if the node has none."""
         return self.raft.state.value
 
-    # --- assignments ----------------------------------------------------------------------------------------------
-
     @property
     def session(self) -> LeaderSession:
         """The session with the leader, for callers that run after start-up has created it."""
@@ -82,8 +78,6 @@ class NodeContext:
 
     def is_withdrawn(self, attempt: AttemptId) -> bool:
         return self.leader_session is None or self.leader_session.is_withdrawn(attempt)
-
-    # --- peers ----------------------------------------------------------------------------------------------------
 
     def record(self, node: NodeId) -> NodeRecord:
         """Return a node's gossiped record."""

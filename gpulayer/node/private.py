@@ -63,16 +63,7 @@ def main(words: Sequence[str]) -> int:
     try:
         _serve(load_config(UpOptions(data_dir=words[0] if words else None), os.environ, uid=os.getuid()))
     except GpulayerError as error:
-        _tell(
-            {
-                "error": {
-                    "kind": error.default_code,
-                    "code": error.code,
-                    "message": error.message,
-                    "hint": error.hint,
-                }
-            }
-        )
+        _tell({"error": {"kind": error.default_code, "code": error.code, "message": error.message, "hint": error.hint}})
         return 1
     return 0
 

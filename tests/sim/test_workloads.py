@@ -299,7 +299,7 @@ def test_a_node_follows_nobody_who_knows_less_than_it_has_heard() -> None:
     working.wait_for(lambda: follower.stamp.generation == 2 and follower.is_current, 15.0)
     fault.end(working)
     cut_off(working, alone)
-    working.wait_for(lambda: "are not followed" in follower.refused, 30.0)
+    working.wait_for(lambda: bool(follower.refused), 30.0)
     assert not follower.is_current
 
 

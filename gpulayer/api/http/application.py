@@ -24,13 +24,7 @@ from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.openapi import describe
 from gpulayer.api.http.operations import Operation, operation, operations_in
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
-from gpulayer.api.http.request_context import (
-    ASKED_BY_PEER,
-    BODY,
-    VIEWS,
-    WAIT_FOR_REVOCATION,
-    ViewFactory,
-)
+from gpulayer.api.http.request_context import ASKED_BY_PEER, BODY, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.routes import (
     audit,

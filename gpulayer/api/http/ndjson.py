@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Annotated
 
 import structlog
@@ -19,6 +20,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.cancellation import cancel_after, cancel_with_request
 from gpulayer.api.http.request_context import WAIT_FOR_REVOCATION, node_of
 from gpulayer.model.errors import GpulayerError
 from gpulayer.wire.api.fields import Json, dump
@@ -124,13 +126,12 @@ class Stream(Response):
         has_ended = False
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_cancel_when_gone, receive, nursery.cancel_scope)
-                nursery.start_soon(_cancel_when_stopping, scope, nursery.cancel_scope)
+                cancel_with_request(nursery, scope, receive)
                 if WAIT_FOR_REVOCATION in scope:
-                    nursery.start_soon(_cancel_when_revoked, scope[WAIT_FOR_REVOCATION], nursery.cancel_scope)
+                    cancel_after(nursery, scope[WAIT_FOR_REVOCATION])
                 await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
                 if self._leader is not None:
-                    nursery.start_soon(_cancel_when_replaced, self._leader, nursery.cancel_scope)
+                    cancel_after(nursery, partial(_wait_until_replaced, self._leader))
                 if scope["method"] != "HEAD":
                     await self._send_all(send)
                 has_ended = True
@@ -176,26 +177,6 @@ def _as_sse(item: Item) -> bytes:
     return offset + b"data: " + item.encoded + b"\n\n"
 
 
-async def _cancel_when_gone(receive: Receive, scope: trio.CancelScope) -> None:
-    while (await receive())["type"] != "http.disconnect":
-        pass
-    scope.cancel()
-
-
-async def _cancel_when_revoked(refused: Callable[[], Awaitable[None]], cancel_scope: trio.CancelScope) -> None:
-    """End the stream when its token is revoked."""
-    await refused()
-    cancel_scope.cancel()
-
-
-async def _cancel_when_replaced(node: NodeFacade, cancel_scope: trio.CancelScope) -> None:
+async def _wait_until_replaced(node: NodeFacade) -> None:
     while node.leader in (None, node.node_id):
         await node.wait_for_change(node.version_of_view)
-    cancel_scope.cancel()
-
-
-async def _cancel_when_stopping(scope: Scope, cancel_scope: trio.CancelScope) -> None:
-    shutdown = scope.get("state", {}).get("shutdown")
-    if shutdown is not None:
-        await shutdown.wait()
-        cancel_scope.cancel()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from time import perf_counter
 from typing import cast
@@ -80,8 +80,8 @@ class ClusterView:
         """Return why a replica on a draining node has not been moved yet."""
         return self._reason_to_wait(job.id)(index) if job.replicas[index].is_to_move else None
 
-    def _reason_to_wait(self, job: JobId) -> WaitingReason:
-        return WaitingReason(self._waiting, self.state, job)
+    def _reason_to_wait(self, job: JobId) -> Callable[[int], Reason | None]:
+        return lambda replica: self._waiting.of(self.state).get((job, replica))
 
 
 class WaitingReasons:
@@ -99,18 +99,6 @@ class WaitingReasons:
             self._reasons = self._node.planner.waiting_reasons(state, placeable)
             self._state, self._placeable = state, placeable
         return self._reasons
-
-
-class WaitingReason:
-    """Looks up one job's reasons lazily, only for replicas that are waiting."""
-
-    def __init__(self, reasons: WaitingReasons, state: ClusterState, job: JobId) -> None:
-        self._reasons = reasons
-        self._state = state
-        self._job = job
-
-    def __call__(self, replica: int) -> Reason | None:
-        return self._reasons.of(self._state).get((self._job, replica))
 
 
 class ViewFactory:

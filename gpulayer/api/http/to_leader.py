@@ -6,7 +6,6 @@ Forwarded responses are not buffered: a slow client slows the leader's handler, 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 
 import structlog
 import trio
@@ -14,6 +13,7 @@ from starlette.datastructures import Headers
 from starlette.types import Receive, Scope, Send
 
 from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.cancellation import cancel_with_request
 from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.core.cluster.applied import counted
 from gpulayer.model.errors import GpulayerError, Unreachable
@@ -172,8 +172,7 @@ async def forward(
     failed: GpulayerError | None = None
     has_ended = False
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_cancel_when_gone, receive, nursery.cancel_scope)
-        nursery.start_soon(_cancel_when_stopping, scope.get("state", {}), nursery.cancel_scope)
+        cancel_with_request(nursery, scope, receive)
         try:
             has_ended = await _forward_with_retries(node, head, send, nursery)
         except GpulayerError as error:
@@ -298,16 +297,3 @@ def _head(scope: Scope, body: bytes, role: str, token_digest: str) -> RequestHea
         token_digest=token_digest,
         body=body,
     )
-
-
-async def _cancel_when_gone(receive: Receive, cancel_scope: trio.CancelScope) -> None:
-    while (await receive())["type"] != "http.disconnect":
-        pass
-    cancel_scope.cancel()
-
-
-async def _cancel_when_stopping(state: Mapping[str, trio.Event], cancel_scope: trio.CancelScope) -> None:
-    shutdown = state.get("shutdown")
-    if shutdown is not None:
-        await shutdown.wait()
-        cancel_scope.cancel()

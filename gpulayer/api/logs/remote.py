@@ -38,8 +38,6 @@ class RemoteLog:
         self._since_utc, self._run, self._tail, self._fetched = since_utc, run, tail, cursor
         self.cursor = cursor or Cursor(0, 0, 0)
 
-    # --- fetching ---------------------------------------------------------------------------------------------------
-
     @property
     def has_room(self) -> bool:
         """Whether all fetched lines have been consumed."""
@@ -83,8 +81,6 @@ class RemoteLog:
             place = self._lines[-1][1] if self._lines else self.cursor
             self._lines.append((LogLine(at_utc, "supervisor", self._run or 0, text, "gap"), place))
         self.is_behind = False
-
-    # --- reading, like FileLog --------------------------------------------------------------------------------------
 
     def next_line(self) -> LogLine | None:
         if not self._lines:

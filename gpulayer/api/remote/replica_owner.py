@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.to_leader import ask_node
-from gpulayer.api.logs.tail import last_output
+from gpulayer.api.logs.tail import last_outputs
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import AttemptId, NodeId
@@ -114,8 +114,6 @@ class ReplicaOwners:
                 nursery.start_soon(ask, owner, attempts)
         return found
 
-    # --- one node ---------------------------------------------------------------------------------------------------
-
     async def _details(self, owner: NodeId, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, AttemptDetails]:
         if owner == self._node.node_id:
             return await self._own_details(of)
@@ -133,17 +131,17 @@ class ReplicaOwners:
     async def _own_details(self, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, AttemptDetails]:
         node = self._node
         logs_of = {each: (node.log_dir(each), run) for each, run in of.items() if run is not None}
-        lines: dict[AttemptId, tuple[str, ...]] = {}
+        lines: dict[AttemptId, list[str]] = {}
         if logs_of:
             # A hung disk must not block the daemon. The thread is abandoned if the client disconnects.
             lines = await trio.to_thread.run_sync(
-                partial(_last_outputs, logs_of), limiter=_threads, abandon_on_cancel=True
+                partial(last_outputs, logs_of), limiter=_threads, abandon_on_cancel=True
             )
         return {
             each: AttemptDetails(
                 sandbox=str(node.sandbox(each)),
                 history=tuple(node.history(each)),
-                lines=lines.get(each, ()),
+                lines=tuple(lines.get(each, ())),
                 check=node.check_status(each),
             )
             for each in of
@@ -220,10 +218,6 @@ def _details_from(answer: Any) -> AttemptDetails:
         )
     except (LookupError, TypeError, ValueError) as error:
         raise Unreachable("its response is malformed", hint="upgrade the older node") from error
-
-
-def _last_outputs(logs_of: Mapping[AttemptId, tuple[Path, int]]) -> dict[AttemptId, tuple[str, ...]]:
-    return {attempt: tuple(last_output(directory, run)) for attempt, (directory, run) in logs_of.items()}
 
 
 def revisions_kept(places: Mapping[T, Path]) -> dict[T, int | None]:

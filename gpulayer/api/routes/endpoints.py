@@ -112,9 +112,6 @@ async def _watch(views: ViewFactory, job: JobId) -> AsyncIterator[Sequence[Item]
             yield KEEPALIVE
 
 
-# --- resolving the job ------------------------------------------------------------------------------------------------
-
-
 async def _resolve(current: ClusterView, text: str, *, may_ask: bool) -> JobId:
     if current.node.leads:
         return resolve_job(current.state, text).id
@@ -161,9 +158,6 @@ async def _ask_leader(current: ClusterView, job: str, below: str = "") -> Any:
         raise Unreachable(f"the leader has not responded for {LEADER_SECONDS_MAX:g}s") from None
     except ValueError:
         raise Unreachable("the leader's response is malformed") from None
-
-
-# --- listing endpoints ------------------------------------------------------------------------------------------------
 
 
 async def _wait_for_first_records(views: ViewFactory) -> None:

@@ -8,9 +8,7 @@ from starlette.requests import Request
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import (
-    view_of,
-)
+from gpulayer.api.http.request_context import view_of
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.core.placement.plan import ReplicaExplained, Verdict
 from gpulayer.core.placement.refusal import code_of, summary

@@ -4,7 +4,7 @@ They are not part of the public API. File reads run in a bounded number of threa
 daemon.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ASKED_BY_PEER, body_of, node_of
 from gpulayer.api.logs.interleave import BATCH_CHARS, BATCH_LINES, REPLICAS_MAX
 from gpulayer.api.logs.reader_cache import ReaderCache, ReaderPosition
-from gpulayer.api.logs.tail import last_output
+from gpulayer.api.logs.tail import last_outputs
 from gpulayer.api.remote.replica_owner import ATTEMPTS_PATH, KEPT_PATH, LOGS_PATH, revisions_kept
 from gpulayer.model.check import status_to_json
 from gpulayer.model.errors import InvalidRequest
@@ -50,8 +50,8 @@ async def peer_attempts(request: Request) -> Json:
     node = node_of(request)
     with _read_from_peer():
         asked = [(_attempt(name), run) for name, run in _listed(request, JOB_REPLICAS_MAX)]
-        logs_of = {str(each): (node.log_dir(each), int(run)) for each, run in asked if run is not None}
-    lines = await _in_thread(partial(_last_outputs, logs_of)) if logs_of else {}
+        logs_of = {each: (node.log_dir(each), int(run)) for each, run in asked if run is not None}
+    lines = await _in_thread(partial(last_outputs, logs_of)) if logs_of else {}
     found: Json = {}
     for each, _ in asked:
         history = [[round(ago, 3), text] for ago, text in node.history(each)]
@@ -59,13 +59,9 @@ async def peer_attempts(request: Request) -> Json:
             "sandbox": str(node.sandbox(each)),
             "history": history,
             "check": status_to_json(node.check_status(each)),
-            "lines": lines.get(str(each), []),
+            "lines": lines.get(each, []),
         }
     return found
-
-
-def _last_outputs(logs_of: Mapping[str, tuple[Path, int]]) -> dict[str, list[str]]:
-    return {attempt: last_output(directory, run) for attempt, (directory, run) in logs_of.items()}
 
 
 @operation("POST", KEPT_PATH, role="peer", served_by="any_node", raw_body="internal")

@@ -193,10 +193,7 @@ def _seed(node: NodeFacade, advertise: str) -> tuple[str, int]:
     """Return the host and peer port through which a new node joins."""
     own = node.table().nodes[node.node_id].peer_address
     if own is None:
-        raise Refused(
-            f"{node.node_name} does not listen for other nodes",
-            hint="start its daemon with gpulayer up",
-        )
+        raise Refused(f"{node.node_name} does not listen for other nodes", hint="start its daemon with gpulayer up")
     if advertise:
         if own.is_usable_elsewhere and _bind_for(advertise) is None:
             raise Refused(

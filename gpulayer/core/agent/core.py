@@ -69,10 +69,7 @@ CLOSED_MAX = 200
 
 _NO_ORDER = Reason(code="cancelled", text="no longer assigned: it was stopped or moved while this node was unreachable")
 _END_KNOWN = Reason(code="replica_ended", text="its outcome is already committed")
-_NOT_CURRENT = Reason(
-    code="no_current_orders",
-    text="found at daemon startup; waiting for assignments from the leader",
-)
+_NOT_CURRENT = Reason(code="no_current_orders", text="found at daemon startup; waiting for assignments from the leader")
 
 
 @dataclass(slots=True, kw_only=True)

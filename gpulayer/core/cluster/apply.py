@@ -327,9 +327,7 @@ def _restart_replicas(state: ClusterState, command: RestartReplicas) -> Applied:
         for index in chosen
     )
     return Applied(
-        state=with_job(state, restarted),
-        result=Accepted(job=job.id, name=job.name, skipped=skipped),
-        events=events,
+        state=with_job(state, restarted), result=Accepted(job=job.id, name=job.name, skipped=skipped), events=events
     )
 
 

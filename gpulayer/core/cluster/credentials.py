@@ -38,9 +38,6 @@ def shown_key(id: int) -> str:
     return f"{id:08x}"
 
 
-# --- the authority and the key ring ---------------------------------------------------------------------------------
-
-
 def found_trust(state: ClusterState, command: FoundTrust) -> Applied:
     if state.authority is not None:
         return rejected(state, "refused", "the cluster already has a certificate authority")
@@ -117,11 +114,7 @@ def _rotated(
     state: ClusterState, keys: tuple[GossipKey, ...], rotation: Rotation, kind: str, text: str, key: int
 ) -> Applied:
     ring = replace(
-        state.key_ring,
-        version=state.key_ring.version + 1,
-        keys=keys,
-        rotation=rotation,
-        changed_at_utc=state.time_utc,
+        state.key_ring, version=state.key_ring.version + 1, keys=keys, rotation=rotation, changed_at_utc=state.time_utc
     )
     turned = replace(state, key_ring=ring)
     event = event_of(turned, kind, text, data=(("key", shown_key(key)), ("version", str(ring.version))))
@@ -136,9 +129,6 @@ def _key_problem(key: GossipKey) -> str:
     return ""
 
 
-# --- tokens -----------------------------------------------------------------------------------------------------------
-
-
 def create_token(state: ClusterState, command: CreateToken) -> Applied:
     if command.role not in ROLES:
         return rejected(state, "invalid_request", f"unknown role {command.role!r}", "use " + ", ".join(ROLES))
@@ -146,11 +136,7 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
     if wrong is not None:
         return wrong
     token = Token(
-        id=command.token,
-        role=command.role,
-        digest=command.digest,
-        label=command.label,
-        created_at_utc=state.time_utc,
+        id=command.token, role=command.role, digest=command.digest, label=command.label, created_at_utc=state.time_utc
     )
     created = replace(state, tokens={**state.tokens, token.id: token})
     label = f" ({token.label})" if token.label else ""
@@ -226,9 +212,6 @@ def _reject_invalid_token(state: ClusterState, id: TokenId, digest: str) -> Appl
     if id in state.tokens or id in state.join_tokens:
         return rejected(state, "refused", f"token id {id} is already in use", "create the token again")
     return None
-
-
-# --- invariants -----------------------------------------------------------------------------------------------------
 
 
 def check_trust(state: ClusterState) -> None:

@@ -90,10 +90,7 @@ def device_failed(state: ClusterState, command: DeviceFailed) -> Applied:
     if command.reason is None:
         kind, text = "replica.stays", f"{job.name}.{replica.index} stays on {name}: its GPU has recovered"
     else:
-        kind, text = (
-            "replica.leaving",
-            f"{job.name}.{replica.index}: moving to another GPU: {command.reason.text}",
-        )
+        kind, text = ("replica.leaving", f"{job.name}.{replica.index}: moving to another GPU: {command.reason.text}")
     event = event_of(
         state, kind, text, job=job.id, replica=replica.index, node=name, data=(("attempt", str(copy.attempt)),)
     )

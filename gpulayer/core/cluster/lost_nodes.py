@@ -33,9 +33,6 @@ from gpulayer.model.replica import Assignment, Outcome, Reason
 LOST_COPIES_MAX = 10
 
 
-# --- loss -----------------------------------------------------------------------------------------------------------
-
-
 def mark_lost(state: ClusterState, command: MarkLost) -> Applied:
     node = state.nodes.get(command.node)
     if node is None:
@@ -145,9 +142,6 @@ def _placed_again_as_one(job: Job, why: Reason) -> Job:
             replica = with_others_stopped(replace(replica, assignment=None, others=others), why)
         replicas.append(replace(replica, losses=losses, lost_at_utc=lost_at_utc))
     return replace(job, replicas=tuple(replicas))
-
-
-# --- return ---------------------------------------------------------------------------------------------------------
 
 
 def reconcile(state: ClusterState, command: Reconcile) -> Applied:

@@ -103,9 +103,6 @@ def _why_over(state: ClusterState, node: Node, block: Block, now_utc: float) -> 
     return "no other place is available" if block.times and _is_last(state, node, block.gpu) else ""
 
 
-# --- automatic blocks -----------------------------------------------------------------------------------------------
-
-
 def count_failed_start(state: ClusterState, command: CountFailedStart) -> Applied:
     job = state.jobs.get(command.job)
     replica = job.replicas[command.replica] if job is not None and 0 <= command.replica < len(job.replicas) else None
@@ -183,9 +180,6 @@ def _is_last(state: ClusterState, node: Node, gpu: str) -> bool:
 
 def _has_gpus(node: Node) -> bool:
     return any(device.kind != "cpu" for device in node.capabilities.accelerators)
-
-
-# --- helpers --------------------------------------------------------------------------------------------------------
 
 
 def _is_full(state: ClusterState) -> bool:

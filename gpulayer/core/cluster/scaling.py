@@ -106,9 +106,6 @@ def changeable(state: ClusterState, id: JobId) -> Job | Rejected:
     return job
 
 
-# --- scale down -----------------------------------------------------------------------------------------------------
-
-
 def _first_to_go(job: Job, not_ready: Collection[int]) -> list[int]:
     """Return the indexes in removal order: ended, waiting, unready, leaving, the rest; highest first."""
 
@@ -143,9 +140,6 @@ def _retired(replica: Replica, why: Reason) -> Replica:
     return with_others_stopped(retired, why)
 
 
-# --- scale up -------------------------------------------------------------------------------------------------------
-
-
 def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
     free = [replica.index for replica in job.replicas if replica.retired]
     indexes = [*free, *range(len(job.replicas), len(job.replicas) + number)][:number]
@@ -173,9 +167,6 @@ def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]
     )
     finished = finish(state, job, (event,))
     return replace(finished, result=Accepted(job=job.id, name=job.name, replicas=indexes))
-
-
-# --- replace one replica --------------------------------------------------------------------------------------------
 
 
 def _placed_anew(state: ClusterState, job: Job, replica: Replica) -> Applied:

@@ -15,8 +15,6 @@ from gpulayer.model.event import Event
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import Assignment, Outcome, Reason
 
-# --- instances of one replica ---------------------------------------------------------------------------------------
-
 
 def with_primary(replica: Replica, copy: Assignment) -> Replica:
     """Make `copy` the replica's primary instance. The previous primary is dropped."""
@@ -82,9 +80,6 @@ def begun_anew(replica: Replica) -> Replica:
     own = replica.assignment
     left = () if own is None else (stopped(own, replica.outcome.reason),)
     return replace(replica, assignment=None, others=(*replica.others, *left), outcome=None, losses=0)
-
-
-# --- the job --------------------------------------------------------------------------------------------------------
 
 
 def withdraw_all(state: ClusterState, job: Job, outcome: Outcome, why: Reason) -> tuple[Job, tuple[Event, ...]]:

@@ -170,9 +170,6 @@ def ended_while_updated(
     return finish(state, *_rolled_back(state, with_replica(job, freed), why))
 
 
-# --- revisions ------------------------------------------------------------------------------------------------------
-
-
 def runs_alike(one: JobSpec, other: JobSpec) -> bool:
     """Return whether a process started from one spec is equivalent to one started from the other."""
     return one == replace(other, **{name: getattr(one, name) for name in _CHANGED_IN_PLACE})

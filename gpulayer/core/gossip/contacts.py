@@ -112,8 +112,6 @@ class Contacts:
         if idle is not None and idle[1] + self._profile.link_idle <= now:
             self.close(idle[0])
 
-    # --- links ------------------------------------------------------------------------------------------------------
-
     def link_up(self, node: NodeId, now: Instant, *, is_ours: bool) -> None:
         self._links.add(node)
         self._ours.pop(node, None)
@@ -153,8 +151,6 @@ class Contacts:
         assert not (self.is_alone and self._members.gone and self._next_at == NEVER), (
             "isolated, but no contact is scheduled"
         )
-
-    # --- helpers ----------------------------------------------------------------------------------------------------
 
     @property
     def _silent_from(self) -> Instant:

@@ -101,12 +101,7 @@ class Gossip:
             return Random(random.getrandbits(64))
 
         member = Member(
-            run=own,
-            incarnation=incarnation,
-            state="alive",
-            addresses=addresses[:4],
-            key_ids=key_ids,
-            protocol=protocol,
+            run=own, incarnation=incarnation, state="alive", addresses=addresses[:4], key_ids=key_ids, protocol=protocol
         )
         self._profile = profile
         self._random = stream()

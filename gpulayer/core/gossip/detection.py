@@ -18,17 +18,7 @@ from gpulayer.core.gossip.broadcast import RumourQueue
 from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.local_health import LocalHealth
 from gpulayer.core.gossip.members import Members
-from gpulayer.core.gossip.messages import (
-    Ack,
-    CloseLink,
-    Dead,
-    Message,
-    Nack,
-    Ping,
-    PingRequest,
-    Suspect,
-    Vouch,
-)
+from gpulayer.core.gossip.messages import Ack, CloseLink, Dead, Message, Nack, Ping, PingRequest, Suspect, Vouch
 from gpulayer.core.gossip.paths import Paths
 from gpulayer.core.gossip.probe import Probes, Round
 from gpulayer.core.gossip.relaying import Relaying
@@ -158,11 +148,7 @@ class Detection:
 
     def _begin(self, member: Member, now: Instant, *, is_in_turn: bool) -> Round | None:
         round_ = self.probes.begin(
-            member,
-            now,
-            self._health.probe_interval,
-            told_version=self._members.own.version[1],
-            is_in_turn=is_in_turn,
+            member, now, self._health.probe_interval, told_version=self._members.own.version[1], is_in_turn=is_in_turn
         )
         if round_ is not None:
             self._outbox.counters["probes"] += 1
@@ -285,10 +271,7 @@ class Detection:
         if not self._hear_vouch(node, self._members.own.id, now, is_direct=True):
             return
         vouch = Vouch(
-            node=node,
-            epoch=suspicion.run.epoch,
-            incarnation=suspicion.incarnation,
-            witness=self._members.own.id,
+            node=node, epoch=suspicion.run.epoch, incarnation=suspicion.incarnation, witness=self._members.own.id
         )
         self._spread.add(vouch, now)
         if is_refused:

@@ -74,8 +74,6 @@ class Outbox:
     def do(self, effect: GossipEffect) -> None:
         self._effects.append(effect)
 
-    # --- sending ----------------------------------------------------------------------------------------------------
-
     def datagram(self, to: NodeId, messages: Sequence[Message], now: Instant, at: Address | None = None) -> None:
         """Send one packet, filled up with rumours. `at` overrides the address, for a reply."""
         address = at or self.address_of(to)
@@ -171,8 +169,6 @@ class Outbox:
             )
         return None
 
-    # --- notifications ----------------------------------------------------------------------------------------------
-
     def changed(self, before: Member | None, node: NodeId, text: str, now: Instant) -> None:
         after = self._members.get(node)
         assert after is not None, node
@@ -206,8 +202,6 @@ class Outbox:
 
     def story(self, node: NodeId) -> tuple[tuple[Instant, str], ...]:
         return tuple(self._stories.get(node, ()))
-
-    # --- helpers ----------------------------------------------------------------------------------------------------
 
     def _with_accusation(self, to: NodeId, messages: Sequence[Message]) -> list[Message]:
         """Prepend any accusation against the recipient (Lifeguard's buddy system), and our Alive on first contact."""

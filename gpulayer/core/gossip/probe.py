@@ -90,8 +90,6 @@ class Probes:
         self.next_at: Instant = NEVER
         """When the next scheduled round starts."""
 
-    # --- turns ------------------------------------------------------------------------------------------------------
-
     def joined(self, node: NodeId) -> None:
         """Insert a member at a random position in the current pass, so it waits half a pass on average (SWIM §4.3)."""
         if node not in self._order:
@@ -124,8 +122,6 @@ class Probes:
                     return target
                 members.discard(target)
         return None
-
-    # --- rounds -----------------------------------------------------------------------------------------------------
 
     def next_seq(self) -> int:
         self._seq += 1
@@ -186,8 +182,6 @@ class Probes:
         others = [node for node in live if node != target]
         return self._random.sample(others, min(self._profile.relays, len(others)))
 
-    # --- relaying -----------------------------------------------------------------------------------------------------
-
     def relay(self, asker: Run, asked_seq: int, target: NodeId, epoch: int, now: Instant) -> Relayed | None:
         """Register a relayed ping. Return None for a duplicate request, or if there are too many."""
         if len(self._relayed) >= RELAYED_MAX:
@@ -221,8 +215,6 @@ class Probes:
         for relayed in found:
             del self._relayed[relayed.seq]
         return found
-
-    # --- time -------------------------------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> Instant:

@@ -148,8 +148,6 @@ class Suspicions:
     def end(self, node: NodeId) -> None:
         self._all.pop(node, None)
 
-    # --- time -------------------------------------------------------------------------------------------------------
-
     def ends_at(self, held: Suspicion, members: int) -> Instant:
         """Return when the suspect is declared dead without further news. `members` counts all live members."""
         timeout = self._timeout(members, members - len(self._all), len(held.confirmed))
@@ -171,8 +169,6 @@ class Suspicions:
         for held in self._all.values():
             held.timer_from = Instant(held.timer_from + seconds)
             held.refused_at = Instant(held.refused_at + seconds)
-
-    # --- rate limit ---------------------------------------------------------------------------------------------------
 
     def may_begin(self, members: int, now: Instant) -> bool:
         """Return whether our own probes may start another suspicion."""

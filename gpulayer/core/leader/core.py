@@ -150,11 +150,7 @@ class Leader:
     """The leader's state machine, created anew for each term. At most one plan and one ForgetJobs are in flight."""
 
     def __init__(
-        self,
-        *,
-        log_end: int = 0,
-        observed_interval: Duration = OBSERVED_SECONDS,
-        planner: Planner | None = None,
+        self, *, log_end: int = 0, observed_interval: Duration = OBSERVED_SECONDS, planner: Planner | None = None
     ) -> None:
         """`log_end` is the last log index at the election. Nothing is proposed before it is applied.
 

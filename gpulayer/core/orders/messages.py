@@ -32,9 +32,6 @@ class OrderStamp(Struct, frozen=True, order=True):
 BEFORE_ALL = OrderStamp(0, 0, 0)
 
 
-# --- node -> leader -------------------------------------------------------------------------------------------------
-
-
 class OrdersAsked(Struct, frozen=True, kw_only=True):
     """Request all orders. Sent after connecting, a change of leader or term, a gap, or a local stall of over 1 s."""
 
@@ -61,9 +58,6 @@ class Returned(Struct, frozen=True, kw_only=True):
 
     generation: int
     found: tuple[AttemptId, ...]
-
-
-# --- leader -> node -------------------------------------------------------------------------------------------------
 
 
 class Orders(Struct, frozen=True, kw_only=True):
@@ -144,9 +138,6 @@ class HeardOrders(Struct, frozen=True, kw_only=True):
     orders: tuple[Order, ...] = ()
     registry: tuple[NodeId, ...] = ()
     is_whole: bool = True
-
-
-# --- subscriber events and effects ----------------------------------------------------------------------------------
 
 
 class LeaderReached(Struct, frozen=True, kw_only=True):

@@ -5,13 +5,7 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded, ReplicaRefused, ReplicaReleased
-from gpulayer.core.replica.messages import (
-    AttemptEffect,
-    Report,
-    ReportAccepted,
-    ReportRefused,
-    ReportReleased,
-)
+from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted, ReportRefused, ReportReleased
 from gpulayer.model.replica import CAUSES_OF_THE_HOST
 
 LogReport: TypeAlias = ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted

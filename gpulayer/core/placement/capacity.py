@@ -138,11 +138,4 @@ def _node_of_record(seen: NodeSeen) -> Node:
 
 def _not_seen(node: Node) -> NodeSeen:
     """Return a placeholder for a node that was just admitted."""
-    return NodeSeen(
-        id=node.id,
-        name=node.name,
-        state="silent",
-        reason="not seen yet",
-        age_seconds=0.0,
-        facts=None,
-    )
+    return NodeSeen(id=node.id, name=node.name, state="silent", reason="not seen yet", age_seconds=0.0, facts=None)

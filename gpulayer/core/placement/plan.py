@@ -581,12 +581,7 @@ def _lacks(refusal: Refusal) -> str:
 
 
 def _asks_for(needs: Requirements, what: str) -> bool:
-    asked = {
-        "gpus": needs.gpus_milli,
-        "cpus": needs.cpus_milli,
-        "memory": needs.memory_mib,
-        "disk": needs.disk_mib,
-    }
+    asked = {"gpus": needs.gpus_milli, "cpus": needs.cpus_milli, "memory": needs.memory_mib, "disk": needs.disk_mib}
     return bool(asked[what])
 
 
@@ -634,9 +629,6 @@ def waiting_reasons(state: ClusterState, placeable: Mapping[NodeId, str]) -> dic
 
 def obstacle(state: ClusterState, spec: JobSpec) -> Reason | None:
     return Planner().obstacle(state, spec)
-
-
-# --- explanations -------------------------------------------------------------------------------------------------
 
 
 class Verdict(Struct, frozen=True, kw_only=True):

@@ -343,11 +343,7 @@ _LEAVE: tuple[_Detacher, ...] = (
     _Detacher(
         programs="nginx", stays=r"daemon off|-[tTvVs]\b", may_stay=r"-[cp]\b", instead="use nginx -g 'daemon off;'"
     ),
-    _Detacher(
-        programs="redis-server mongod",
-        leaves=r".*(?:--daemonize yes|--fork\b)",
-        instead="remove that option",
-    ),
+    _Detacher(programs="redis-server mongod", leaves=r".*(?:--daemonize yes|--fork\b)", instead="remove that option"),
     _Detacher(programs="gunicorn", leaves=r"(?:.* )?(?:-D|--daemon)(?!\S)", instead="remove that option"),
     _Detacher(
         programs="uwsgi start-stop-daemon", leaves=r".*(?:--daemonize|--background)", instead="remove that option"
@@ -515,8 +511,7 @@ def only_shell(commands: Sequence[Sequence[str]]) -> OnlyShell | None:
     names = sorted(set(programs), key=programs.index)
     has_background = any(step.then == "&" for step in read(commands[0]).steps)
     return OnlyShell(
-        names=f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0],
-        has_background=has_background,
+        names=f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0], has_background=has_background
     )
 
 

@@ -409,11 +409,7 @@ def _launch(life: Lifecycle, cause: str, *, counts: bool = False) -> Step:
         passed_check=None,
     )
     start = StartRun(
-        run=life.run,
-        cause=cause,
-        restarts=life.restarts,
-        failures=life.failures,
-        restart_serial=life.run_serial,
+        run=life.run, cause=cause, restarts=life.restarts, failures=life.failures, restart_serial=life.run_serial
     )
     return life, [start, _announce(life, "replica.starting", f"starting run {life.run}: {cause}", cause=cause)]
 

@@ -30,11 +30,7 @@ class Program(NamedTuple):
 
 PROGRAMS = (
     Program(
-        "vLLM",
-        r"vllm(\.[\w.]+)?",
-        needs_indices=True,
-        server=r"\S+ serve\b|\S+\.api_server\b",
-        check="--check /health",
+        "vLLM", r"vllm(\.[\w.]+)?", needs_indices=True, server=r"\S+ serve\b|\S+\.api_server\b", check="--check /health"
     ),
     # In older versions /health does not reach the scheduler. /health_generate waits up to 20 s for a token.
     Program(

@@ -99,8 +99,3 @@ def with_hint(reason: Reason, job_name: str) -> Reason:
     hint = reason.hint or hint_for(reason.code)
     # Job names contain only letters, digits and dashes, so they are safe as a replacement string.
     return replace(reason, hint=re.sub(r"\bJOB\b", job_name, hint))
-
-
-def beside_explanation(hint: str) -> str:
-    """Remove the pointer to `job explain`. Superseded by `job_view(suggest_explain=False)`."""
-    return re.sub(r"; `gpulayer job explain \S+` has details", "", hint)

@@ -41,7 +41,6 @@ from gpulayer.core.gossip.messages import (
 from gpulayer.core.gossip.settings import Profile
 from gpulayer.core.membership.admission import AccessControl, AccessEffect, Expel, ForgetAddresses
 from gpulayer.core.membership.key_ring import key_ids
-from gpulayer.core.membership.removal import LEAVE_GRACE_SECONDS
 from gpulayer.core.orders.messages import OrdersConfirmed, OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.errors import Unreachable
@@ -88,7 +87,6 @@ log = structlog.get_logger()
 RESOLVE_SECONDS = 10.0
 # Time for the restart announcement to reach the peers before the daemon exits.
 FAREWELL_SECONDS = 0.3
-PARTING_SECONDS = LEAVE_GRACE_SECONDS
 
 
 class Mesh:

@@ -165,8 +165,6 @@ class RaftPeers:
         is_unheard = self._looks_unheard * LOOKS_SECONDS > UNHEARD_SECONDS
         return agreement.is_surplus(was_member=self._was_member, is_unheard=is_unheard)
 
-    # --- peer messages ------------------------------------------------------------------------------------------------
-
     def _objection(self, run: Run, disk: DiskHeld) -> str:
         text = self._judged(run, disk)
         if text:
@@ -230,8 +228,6 @@ class RaftPeers:
     async def send_snapshot(self, wanted: SendSnapshot, blob: bytes) -> bool:
         told = SnapshotTold(term=wanted.term, session=wanted.session, size=len(blob))
         return await self.links.send_snapshot(wanted.to, told, blob)
-
-    # --- high-water marks ---------------------------------------------------------------------------------------------
 
     async def _remember(self) -> None:
         known = dict(self._marks.known)

@@ -540,10 +540,7 @@ class RaftServer:
 
     def _persist(self, wanted: Persist) -> None:
         hard = HardState(
-            cluster_id=self._cluster_id,
-            generation=self.disk.generation,
-            term=wanted.term,
-            voted_for=wanted.voted_for,
+            cluster_id=self._cluster_id, generation=self.disk.generation, term=wanted.term, voted_for=wanted.voted_for
         )
         entries = [stored_entry(entry) for entry in wanted.entries]
         self._write(

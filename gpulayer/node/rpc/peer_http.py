@@ -198,9 +198,6 @@ def _is_repeatable(head: RequestHead) -> bool:
     return head.method in ("GET", "HEAD") or head.role == "node" or has_key
 
 
-# --- server ---------------------------------------------------------------------------------------------------------
-
-
 class PeerApi:
     """Serves other nodes' requests with the app from make_peer_app(). `shutdown` is set when the daemon stops."""
 

@@ -124,8 +124,6 @@ class LeaderSession:
     def report_nowait(self, report: LogReport) -> SentReport:
         return self._here.report_nowait(report)
 
-    # --- leader discovery -------------------------------------------------------------------------------------------
-
     def agreed(self, leader: NodeId | None) -> None:
         """Take the leader according to the local Raft server, or None if it knows none."""
         self._search.agreed(leader)
@@ -169,8 +167,6 @@ class LeaderSession:
                 await self._news.wait()
                 continue
             self._look()
-
-    # --- inputs -------------------------------------------------------------------------------------------------------
 
     def from_peer(self, node: NodeId, frame: PeerFrame) -> bool:
         """Handle a frame from an authenticated node, and return whether it was meant for this session."""

@@ -106,7 +106,7 @@ class SentReport:
 
 
 class AssignmentSubscriber:
-    """This node's assignments. Only `run` and `propose_report` block.
+    """This node's assignments. Only `run` blocks.
 
     - `send` delivers to the leader, and may drop the message.
     - `on_orders` passes assignments to the agent, in order. `on_registry` passes on the node list.
@@ -224,10 +224,6 @@ class AssignmentSubscriber:
             oldest.resolve(Unreachable("too many reports are pending", hint="the report is retried automatically"))
         self._send(self._leader, Reported(serial=self._serial, report=report))
         return sent
-
-    async def propose_report(self, report: LogReport) -> None:
-        """Send a report and wait for its commit. Raise like SentReport.wait."""
-        await self.report_nowait(report).wait()
 
     def _give_up_reports(self) -> None:
         """Fail the pending reports, whose responses were lost with the link."""

@@ -108,12 +108,7 @@ def _devices(entry: Mapping[str, Any], place: int, node: NodeId, before: int) ->
     uuids = [uuid] if count == 1 else [f"{uuid}-{number}" for number in range(count)]
     return [
         Accelerator(
-            uuid=each,
-            kind=kind,
-            vendor=vendor,
-            model=model,
-            memory_mib=memory_mib,
-            compute_capability=capability,
+            uuid=each, kind=kind, vendor=vendor, model=model, memory_mib=memory_mib, compute_capability=capability
         )
         for each in uuids
     ]

@@ -196,9 +196,7 @@ class Hold:
             if milli_free is not None:
                 is_parents = lock is not self._locks[0]
                 return Held(
-                    milli_free=0 if is_parents else milli_free,
-                    path=lock.path,
-                    parent=self.parent if is_parents else "",
+                    milli_free=0 if is_parents else milli_free, path=lock.path, parent=self.parent if is_parents else ""
                 )
         return None
 

@@ -89,11 +89,7 @@ class _ProcessV1(ctypes.Structure):
 
 
 # Function name suffixes and their record types, newest first.
-_PROCESS_LAYOUTS = (
-    ("_v3", pynvml.c_nvmlProcessInfo_v2_t),
-    ("_v2", pynvml.c_nvmlProcessInfo_v2_t),
-    ("", _ProcessV1),
-)
+_PROCESS_LAYOUTS = (("_v3", pynvml.c_nvmlProcessInfo_v2_t), ("_v2", pynvml.c_nvmlProcessInfo_v2_t), ("", _ProcessV1))
 
 
 class _Facts(NamedTuple):

@@ -123,9 +123,6 @@ def _secret_values(check: HealthCheck, env: Mapping[str, str]) -> list[str]:
     return [env[name] for name in names if name in named or _SECRET_NAME.search(name)]
 
 
-# --- HTTP -------------------------------------------------------------------------------------------------------------
-
-
 async def _request(check: HealthCheck, target: Target, output: _Output) -> int:
     """Return the response's status. Redirects are not followed."""
     endpoint = target.endpoint
@@ -186,9 +183,6 @@ def _encode_request(connection: h11.Connection, check: HealthCheck, target: Targ
     except (h11.LocalProtocolError, UnicodeError):
         # h11's message would quote the value.
         raise _Failed("a header is invalid after its variables were expanded") from None
-
-
-# --- commands ---------------------------------------------------------------------------------------------------------
 
 
 async def _run(command: str, target: Target, output: _Output) -> int:

@@ -92,7 +92,7 @@ class FrameStream:
         self.hello: Hello | None = None
         """The peer's hello."""
         self.reader = FrameReader()
-        self.bytes_in = self.bytes_out = self.frames_in = 0
+        self.bytes_in = self.bytes_out = 0
         self._tls = tls
         self._write_seconds = write_seconds
         self._sending = trio.Lock()
@@ -111,7 +111,6 @@ class FrameStream:
                     "failed", f"{self.remote} sent an invalid frame: {error}", code="bad_frame", is_ours=True
                 ) from error
             if frame is not None:
-                self.frames_in += 1
                 if isinstance(frame, Goodbye):
                     self._got_goodbye = True
                     raise LinkEnded("goodbye", frame.message or frame.code, hint=frame.hint, code=frame.code)

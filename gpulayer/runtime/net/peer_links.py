@@ -34,14 +34,7 @@ from gpulayer.runtime.pki.x509 import Contexts
 from gpulayer.runtime.ticks import next_look
 from gpulayer.wire.codec import EncodeError
 from gpulayer.wire.peer.frames import encode_frame
-from gpulayer.wire.peer.messages import (
-    Goodbye,
-    GossipFrame,
-    Hello,
-    JoinRequest,
-    PeerFrame,
-    Use,
-)
+from gpulayer.wire.peer.messages import Goodbye, GossipFrame, Hello, JoinRequest, PeerFrame, Use
 
 log = structlog.get_logger()
 
@@ -152,10 +145,7 @@ class PeerLinks:
     # --- public interface ---
 
     async def run(
-        self,
-        listening: Sequence[socket.socket],
-        *,
-        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+        self, listening: Sequence[socket.socket], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Serve the `listening` sockets, taking ownership of them, until `close_all` or cancellation.
 

@@ -50,7 +50,6 @@ GOSSIP_SECRET_BYTES = 32
 # More than a rotation ever needs at once.
 RING_KEYS_MAX = 4
 PEM_CHARS_MAX = 16 * 1024
-PIN_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 
 _IDENTITY = re.compile(r"gpulayer://([A-Za-z0-9._-]{1,64})/([A-Za-z0-9._-]{1,64})")
 _MEMBER_AS_OF = re.compile(r"urn:gpulayer:member-as-of:([0-9]{1,20})\.([0-9]{1,20})\.([0-9]{1,20})")

@@ -16,20 +16,14 @@ from typing import Any, TypeAlias, TypeGuard
 
 from msgspec import Struct
 
-from gpulayer.core.replica.messages import (
-    FoundRun,
-    Order,
-)
+from gpulayer.core.replica.messages import FoundRun, Order
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.job import PORTS_MAX
 from gpulayer.model.replica import DeviceShare, Exit, Reason
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.process.orphans import Leftovers
 from gpulayer.runtime.process.replica_logs import newest_end
-from gpulayer.runtime.process.shim_link import (
-    ShimProcess,
-    boot_id,
-)
+from gpulayer.runtime.process.shim_link import ShimProcess, boot_id
 from gpulayer.shim import log_format, notes
 
 Json: TypeAlias = dict[str, Any]

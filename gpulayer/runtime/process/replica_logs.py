@@ -71,12 +71,7 @@ class LogReader:
     """Reads a log directory forward, from the oldest segment or from a cursor."""
 
     def __init__(
-        self,
-        directory: Path,
-        *,
-        since_utc: float | None = None,
-        run: int | None = None,
-        cursor: Cursor | None = None,
+        self, directory: Path, *, since_utc: float | None = None, run: int | None = None, cursor: Cursor | None = None
     ) -> None:
         self._directory = directory
         self._since_utc = since_utc

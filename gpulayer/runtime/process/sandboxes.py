@@ -27,7 +27,7 @@ from gpulayer.shim import notes
 Json: TypeAlias = dict[str, Any]
 
 FORMAT = 1
-# Sandboxes and logs are kept 7 days, or a tenth of the disk (docs/operating.md).
+# Sandboxes and logs are kept 7 days, or a tenth of the disk (docs/configuration.md).
 KEPT_SECONDS = 7 * 86400.0
 KEPT_FRACTION_OF_DISK = 0.1
 # The files are under 2 KiB, so a larger one was not written by gpulayer.

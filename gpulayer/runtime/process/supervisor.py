@@ -34,11 +34,7 @@ from gpulayer.model.job import GpuIds
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.process import cgroups, orphans
-from gpulayer.runtime.process.adoption import (
-    OnDisk,
-    found_dead_run,
-    found_run,
-)
+from gpulayer.runtime.process.adoption import OnDisk, found_dead_run, found_run
 from gpulayer.runtime.process.attempt import AttemptShell
 from gpulayer.runtime.process.attempt_context import Services
 from gpulayer.runtime.process.environment import with_user

@@ -280,8 +280,7 @@ def _refuse_remains(where: Path) -> None:
     )
     if _TRACES & set(remains):
         raise StorageFailed(
-            f"data directory {where} has no node.json, but still contains {', '.join(remains[:5])}",
-            hint=_RESTORE_HINT,
+            f"data directory {where} has no node.json, but still contains {', '.join(remains[:5])}", hint=_RESTORE_HINT
         )
 
 
@@ -430,10 +429,7 @@ def _read_json(path: Path) -> dict[str, Any] | None:
 
 
 def _damaged(path: Path, what: str) -> NoReturn:
-    raise StorageFailed(
-        f"{path} is damaged: {what}",
-        hint=_RESTORE_HINT,
-    )
+    raise StorageFailed(f"{path} is damaged: {what}", hint=_RESTORE_HINT)
 
 
 _HINTS = {

@@ -89,8 +89,7 @@ def parse_offset(text: str) -> dict[str, _Number]:
         match = _MARK.fullmatch(part)
         if match is None or match[1] in marks:
             raise InvalidRequest(
-                f"invalid event offset {text[:80]!r}",
-                hint="use an offset returned with an event, or omit it",
+                f"invalid event offset {text[:80]!r}", hint="use an offset returned with an event, or omit it"
             )
         marks[match[1]] = (int(match[2]), int(match[3]))
     return marks

@@ -518,9 +518,6 @@ def _crc_of_hard_state(cluster_id: str, node_id: str, generation: int, term: int
     return zlib.crc32(repr((cluster_id, str(node_id), generation, term, voted_for)).encode())
 
 
-# --- errors ---
-
-
 def filesystem_of(path: Path, mountinfo: str) -> str:
     """Return the file system type of `path` according to `mountinfo` (proc(5)), or "" if it is unknown."""
     best, found = -1, ""

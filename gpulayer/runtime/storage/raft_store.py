@@ -115,11 +115,7 @@ class LogStore:
         raise self._outcome
 
     async def append(
-        self,
-        entries: Iterable[Entry],
-        *,
-        hard_state: HardState | None = None,
-        truncate_from: int | None = None,
+        self, entries: Iterable[Entry], *, hard_state: HardState | None = None, truncate_from: int | None = None
     ) -> None:
         """Atomically and durably truncate from `truncate_from`, append `entries` and replace the hard state.
 
@@ -139,11 +135,7 @@ class LogStore:
         done: Done,
     ) -> None:
         """Queue an `append`. `done` receives None or the error in the trio thread, in the order of the calls."""
-        write = Write(
-            entries=tuple(entries),
-            hard_state=hard_state,
-            truncate_from=truncate_from,
-        )
+        write = Write(entries=tuple(entries), hard_state=hard_state, truncate_from=truncate_from)
         self._put(write, done)
 
     async def save_snapshot(self, index: int, term: int, blob: bytes, *, keep_entries: int = 10_000) -> None:

@@ -30,9 +30,6 @@ _BRACKETS = bytes.maketrans(b"{}", b"[]")
 _NO_BRACKET = bytes(byte for byte in range(256) if byte not in b"[]{}")
 
 
-# --- reading JSON ---------------------------------------------------------------------------------------------------
-
-
 def parse_json(body: bytes, max_bytes: int = BODY_BYTES_MAX) -> object:
     """Parse a body. Raises InvalidRequest.
 
@@ -54,11 +51,7 @@ def parse_json(body: bytes, max_bytes: int = BODY_BYTES_MAX) -> object:
         raise InvalidRequest(f"the body is not UTF-8 (byte {error.start})", hint="send JSON in UTF-8") from None
     try:
         return json.loads(
-            text,
-            object_pairs_hook=_object,
-            parse_constant=_no_constant,
-            parse_int=_integer,
-            parse_float=_real,
+            text, object_pairs_hook=_object, parse_constant=_no_constant, parse_int=_integer, parse_float=_real
         )
     except json.JSONDecodeError as error:
         raise InvalidRequest(
@@ -122,9 +115,6 @@ def shown(value: object) -> str:
     if text is None:
         text = f"an array of {len(value)}" if isinstance(value, list) else "an object"
     return text if len(text) <= _SHOWN_CHARS_MAX else text[: _SHOWN_CHARS_MAX - 1] + "…"
-
-
-# --- typed access to one object -------------------------------------------------------------------------------------
 
 
 def invalid(key: str, problem: str, hint: str) -> InvalidRequest:

@@ -165,11 +165,7 @@ def _record_of(seen: NodeSeen) -> str:
 def _load_to_json(load: Load | None) -> LoadPercent | None:
     if load is None:
         return None
-    return {
-        "cpu_percent": load.cpu_percent,
-        "memory_percent": load.memory_percent,
-        "disk_percent": load.disk_percent,
-    }
+    return {"cpu_percent": load.cpu_percent, "memory_percent": load.memory_percent, "disk_percent": load.disk_percent}
 
 
 def _held_by(stock: NodeStock) -> dict[str, list[Holder]]:

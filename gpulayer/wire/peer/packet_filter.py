@@ -114,7 +114,6 @@ class PacketGate:
         """`challenge_secret` is 32 random bytes, private to this process."""
         assert len(challenge_secret) >= 32, "the challenge secret is too short"
         self._own = own
-        self._own_packed = packed_run(own)
         self._cluster_id = cluster_id
         self._secret = challenge_secret
         self._allow = allow

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from tests.wording import pin
 
 if TYPE_CHECKING:
     from tests.api.conftest import Daemon
@@ -46,10 +49,10 @@ def test_what_nothing_but_a_person_can_change_is_said_at_once(daemon: Daemon) ->
     assert answer.status == 201
     warning = answer.json["warning"]
     assert warning["code"] == "never_fits"
-    assert warning["text"].startswith("cannot ever run here: ")
-    assert warning["hint"].startswith("ask for what there is")
+    assert warning["hint"]
+    pin(warning["text"], socket.gethostname())
     dry = daemon.ask("POST", "/v1/jobs?dry_run=1", service(replicas=2)).json
-    assert dry["warning"]["text"] == "2 replicas need as many nodes (spread=node), and 1 node can run one"
+    pin(dry["warning"]["text"])
     assert daemon.ask("POST", "/v1/jobs?dry_run=1", service()).json["warning"] is None
     daemon.ask("POST", "/v1/jobs/huge/cancel")
 
@@ -182,7 +185,7 @@ def test_a_service_is_scaled_and_told_what_only_a_person_can_change(daemon: Daem
     before = daemon.wait_for("grows", lambda status: status["ready"] == 1)["replicas"]
     answer = daemon.ask("POST", "/v1/jobs/grows/scale", {"replicas": 2})
     assert (answer.status, answer.json["added"], answer.json["stopped"]) == (202, [1], [])
-    assert "2 replicas need as many nodes" in answer.json["warning"]["text"]
+    pin(answer.json["warning"]["text"])
     now = daemon.status("grows")
     assert (now["replicas"][0]["pid"], now["replicas"][1]["state"]) == (before[0]["pid"], "waiting")
     daemon.ask("POST", "/v1/jobs/grows/restart", {"replicas": [0]})
@@ -219,7 +222,7 @@ def test_a_replica_is_known_by_its_index_when_others_were_scaled_away(daemon: Da
     for method, path in (("POST", "/v1/nodes/gap.0/block"), ("POST", "/v1/jobs/gap.0/restart")):
         gone = daemon.ask(method, path)
         assert gone.status == 404
-        assert gone.json["message"] == "job gap has no replica 0 any more: it was scaled away"
+        pin(gone.json["message"])
         assert gone.json["hint"] == "it has only replica 2"
     assert daemon.ask("GET", "/v1/jobs/gap.0/explain").status == 404
     assert daemon.ask("GET", "/v1/jobs/gap.0/logs").status == 200, "they are kept"

@@ -121,7 +121,7 @@ async def test_what_is_placed_on_a_node_becomes_its_order_and_its_end_reaches_th
         assert not both.here.is_withdrawn(attempt)
         await wait_for(lambda: both.given.heard_by(HERE) == both.here.stamp)
         ended = ReplicaEnded(job=attempt.replica.job, replica=0, attempt=1, outcome=succeeded(), released=True)
-        await both.here.propose_report(ended)
+        await both.here.report_nowait(ended).wait()
         await wait_for(lambda: not both.here.orders)
         assert both.here.is_withdrawn(attempt)
 
@@ -248,7 +248,7 @@ async def test_a_report_of_a_node_that_the_assignment_does_not_name_is_refused(t
         await both.voter.propose(submit(batch("other")))
         late = ReplicaEnded(job=JobId("j-train"), replica=0, attempt=2, outcome=succeeded(), released=True)
         with pytest.raises(Refused, match="n-n1") as caught:
-            await both.here.propose_report(late)
+            await both.here.report_nowait(late).wait()
         pin(caught.value)
         assert both.voter.state.value.jobs[JobId("j-train")].outcome is None
 
@@ -265,7 +265,7 @@ async def test_a_recalled_order_is_answered_through_the_log(tmp_path: Path) -> N
             return any(order.assignment.recalled is not None for order in both.here.orders.values())
 
         await wait_for(recalled)
-        await both.here.propose_report(ReplicaAccepted(job=JobId("j-train"), replica=0, attempt=1))
+        await both.here.report_nowait(ReplicaAccepted(job=JobId("j-train"), replica=0, attempt=1)).wait()
         await wait_for(lambda: not recalled())
 
 
@@ -273,7 +273,7 @@ async def test_a_report_without_a_leader_fails_at_once_and_one_over_a_broken_lin
     report = ReplicaAccepted(job=JobId("j-train"), replica=0, attempt=1)
     async with pair(tmp_path) as both:
         with trio.fail_after(60), pytest.raises(Unreachable) as caught:
-            await both.here.propose_report(report)
+            await both.here.report_nowait(report).wait()
         pin(caught.value)
         both.lead()
         both.is_cut = True
@@ -292,5 +292,5 @@ async def test_who_does_not_lead_takes_no_reports(tmp_path: Path) -> None:
         both.given.leadership_lost()
         await wait_for(lambda: not both.here.is_current)
         with pytest.raises(Unreachable) as caught:
-            await both.here.propose_report(ReplicaAccepted(job=JobId("j-train"), replica=0, attempt=1))
+            await both.here.report_nowait(ReplicaAccepted(job=JobId("j-train"), replica=0, attempt=1)).wait()
         pin(caught.value)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import ssl
 import stat
@@ -73,7 +74,7 @@ def test_an_authority_says_whose_it_is_and_issues_no_further_one() -> None:
     constraints = ca.extensions.get_extension_for_class(x509.BasicConstraints).value
     assert (constraints.ca, constraints.path_length) == (True, 0)
     assert trust.pin(AUTHORITY.certificate_pem) == trust.pin(AUTHORITY.certificate_pem + "\n# comment")
-    assert trust.PIN_PATTERN.fullmatch(trust.pin(AUTHORITY.certificate_pem))
+    assert re.fullmatch(r"sha256:[0-9a-f]{64}", trust.pin(AUTHORITY.certificate_pem))
 
 
 def test_secrets_are_in_no_representation() -> None:
