@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import signal
@@ -17,6 +18,7 @@ from gpulayer.client.address import Loopback, Secure, UnixSocket, parse_url
 from gpulayer.client.discovery import find_address
 from gpulayer.client.requests import changes_of
 from gpulayer.client.waits import UntilReady
+from gpulayer.model.job import OPTIONS, build_spec
 from gpulayer.wire.api.job_spec import spec_to_json, submit_from_json
 from tests.wording import pin
 
@@ -272,3 +274,10 @@ def test_whoever_waits_for_endpoints_of_a_batch_is_told_what_to_wait_for() -> No
 @pytest.mark.parametrize("key", ["accelerator", "vendor", "gpu_model"])
 def test_an_update_accepts_cpu_as_a_value_of_any_device_option(key: str) -> None:
     assert changes_of({key: "cpu"})[key] in ("cpu", ["cpu"])
+
+
+@pytest.mark.parametrize("make", [gl.service, gl.batch])
+def test_the_public_signatures_have_every_declared_option(make: Any) -> None:
+    declared = {each.python for each in OPTIONS.values() if make is gl.service or not each.service_only}
+    assert set(inspect.signature(make).parameters) == declared
+    assert make(["true"], name="a").spec == build_spec(make.__name__, {"name": "a", "argv": ("true",)})

@@ -433,9 +433,9 @@ def _never_fits_hint(refusals: Iterable[Refusal]) -> str:
         return "omit --gpus; `gpulayer resources detect` on that node shows why it has no GPU"
     wrong_models = [refusal for refusal in refusals if isinstance(refusal, WrongModel)]
     too_small = [refusal for refusal in refusals if isinstance(refusal, TooLittleGpuMemory)]
-    otherwise = ", or add a suitable node; see `gpulayer resources`"
+    otherwise = ", or add a suitable node; see `gpulayer resources list`"
     if len({refusal.node for refusal in refusals}) == 1:
-        otherwise = "; see `gpulayer resources`"
+        otherwise = "; see `gpulayer resources list`"
     volumes = sorted({refusal.needed for refusal in refusals if isinstance(refusal, MissingVolume)})
     if volumes:
         known = sorted({name for refusal in refusals if isinstance(refusal, MissingVolume) for name in refusal.there})

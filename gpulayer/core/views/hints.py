@@ -14,7 +14,7 @@ from gpulayer.model.replica import Reason
 HINTS: dict[str, str] = {
     "queued": "wait a moment for placement",
     "no_capacity": "wait for other jobs to end, or request less",
-    "never_fits": "request resources that a node has; see `gpulayer resources`",
+    "never_fits": "request resources that a node has; see `gpulayer resources list`",
     "starting": "wait, or check its progress with `gpulayer job logs JOB`",
     "bad_command": (
         "check that the program exists and is executable on the node; a name without / is looked up in the job's "

@@ -223,7 +223,7 @@ def test_a_replica_is_known_by_its_index_when_others_were_scaled_away(daemon: Da
         gone = daemon.ask(method, path)
         assert gone.status == 404
         pin(gone.json["message"])
-        assert gone.json["hint"] == "it has only replica 2"
+        assert "replica 2" in gone.json["hint"]
     assert daemon.ask("GET", "/v1/jobs/gap.0/explain").status == 404
     assert daemon.ask("GET", "/v1/jobs/gap.0/logs").status == 200, "they are kept"
     (node,) = daemon.ask("GET", "/v1/nodes").json

@@ -161,7 +161,7 @@ def test_what_a_new_revision_writes_is_read_while_it_starts_and_after_it_failed(
         assert {("old", 1), ("loading", 2)} <= set(said)
 
     (tmp_path / "fail").touch()
-    daemon.wait_for("llm", lambda _: b"ended, cancelled: " in daemon.ask("GET", "/v1/jobs/llm/logs").body)
+    daemon.wait_for("llm", lambda _: b"ended (cancelled)" in daemon.ask("GET", "/v1/jobs/llm/logs").body)
     lines = daemon.documents("/v1/jobs/llm/logs")
     said = [(line["text"], line["revision"]) for line in lines if line["kind"] == "output" and line["run"] == 1]
     # What served before is of the revision now that was gone back to.
