@@ -1,9 +1,9 @@
-"""How fast the command line starts: `python -m tests.bench.bench_cli [RUNS]`.
+"""Measure the CLI's startup time: `python -m tests.bench.bench_cli [RUNS]`.
 
-Limits: `gpulayer --help` at most 150 ms more than `python -c pass`; `gpulayer submit --detach` at most 200 ms in all;
-`gpulayer submit --target local` at most 1 s from its own beginning to that of its command.
-The yardstick is measured in the same run, turn by turn with the rest, because other work on the machine moves all of
-them.
+Limits: `gpulayer --help` takes at most 150 ms more than `python -c pass`; `gpulayer submit --detach` at most 200 ms in
+total; `gpulayer submit --target local` at most 1 s until its command starts.
+
+The baseline is interleaved with the other measurements, because load on the machine affects all of them.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ RUNS = 20
 LOCAL = "submit --target local --"
 
 
-# Says when it was executed, on the clock of perf_counter().
+# Prints its start time, on the clock of perf_counter().
 CLOCK = "import time; print(time.perf_counter())"
 
 
 def milliseconds(words: Sequence[str], env: dict[str, str]) -> float:
-    """To its end; of one that says when its own command began, to that."""
+    """Return the time until the process exits, or until its command starts if the command prints that time."""
     begun = time.perf_counter()
     done = subprocess.run(words, env=env, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     ended = time.perf_counter()
@@ -46,7 +46,7 @@ def measure(commands: dict[str, Sequence[str]], runs: int, env: dict[str, str]) 
     for turn in range(runs + 1):
         for name, words in commands.items():
             value = milliseconds(words, env)
-            # The first turn fills the file cache and writes .pyc files.
+            # The first round warms the file cache and writes .pyc files.
             if turn:
                 taken[name].append(value)
     return taken
@@ -88,8 +88,8 @@ def main(runs: int) -> int:
     yardstick = statistics.median(taken["python -c pass"])
     more = statistics.median(taken["gpulayer --help"]) - yardstick
     submit = statistics.median(taken["gpulayer submit --detach"])
-    print(f"--help: {more:.1f} ms more than the yardstick (limit {HELP_MILLISECONDS_MAX:g})")
-    print(f"submit --detach: {submit:.1f} ms in all (limit {SUBMIT_MILLISECONDS_MAX:g})")
+    print(f"--help: {more:.1f} ms over the baseline (limit {HELP_MILLISECONDS_MAX:g})")
+    print(f"submit --detach: {submit:.1f} ms in total (limit {SUBMIT_MILLISECONDS_MAX:g})")
     local = statistics.median(taken[LOCAL])
     print(f"submit --target local: {local:.1f} ms until its command runs (limit {LOCAL_MILLISECONDS_MAX:g})")
     is_good = more <= HELP_MILLISECONDS_MAX and submit <= SUBMIT_MILLISECONDS_MAX and local <= LOCAL_MILLISECONDS_MAX

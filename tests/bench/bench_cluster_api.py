@@ -1,10 +1,10 @@
-"""What agreeing costs several daemons, and for how long nobody can when the leader is gone.
+"""Measure the cost of consensus through the API, and the outage after a leader fails.
 
     python -m tests.bench.bench_cluster_api latency|throughput|kill|power|handover|hang|idle [--nodes 3] [--turns 20]
 
-As root: each daemon has a host of its own (network namespaces), all on one disk. The last line is JSON, in seconds
-unless its name says otherwise; beside what is written stands what the disk takes for a bare sync, measured in turns,
-and beside latency and idle what etcd takes on the same hosts, where it is installed.
+Needs root: each daemon runs in its own network namespace, and all share one disk. The last line of output is JSON, in
+seconds unless a key names another unit. Write measurements are interleaved with a bare fsync as a baseline. If etcd is
+installed, latency and idle also measure it on the same hosts.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from tests.hosts.hosts import Cluster, Node
 from tests.integration.daemon import wait_for
 
 CLIENTS = 64
-# 200: it was done by the leader before, whose answer nobody has heard.
+# 200: the previous leader committed the request, but its response was lost.
 DONE = (200, 201)
 JOB = b'{"kind": "batch", "command": ["true"], "cpus": 100000}'
-"""Accepted, and placed nowhere: what runs would be measured too."""
+"""A job that fits on no node, so that running it does not affect the measurement."""
 
 
 @contextmanager
@@ -62,8 +62,7 @@ def leader_of(cluster: Cluster, *, but: Node | None = None) -> Node:
 
 
 class Caller:
-    """One connection that stays open, as a client's. It writes and reads bytes, and no more: it is the daemon that is
-    measured."""
+    """A minimal HTTP client on one persistent connection, so that the daemon dominates the measurement."""
 
     def __init__(self, node: Node) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -79,7 +78,7 @@ class Caller:
         return status
 
     def cancel_last(self) -> None:
-        """So that no queue grows, which the leader would look through with every job."""
+        """Cancel the last job, so that the queue, which the leader scans on every submit, stays short."""
         self._call(f"/v1/jobs/{self.last}/cancel", b"{}", "")
 
     def _call(self, path: str, body: bytes, key: str) -> tuple[int, bytes]:
@@ -107,8 +106,8 @@ def yardstick_of(cluster: Cluster) -> etcd.Etcd | None:
 
 
 def latency(cluster: Cluster, turns: int) -> dict[str, object]:
-    """One client at the leader, at another node, and at etcd: one request after the other, then with a pause between
-    any two, after which every program has to find its way back into the processor's caches."""
+    """Measure one client at the leader, at a follower and at etcd: back to back, then with pauses that cool CPU
+    caches."""
     leader = leader_of(cluster)
     other = next(node for node in cluster.nodes if node is not leader)
     callers = {"at_leader": Caller(leader), "at_another": Caller(other)}
@@ -137,7 +136,7 @@ def latency(cluster: Cluster, turns: int) -> dict[str, object]:
 
 
 def throughput(cluster: Cluster, turns: int) -> dict[str, object]:
-    """So many clients at the leader, each submits a job and cancels it, again and again."""
+    """Measure concurrent clients at the leader, each submitting and cancelling jobs in a loop."""
     leader, until = leader_of(cluster), time.perf_counter() + turns
     counts = [0] * CLIENTS
 
@@ -157,7 +156,7 @@ def throughput(cluster: Cluster, turns: int) -> dict[str, object]:
 
 
 def outages(cluster: Cluster, turns: int, end: Callable[[Node], None]) -> dict[str, object]:
-    """From the moment at which the leader is gone to the next acknowledged write, at another node, with a key."""
+    """Measure the time from the leader's failure to the next acknowledged idempotent write at another node."""
     found, failed = [], 0
     for turn in range(turns):
         leader = leader_of(cluster)
@@ -199,7 +198,7 @@ def power(node: Node) -> None:
 
 
 def handover(cluster: Cluster, turns: int) -> dict[str, object]:
-    """The leader's daemon is told to stop, while a client goes on writing at another node."""
+    """Stop the leader's daemon gracefully while a client keeps writing at another node."""
     slowest, failed, requests = [], 0, 0
     for turn in range(turns):
         leader = leader_of(cluster)
@@ -226,14 +225,14 @@ def handover(cluster: Cluster, turns: int) -> dict[str, object]:
 
 
 def hang(cluster: Cluster, turns: int) -> dict[str, object]:
-    """The leader's disk stops answering at its fortieth write."""
+    """Hang the leader's disk at its fortieth write."""
     for node in cluster.nodes:
         node.env["GPULAYER_FAILPOINTS"] = ""
     found = []
     for turn in range(turns):
         leader = leader_of(cluster)
         others = [node for node in cluster.nodes if node is not leader]
-        # Started anew, with a disk that will hang; and made the leader again by the others' restarts.
+        # Restart it with a disk that will hang, then restart the others until it is the leader again.
         leader.kill9()
         leader.env["GPULAYER_FAILPOINTS"] = "log.before_commit=hang:40"
         leader.up()
@@ -272,7 +271,7 @@ def hang(cluster: Cluster, turns: int) -> dict[str, object]:
 
 
 def idle(cluster: Cluster, turns: int) -> dict[str, object]:
-    """What each voter takes of a core with nothing to do, then its memory with 10,000 jobs of history."""
+    """Measure each voter's idle CPU use, then its memory with a history of 10,000 jobs."""
     leader, yardstick = leader_of(cluster), yardstick_of(cluster)
     time.sleep(10.0)
     pids = {node.name: node.pid for node in cluster.nodes}

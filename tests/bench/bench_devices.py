@@ -1,7 +1,6 @@
-"""What watching eight GPUs costs, and how soon a fault is told: `python -m tests.bench.bench_devices [--quick]`.
+"""Measure the cost of monitoring 8 GPUs and the fault detection time: `python -m tests.bench.bench_devices [--quick]`.
 
-The GPUs are those of tests/fakes/nvml.py, behind the product's own path. What NVIDIA's driver itself takes for an
-answer is not in these numbers.
+The product's NVML code reads the fake driver of tests/fakes/nvml.py, so the latency of NVIDIA's driver is not included.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pids: list[int]) -> float:
-    """User and system time of all threads."""
+    """Return the user and system time of all threads."""
     fields = [read(f"/proc/{pid}/stat").rsplit(b")", 1)[1].split() for pid in pids]
     return sum(int(each[11]) + int(each[12]) for each in fields) * TICK_SECONDS
 
 
 def polling(daemon: Daemon, seconds: float) -> float:
-    """Percent of a core."""
+    """Return the CPU use in percent of a core."""
     child = [pid for pid in children(daemon.pid) if b"nvml_child" in read(f"/proc/{pid}/cmdline")]
     pids = [daemon.pid, *child]
     before, at = cpu_seconds(pids), time.monotonic()
@@ -39,7 +38,7 @@ def polling(daemon: Daemon, seconds: float) -> float:
 
 
 def fault(daemon: Daemon, nvml: FakeNvml, index: int) -> float:
-    """Seconds from the fault to its word in `GET /v1/nodes`."""
+    """Return the seconds from injecting a fault until `GET /v1/nodes` reports it."""
 
     def is_unhealthy() -> bool:
         return bool(daemon.call("GET", "/v1/nodes")[0]["devices"][index]["unhealthy"])
@@ -79,7 +78,7 @@ def main() -> None:
             time.sleep(3)
             rounds, seconds = (2, 5.0) if quick else (5, 20.0)
             idle = [polling(bare, seconds) for _ in range(rounds)]
-            print(Row(f"yardstick: idle daemon without GPUs, {seconds:g} s each", "%", idle))
+            print(Row(f"baseline: idle daemon without GPUs, {seconds:g} s each", "%", idle))
             busy = [polling(watched, seconds) for _ in range(rounds)]
             print(Row(f"daemon and child, {GPUS} GPUs once a second", "%", busy, "<= 1 % of a core"))
             jobs = [watched.submit(["sleep", "1000"], port=False, gpus=1, spread="any") for _ in range(GPUS)]
@@ -89,7 +88,7 @@ def main() -> None:
             faults = [fault(watched, nvml, number % GPUS) for number in range(3 if quick else 20)]
             print(Row("a GPU is lost -> unhealthy in status", "s", faults, "<= 5 s"))
             hangs = [hang(watched, nvml) for _ in range(1 if quick else 5)]
-            print(Row("the driver hangs -> told in status", "s", hangs, "<= 5 s"))
+            print(Row("the driver hangs -> reported in status", "s", hangs, "<= 5 s"))
             touched = sum(pid != watched.replica(job)["pid"] for pid, job in zip(pids, jobs, strict=True))
             print(f"replicas on the {GPUS} GPUs whose pid changed meanwhile: {touched}")
             print(f"median of polling above idle: {statistics.median(busy) - statistics.median(idle):.2f} %")

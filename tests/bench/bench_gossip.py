@@ -1,13 +1,20 @@
-"""Who is alive, told how fast and at what cost: gpulayer beside Serf and kinship, in the same run, on real sockets.
+"""Compare the speed and cost of failure detection in gpulayer, Serf and kinship, in one run on real sockets.
 
-    python -m tests.bench.bench_gossip [what …] --nodes 16 --kills 30 --kinship-python PATH
+    python -m tests.bench.bench_gossip [SCENARIO …] --nodes 16 --kills 30 --kinship-python PATH
 
-What: together (all started at once until all see all), idle (bytes and processor of a node of which nothing is asked),
-kill9 (of a daemon; its host stays up), poweroff (of a host), heal (a cluster cut in half), stopped (a node that stands
-still for 2.5 s), loss (25 % and 40 % for a minute), burners (four busy processes on all nodes' processors), record (a
-replica's change, a small one and one of 8 KB, told to all; of gpulayer alone). All of them where none is named.
+Scenarios (default: all):
 
-Needs root, iproute2, nftables; `serf` (Debian's package) and a Python that has kinship, where these are asked for.
+- together: start all nodes at once, and wait until each sees all others
+- idle: traffic and CPU use of an idle node
+- kill9: kill a daemon; its host stays up
+- poweroff: power off a host
+- heal: partition the cluster in half, then heal it
+- stopped: pause a node for 2.5 s
+- loss: 25 % and 40 % packet loss for a minute
+- burners: four busy processes compete with the nodes for CPU
+- record: spread a small and an 8 KB replica change to all nodes (gpulayer only)
+
+Needs root, iproute2 and nftables. The comparisons need `serf` (Debian's package) and a Python with kinship.
 """
 
 from __future__ import annotations
@@ -37,13 +44,13 @@ LOSS_SECONDS = 60.0
 BURN_SECONDS = 60.0
 CUT_SECONDS = 30.0
 GPUS_OF_8_KB = 160
-# It loads for a while, so that all have heard of its end before it serves again.
+# It starts slowly, so that every node sees it stop before it serves again.
 SERVER = (
     "import http.server as h, os, time\n"
     "time.sleep(2)\n"
     "h.ThreadingHTTPServer(('', int(os.environ['PORT'])), h.SimpleHTTPRequestHandler).serve_forever()"
 )
-# After a trouble: what it set in motion has come to its end.
+# Time for the effects of a fault to settle.
 SETTLE_SECONDS = 15.0
 
 
@@ -61,7 +68,7 @@ def say(words: str) -> None:
 
 
 class Measured:
-    """One system, up, and what is done to it. Each method is a row, or some."""
+    """A running system under test. Each scenario is a method that prints one or more rows."""
 
     def __init__(self, system: System, lan: Lan, options: argparse.Namespace) -> None:
         self._system = system
@@ -80,11 +87,11 @@ class Measured:
         self.fleet.stop()
 
     def _victim(self) -> Host:
-        # Not the first: of gpulayer it holds the log, and is as good as any for this.
+        # Skip the first host, which holds gpulayer's log; any other host is equivalent here.
         return self._chosen.choice(self._hosts[1:])
 
     def until_all_see_all(self, begun: float) -> float | None:
-        """Seconds from the last READY until every node has called every other alive; None if that was too long."""
+        """Return the seconds from the last READY until every node sees all others alive, or None on timeout."""
         names = {f"n{host.number}" for host in self._hosts}
 
         def is_so() -> bool:
@@ -115,15 +122,15 @@ class Measured:
         say(f"all started together -> all see all, from the last READY: {told(took)}; not within 120 s: {late}")
 
     def idle(self) -> None:
-        # The links that a start opens are closed after a minute without use.
+        # Links opened at startup close after one idle minute.
         time.sleep(70)
         sent, cpu, at = self.fleet.sent_bytes(), self.fleet.cpu_seconds(), time.monotonic()
         time.sleep(self._options.idle)
         seconds = time.monotonic() - at
         each = [(now - was) / seconds / 1000 for was, now in zip(sent, self.fleet.sent_bytes(), strict=True)]
         used = (self.fleet.cpu_seconds() - cpu) / seconds / len(self._hosts) * 100
-        say(f"idle for {seconds:.0f} s: {used:.2f} % of a core, in the mean")
-        say(f"idle: sent by a node, with headers: mean {statistics.mean(each):.3f}  {told(each, 'KB/s')}")
+        say(f"idle for {seconds:.0f} s: mean CPU {used:.2f} % of a core")
+        say(f"idle: sent per node, with headers: mean {statistics.mean(each):.3f}  {told(each, 'KB/s')}")
 
     def kill9(self) -> None:
         self._deaths("kill -9", self.fleet.kill9)
@@ -156,10 +163,10 @@ class Measured:
             self.fleet.wait(lambda: len(self.fleet.since(again, "alive", name)) >= self._others, 90)  # noqa: B023
             time.sleep(self._chosen.uniform(1.0, 2.0))
         say(f"{how}: first suspicion: {told(suspicions)}")
-        say(f"{how}: dead at each other node: {told(deaths)}; causes {causes}; never said {missed}")
+        say(f"{how}: declared dead by each other node: {told(deaths)}; causes {causes}; missed {missed}")
 
     def heal(self) -> None:
-        """Both halves hold the other dead; then the cut is mended."""
+        """Partition the cluster until each half has declared the other dead, then heal it."""
         took: list[float] = []
         for _ in range(self._options.cuts):
             half = len(self._hosts) // 2
@@ -179,7 +186,7 @@ class Measured:
             if self.fleet.wait(is_one, 120):
                 took.append(max(when for when, _, seen in self.fleet.seen if seen.kind == "alive") - healed)
             time.sleep(2.0)
-        say(f"cut in half for {CUT_SECONDS:g} s -> one view after it is mended: {told(took)} of {self._options.cuts}")
+        say(f"partitioned for {CUT_SECONDS:g} s -> converged after healing: {told(took)} of {self._options.cuts}")
 
     def _false_deaths(self, what: str, trouble: Callable[[], None]) -> None:
         begun = time.monotonic()
@@ -188,7 +195,7 @@ class Measured:
         now = time.monotonic()
         dead = {seen.subject for at, _, seen in list(self.fleet.seen) if begun <= at and seen.kind == "dead"}
         said, suspected = self.fleet.said("dead", begun, now), self.fleet.said("suspect", begun, now)
-        say(f"{what}: called dead though alive: {len(dead)} nodes, said {said} times; suspicions said {suspected}")
+        say(f"{what}: falsely declared dead: {len(dead)} nodes, {said} reports; {suspected} suspicions")
 
     def stopped(self) -> None:
         def stop_some() -> None:
@@ -199,7 +206,7 @@ class Measured:
                 process.send_signal(signal.SIGCONT)
                 time.sleep(2.0)
 
-        self._false_deaths(f"{self._options.stops} times one node stands still for {STOP_SECONDS} s", stop_some)
+        self._false_deaths(f"{self._options.stops} pauses of one node for {STOP_SECONDS} s", stop_some)
 
     def loss(self) -> None:
         for percent in (25, 40):
@@ -225,7 +232,8 @@ class Measured:
         self._false_deaths(f"4 busy processes on {os.cpu_count()} processors for {BURN_SECONDS:g} s", burn)
 
     def record(self) -> None:
-        """A replica's entry in its node's record names its GPUs, so their number sets the size of a change."""
+        """Measure the spread of record changes. A replica's entry lists its GPUs, so their number sets the change's
+        size."""
         if not isinstance(self._system, Gpulayer):
             return
         owner = self._hosts[-1]
@@ -237,8 +245,8 @@ class Measured:
             self._changes(self._system, owner, gpus)
 
     def _changes(self, system: Gpulayer, owner: Host, gpus: int) -> None:
-        """A replica is restarted again and again: its node's record says that it does not serve, and later that it
-        does. One that watches the endpoints at each node notes when that node's table shows it."""
+        """Restart a replica repeatedly, and record when a watcher of the endpoints on each node sees it serving
+        again."""
         words = ("--service", "--json", "--detach", "--gpus", str(gpus), "--label", f"host=n{owner.number}")
         job = json.loads(system.cli(owner, "submit", *words, "--", sys.executable, "-c", SERVER))["id"]
         leader = int(json.loads(system.cli(owner, "cluster", "status", "--json"))["leader"][1:])
@@ -258,7 +266,7 @@ class Measured:
             for _ in range(self._options.changes):
                 at = time.monotonic()
                 system.cli(owner, "job", "restart", job)
-                # Its end is not timed: the leader knows of that from the log, others by trying the endpoint.
+                # The stop is not timed: the leader learns of it from the log, and other nodes by probing the endpoint.
                 wait_for_all(at, 0)
                 times = wait_for_all(at, 1)
                 missed += len(self._hosts) - len(times)
@@ -272,8 +280,8 @@ class Measured:
             with suppress(SystemExit):
                 system.cli(owner, "job", "cancel", job, "--wait", "30s")
         what = f"a change of a replica with {gpus} GPUs, from its own node's table"
-        say(f"{what}: at who leads: {told(at_leader)}")
-        say(f"{what}: at the last of all nodes: {told(everywhere)}; missed {missed}")
+        say(f"{what}: at the leader: {told(at_leader)}")
+        say(f"{what}: at the slowest node: {told(everywhere)}; missed {missed}")
 
     def _watch(self, host: Host, job: str, seen: list[tuple[float, int, int]]) -> subprocess.Popen[bytes]:
         path = self._system.directory / f"n{host.number}" / "gpulayer.sock"
@@ -294,7 +302,7 @@ class Measured:
 def measure(system: System, lan: Lan, options: argparse.Namespace) -> None:
     system.prepare(lan.hosts)
     measured = Measured(system, lan, options)
-    what = [name for name in WHAT if name in (options.what or WHAT)]  # `together` starts them
+    what = [name for name in WHAT if name in (options.what or WHAT)]  # `together` starts the nodes
     try:
         if "together" not in what:
             begun = time.monotonic()
@@ -313,7 +321,7 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--starts", type=int, default=20)
     parser.add_argument(
-        "--share-of-others", type=float, default=1.0, help="of the kills, starts, cuts and stops: for serf, kinship"
+        "--share-of-others", type=float, default=1.0, help="fraction of kills, starts, cuts and stops for serf, kinship"
     )
     parser.add_argument("--cuts", type=int, default=3)
     parser.add_argument("--stops", type=int, default=10)
@@ -331,10 +339,10 @@ def main() -> None:
         if kind.name not in options.systems.split(","):
             continue
         if kind is Serf and shutil.which("serf") is None:
-            print("serf: not here")
+            print("serf: not installed")
             continue
         if kind is Kinship and not Kinship.python:
-            print("kinship: name a Python that has it with --kinship-python")
+            print("kinship: pass a Python that has it with --kinship-python")
             continue
         share = 1.0 if kind is Gpulayer else options.share_of_others
         times = {name: max(1, round(getattr(options, name) * share)) for name in ("kills", "starts", "cuts", "stops")}

@@ -1,11 +1,19 @@
-"""How fast and how dear gossip is, on simulated time: python -m tests.bench.bench_gossip_sim [what …] [options].
+"""Measure gossip's speed and cost in simulated time: `python -m tests.bench.bench_gossip_sim [SCENARIO …] [options]`.
 
-what: power (a host loses power), kill (kill -9 of a daemon), bytes (idle; one phase change a second; starved and loss),
-record (a change at everybody), last (one just before a kill), join (all started together), heal (a partition), hours
-(false deaths, for long). All of them where none is named. Every number is of the product's core, codec and sealing;
-only the network and the clock are simulated: 0.5 to 1.5 ms of latency, 1 % loss unless a row says otherwise.
+Scenarios (default: all):
 
-More than 150 hosts begin as old acquaintances, save for `join`: how they meet costs more to simulate than all the rest.
+- power: a host loses power
+- kill: kill -9 of a daemon
+- bytes: traffic when idle, with one phase change per second, and with starved hosts and loss
+- record: a change reaches every node
+- last: a change made just before a kill reaches every node
+- join: all nodes start together
+- heal: a partition heals
+- hours: false deaths during a long run
+
+The core, codec and encryption are the product's. Only the network and the clock are simulated: 0.5 to 1.5 ms of
+latency, and 1 % loss unless a row states otherwise. Except in `join`, clusters of more than 150 hosts start with full
+membership, because simulating their discovery costs more than everything else.
 """
 
 from __future__ import annotations
@@ -27,7 +35,7 @@ KEY = "r/j-aaaaaaaaaa.0.1"
 
 def settled(seed: int, size: int, loss: float = 0.01, idle: float = 5.0) -> Cluster:
     cluster = Cluster(seed, size)
-    # What a cluster is made of lives as long as it does: to look through it for garbage takes longer than to make it.
+    # A cluster's objects live as long as the cluster, and scanning them for garbage costs more than creating them.
     gc.disable()
     if size > LARGE:
         cluster.start_acquainted()
@@ -42,7 +50,7 @@ def settled(seed: int, size: int, loss: float = 0.01, idle: float = 5.0) -> Clus
 
 
 def row(name: str, size: int, values: list[float], unit: str, node_seconds: float, spent: float) -> None:
-    """Median, p99 and spread of all values, and what it took: simulated node-seconds, and as many per second of CPU."""
+    """Print the median, p99 and range of the values, with the simulated node-seconds in total and per CPU second."""
     print(
         f"{name:44} N={size:<5} p50 {percentile(values, 0.5):7.3f}  p99 {percentile(values, 0.99):7.3f}  "
         f"{min(values):.3f}-{max(values):.3f} {unit:5} of {len(values)}  "
@@ -58,7 +66,7 @@ def timed() -> Iterator[Callable[[], float]]:
 
 
 def deaths(size: int, times: int, seed: int, end: Callable[[Cluster, Host], None], name: str) -> None:
-    """One after another in one cluster; each host is started again before the next."""
+    """Fail hosts of one cluster in sequence, restarting each before the next failure."""
     cluster = settled(seed, size)
     began_at, suspected, everywhere, each, false = cluster.now, [], [], [], 0
     chance = cluster.stream("victims")
@@ -125,7 +133,7 @@ def cost(size: int, seed: int) -> None:
 
 
 class Arrivals:
-    """When each other host had the next change of a process's record, by index, in seconds from now."""
+    """Record, by host index, the seconds until each other host receives the next change of a process's record."""
 
     def __init__(self, cluster: Cluster, owner: Process) -> None:
         self.at: dict[int, float] = {}
@@ -161,7 +169,8 @@ def records(size: int, times: int, seed: int) -> None:
 
 
 def last_words(size: int, times: int, seed: int) -> None:
-    """A daemon says `starting`, then `ready`, and is killed within 0.3 s. 30 s stand for never."""
+    """Kill a daemon within 0.3 s after it publishes `starting` and `ready`. A change that never arrives counts as 30
+    s."""
     cluster = settled(seed, size)
     chance = cluster.stream("last words")
     for whose, hosts in (("a follower", cluster.hosts[1:]), ("the leader", cluster.hosts[:1])):
@@ -182,7 +191,7 @@ def last_words(size: int, times: int, seed: int) -> None:
                 cluster.start(host)
                 cluster.settle(60.0)
                 cluster.run(3.0)
-            row(f"last word of {whose} everywhere", size, found, "s", (cluster.now - began_at) * size, spent())
+            row(f"last change of {whose} everywhere", size, found, "s", (cluster.now - began_at) * size, spent())
 
 
 def joins(size: int, times: int, seed: int) -> None:
@@ -195,7 +204,7 @@ def joins(size: int, times: int, seed: int) -> None:
             node_seconds += cluster.now * size
             del cluster
             gc.collect()
-        row("all started within 0.5 s: one view after", size, found, "s", node_seconds, spent())
+        row("all started within 0.5 s: converged after", size, found, "s", node_seconds, spent())
 
 
 def heals(size: int, seed: int) -> None:
@@ -209,7 +218,7 @@ def heals(size: int, seed: int) -> None:
             cluster.run(seconds)
             cut.end(cluster)
             found.append(cluster.settle(120.0))
-        row("cut of 1, 5, 20, 60, 600 s: one view after", size, found, "s", (cluster.now - began_at) * size, spent())
+        row("partition of 1 to 600 s: converged after", size, found, "s", (cluster.now - began_at) * size, spent())
 
 
 def hours(size: int, seconds: float, seed: int, loss: float, is_stressed: bool) -> None:
@@ -222,7 +231,7 @@ def hours(size: int, seconds: float, seed: int, loss: float, is_stressed: bool) 
         while cluster.now < began_at + seconds:
             if is_stressed:
                 for host in cluster.hosts[size // 10 : size // 5]:
-                    # Two that touch would be one longer than a node is to be forgiven.
+                    # Adjacent stalls would merge into one that is longer than the detector must tolerate.
                     cluster.timeline.after(chance.uniform(0.0, 6.5), cluster.pause, host, chance.uniform(0.5, 2.5))
             hour = (cluster.now - began_at) // 3600
             cluster.run(10.0)
@@ -251,7 +260,7 @@ def main() -> None:
     parser.add_argument("--times", type=int, default=30)
     parser.add_argument("--seconds", type=float, default=3600.0, help="of `hours`")
     parser.add_argument("--loss", type=float, default=0.01, help="of `hours`")
-    parser.add_argument("--stressed", action="store_true", help="of `hours`: starved and stalled nodes")
+    parser.add_argument("--stressed", action="store_true", help="for `hours`: starve and stall some nodes")
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     for size in map(int, arguments.sizes.split(",")):

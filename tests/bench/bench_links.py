@@ -1,8 +1,8 @@
-"""What links cost: a handshake with both certificates, and frames over one that stands.
+"""Measure the cost of peer links: a mutual TLS handshake, and frames on an established link.
 
     python -m tests.bench.bench_links [HANDSHAKES] [FRAMES]
 
-Both ends run in this one process, so what is printed is the CPU of the two together; a daemon pays half of it.
+Both ends run in this process, so a daemon pays half of the reported CPU time.
 """
 
 from __future__ import annotations

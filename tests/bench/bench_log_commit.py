@@ -1,8 +1,8 @@
-"""What one acknowledged append costs, alone and among 64, beside what the disk itself takes for a sync.
+"""Measure an acknowledged log append, alone and with 64 concurrent writers, against the disk's fsync time.
 
-`python -m tests.bench.bench_log_commit [--directory DIR] [--turns 300]` prints a table and, as its last line, JSON. The
-yardsticks are measured in the same directory and the same run, in turns with what they stand beside, because disks
-differ by a factor of a hundred and change within a minute.
+`python -m tests.bench.bench_log_commit [--directory DIR] [--turns 300]` prints a table, then one line of JSON. The
+baselines are interleaved with the measurements in the same directory, because disks differ by a factor of 100 and vary
+within a minute.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ import trio
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.storage.raft_store import Entry, LogStore, open_store
 
-PAYLOAD = os.urandom(400)  # as large as the entry of a usual submit
+PAYLOAD = os.urandom(400)  # the size of a typical submit entry
 CONCURRENT = 64
 WARM_UP = 20
 
 
 def bare_fsync(directory: Path) -> Callable[[], None]:
-    """Append as much as SQLite writes for one small commit (two or three pages) to a file, and sync it."""
+    """Return a function that appends and syncs as much as a small SQLite commit writes (two or three pages)."""
     fd = os.open(directory / "bare", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     content = os.urandom(3 * 4120)
 
@@ -40,7 +40,7 @@ def bare_fsync(directory: Path) -> Callable[[], None]:
 
 
 def bare_sqlite(directory: Path) -> Callable[[], None]:
-    """One insert in a transaction of its own: no thread, no queue, no checksum of ours."""
+    """Return a function that commits one insert, without gpulayer's thread, queue and checksum."""
     db = sqlite3.connect(directory / "bare.db", isolation_level=None)
     for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL", "wal_autocheckpoint=0"):
         db.execute(f"PRAGMA {pragma}")
@@ -109,7 +109,7 @@ async def measured(directory: Path, turns: int) -> dict[str, list[float]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--directory", help="where to write; default: a new one in the temporary directory")
+    parser.add_argument("--directory", help="where to write (default: a new temporary directory)")
     parser.add_argument("--turns", type=int, default=300)
     chosen = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=chosen.directory) as directory:

@@ -1,9 +1,9 @@
-"""How much output one shim stores, beside how fast a plain pipe into a file is on the same machine in the same minute.
+"""Measure how fast one shim stores output, against a plain pipe into a file.
 
     python tests/bench/bench_log_throughput.py [--runs 7] [--mb 600] [--directory /var/tmp]
 
-The run is `head -c N /dev/zero`; the yardstick `head -c N /dev/zero | cat > file`. Both go through one pipe into the
-page cache. Also: how long a spawn of a shim and a start of a run take, from request to answer.
+The run is `head -c N /dev/zero`, and the baseline is `head -c N /dev/zero | cat > file`. Both write through one pipe
+into the page cache. The benchmark also times spawning a shim and starting a run, from request to response.
 """
 
 from __future__ import annotations
@@ -92,11 +92,11 @@ def main() -> None:
         software = f"Linux {platform.release()}, Python {platform.python_version()}"
         print(f"machine: {platform.machine()}, {os.cpu_count()} CPUs, {software}")
         print(f"log: one shim, {options.mb} MB a run: {told(stored, 'MB/s')}")
-        print(f"yardstick, head | cat > file, alternating with it: {told(yardstick, 'MB/s')}")
+        print(f"baseline, head | cat > file, interleaved: {told(yardstick, 'MB/s')}")
         print(f"ratio of the medians: {statistics.median(stored) / statistics.median(yardstick):.2f}")
         print(f"lost: {shim.ask('hello')['logs']}")
-        print(f"spawn of a shim, request to answer: {told([each.spawn_seconds * 1000 for each in shims], 'ms')}")
-        print(f"start of a run, request to answer (two fsyncs): {told(starts, 'ms')}")
+        print(f"spawn of a shim, request to response: {told([each.spawn_seconds * 1000 for each in shims], 'ms')}")
+        print(f"start of a run, request to response (two fsyncs): {told(starts, 'ms')}")
     finally:
         for each in shims:
             os.kill(each.answer["pid"], signal.SIGKILL)

@@ -1,16 +1,18 @@
-"""What a host that is lost costs, and what costs nothing: python -m tests.bench.bench_loss [row …].
+"""Measure failover after a host fails, and check that brief faults move nothing.
 
-Real daemons, each in a network namespace, as root. On every node there is one replica of three jobs: a service with a
-port, one without, and a batch that may be tried again. The rows, of --runs runs each:
+    python -m tests.bench.bench_loss [SCENARIO …]
 
-  off     a host loses power: until what it had is executed elsewhere, for each of the three; and what moved beside it
-  killed  a daemon is killed and starts again 20 s later
-  paused  everything on a host stands still for 2 s
-  leader  the leader stands still until another one leads, five times in a minute
-  stuck   1,000 jobs are queued that fit nowhere (once, and last): how long `status` takes, and whether the leader stays
+Needs root: real daemons run in network namespaces. Every node has one replica of three jobs: a service with a port, a
+service without one, and a retryable batch job. Each scenario runs --runs times:
 
-For killed, paused and leader nothing may move, and no endpoint go missing from the list that another node gives. All
-clocks are one, so the start of a process is compared with the moment of the fault. The last line is JSON.
+- off: a host loses power; time until each of its replicas runs elsewhere, and how many others moved
+- killed: a daemon is killed and restarts 20 s later
+- paused: all processes of a host pause for 2 s
+- leader: the leader pauses until another is elected, five times in a minute
+- stuck (once, last): 1,000 queued jobs fit nowhere; latency of `status`, and whether the leader changes
+
+In killed, paused and leader, no replica may move and no endpoint may disappear from another node's list. All hosts
+share one clock, so process start times compare directly with the time of the fault. The last line of output is JSON.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ Found = dict[str, list[float]]
 
 
 class Work:
-    """The three jobs, with a replica of each on every node."""
+    """The three jobs, each with a replica on every node."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -77,7 +79,7 @@ class Work:
         return {kind: asked.job(job)["replicas"] for kind, job in self.jobs.items()}
 
     def on_all_three(self) -> list[Node]:
-        """Nodes that have a replica of each job."""
+        """Return the nodes that have a replica of each job."""
         told = self.told(self._cluster[1]).values()
         names = set.intersection(*({replica["node"] for replica in replicas} for replicas in told))
         return [node for node in self._cluster.nodes if node.name in names]
@@ -89,7 +91,7 @@ def beside(cluster: Cluster, node: Node) -> Node:
 
 @contextmanager
 def unmoved(cluster: Cluster, work: Work, asked: Node, found: Found) -> Iterator[None]:
-    """How many replicas have moved when it is over, and how many endpoints were missing at worst."""
+    """Record how many replicas moved during the block, and the most endpoints that were missing at once."""
     before = work.told(asked)
     least, is_over = [len(before["port"])], threading.Event()
 
@@ -114,7 +116,7 @@ def unmoved(cluster: Cluster, work: Work, asked: Node, found: Found) -> Iterator
     found["endpoints missing"].append(len(before["port"]) - least[0])
 
 
-# --- the rows ---------------------------------------------------------------------------------------------------------
+# Scenarios
 
 
 def off(cluster: Cluster, work: Work, chance: Random, found: Found) -> None:
@@ -133,10 +135,10 @@ def off(cluster: Cluster, work: Work, chance: Random, found: Found) -> None:
     gone.host.power_off()
 
     def started() -> dict[str, float]:
-        """For each kind the last of them, once all run elsewhere."""
+        """Return the latest start time for each job, once all replicas run elsewhere."""
         try:
             now = work.told(asked)
-        except Answered:  # it led, and another one does not yet
+        except Answered:  # it was the leader, and the election is not over
             return {}
         times = {}
         for kind in KINDS:
@@ -146,7 +148,7 @@ def off(cluster: Cluster, work: Work, chance: Random, found: Found) -> None:
             times[kind] = max(each["started_at_utc"] for each in replicas)
         return times
 
-    times = cluster.wait_for(started, REPLACED_SECONDS_MAX)
+    times = cluster.wait_for(started, seconds=REPLACED_SECONDS_MAX)
     for kind, at in times.items():
         found[f"seconds, {kind}"].append(at - began_at)
     after = work.told(asked)
@@ -185,10 +187,10 @@ def leader(cluster: Cluster, work: Work, chance: Random, found: Found) -> None:
     with unmoved(cluster, work, watching, found):
         for _ in range(LEADERS):
             next_at = time.monotonic() + LEADERS_SECONDS / LEADERS
-            name = cluster.wait_for(lambda: watching.status()["leader"], 20)
+            name = cluster.wait_for(lambda: watching.status()["leader"])
             leads = next(node for node in cluster.nodes if node.name == name)
             with leads.stopped():
-                cluster.wait_for(lambda name=name: watching.status()["leader"] not in (None, name), 20)
+                cluster.wait_for(lambda name=name: watching.status()["leader"] not in (None, name))
             time.sleep(max(0.0, next_at - time.monotonic()))
 
 
@@ -256,14 +258,14 @@ def main() -> int:
     if reason := missing():
         print(reason, file=sys.stderr)
         return 1
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # nothing is left, also where somebody had no patience
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # clean up after an interrupt too
     chance, results = Random(given.seed), []
     with tempfile.TemporaryDirectory(prefix="gpulayer-loss-") as directory:
         cluster = Cluster(Path(directory), given.nodes)
         try:
             cluster.start()
-            # As long as one node votes alone its host must not go.
-            cluster.wait_for(lambda: len(_voters(cluster[1])) > 1, VOTERS_SECONDS_MAX)
+            # The host of a sole voter must not fail.
+            cluster.wait_for(lambda: len(_voters(cluster[1])) > 1, seconds=VOTERS_SECONDS_MAX)
             work = Work(cluster)
             work.renew()
             for name in [name for name in ROWS if name in given.rows or not given.rows]:

@@ -1,10 +1,16 @@
-"""How long the planner takes: python -m tests.bench.bench_placement [what …].
+"""Measure the planner: `python -m tests.bench.bench_placement [SCENARIO …]`.
 
-what: one (one more replica, at 200, 2,000 and 10,000 nodes), check (that plan, made again by another voter), explain,
-burst (10,000 replicas queued at once), stuck (1,000 jobs that fit nowhere). All where none is named. The planner alone:
-states are made here as apply would make them, and nothing is committed or sent. Nodes have 8 GPUs and 96 CPUs; jobs ask
-for what those of a production cluster ask for most. Times are of the processor, so that others on the machine do not
-count. A planner that was never asked is what a daemon has in its first moments, until it has looked through the log.
+Scenarios (default: all):
+
+- one: place one more replica at 200, 2,000 and 10,000 nodes
+- check: verify that plan, as another voter does
+- explain: explain a placement
+- burst: 10,000 replicas queued at once
+- stuck: 1,000 jobs that fit nowhere
+
+States are built here as apply would build them; nothing is committed or sent. Nodes have 8 GPUs and 96 CPUs, and jobs
+have the most frequent requests of a production cluster. Times are CPU times, so other load does not count. A cold
+planner is that of a daemon that has just started and has not indexed the state yet.
 """
 
 from __future__ import annotations
@@ -29,7 +35,7 @@ from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.replica import Assignment
 from gpulayer.node.leader.planning import PLACEMENTS_CHECKED_MAX
 
-# Thousandths of GPUs, thousandths of CPUs, MiB, and how often: the most frequent of the trace that openb.py replays.
+# (milli-GPUs, milli-CPUs, MiB, count) of the most frequent requests in the trace that openb.py replays.
 USUAL = (
     (810, 3152, 5120, 1047),
     (1000, 11300, 49152, 857),
@@ -109,8 +115,7 @@ def committed(state: ClusterState, placements: Iterable[Placed]) -> ClusterState
 
 
 def filled(planner: Planner, number_of_nodes: int, replicas: int) -> tuple[ClusterState, float]:
-    """So many jobs of one replica, all queued at once and placed in as many plans as it takes; and the seconds that the
-    plans took."""
+    """Queue single-replica jobs at once and place them all. Returns the state and the seconds spent planning."""
     rng = Random(1)
     state = ClusterState(index=10_000, nodes=nodes(number_of_nodes))
     state = with_jobs(state, [job(f"filler-{number}", drawn(rng)) for number in range(replicas)])
@@ -129,7 +134,7 @@ def placed_all(planner: Planner, state: ClusterState) -> tuple[ClusterState, flo
 
 
 def timed(times: int, act: Callable[[int], object]) -> list[float]:
-    """Milliseconds of each. Collections of garbage are left out: what they cost is that of the whole daemon."""
+    """Return the milliseconds of each call, excluding garbage collection, whose cost depends on the whole daemon."""
     gc.collect()
     gc.disable()
     taken = []
@@ -166,7 +171,7 @@ def one() -> None:
 
 
 def check() -> None:
-    """As leader and voter do it: the digest of the inputs, the plan, and the same again where it is looked over."""
+    """Time the input digest and the plan on the leader, and both again on the voter that verifies them."""
     led, voting = Planner(), Planner()
     state, _ = filled(led, 2_000, 10_000)
     voting.index.follow(state)
@@ -182,7 +187,7 @@ def check() -> None:
         assert difference(voting, plan, placements_max=PLACEMENTS_CHECKED_MAX) == ""
         taken.append((time.process_time() - began) * 1000)
         state = committed(state, made.placements)
-    row("a plan for one replica looked over by a voter, 2000 nodes", taken)
+    row("a voter verifies a plan for one replica, 2000 nodes", taken)
 
 
 def explain() -> None:
@@ -190,10 +195,10 @@ def explain() -> None:
     state, _ = filled(planner, 2_000, 10_000)
     placed = [state.jobs[JobId(f"j-filler-{number}")] for number in range(20)]
     asked = job("dry-run", Requirements(gpus_milli=9000), submitted_at=state.index)
-    for who, kept in (("", planner), (", a planner that was never asked", None)):
+    for who, kept in (("", planner), (", cold planner", None)):
         row(f"explain a placed job, 2000 nodes, 10000 placed{who}",
             timed(20, lambda number, kept=kept: (kept or Planner()).explain(state, placed[number], {})))  # fmt: skip
-        row(f"explain one that would wait{who}",
+        row(f"explain a job that would wait{who}",
             timed(20, lambda _, kept=kept: (kept or Planner()).explain(state, asked, {})))  # fmt: skip
 
 
@@ -216,14 +221,14 @@ def stuck() -> None:
     state, _ = filled(planner, 200, 3_000)
     for name, needs in (
         ("alike", [Requirements(gpus_milli=8000)] * 1000),
-        ("as usual", [replace(drawn(Random(number)), gpus_milli=8000) for number in range(1000)]),
+        ("typical", [replace(drawn(Random(number)), gpus_milli=8000) for number in range(1000)]),
         ("all different", [Requirements(gpus_milli=8000, cpus_milli=number) for number in range(1000)]),
     ):
         queued = with_jobs(state, [job(f"s-{number}", each) for number, each in enumerate(needs)])
         row(f"a round with 1000 jobs that fit nowhere, {name}, 200 nodes",
             timed(5, lambda _, queued=queued: Planner().plan(queued, {}, why_of=())))  # fmt: skip
-        row("  the next one", timed(5, lambda _, queued=queued: planner.plan(queued, {}, why_of=())))
-        row("  what each of them is told", timed(3, lambda _, queued=queued: planner.waiting_reasons(queued, {})))
+        row("  the next round", timed(5, lambda _, queued=queued: planner.plan(queued, {}, why_of=())))
+        row("  their waiting reasons", timed(3, lambda _, queued=queued: planner.waiting_reasons(queued, {})))
 
 
 ALL = {"one": one, "check": check, "explain": explain, "burst": burst, "stuck": stuck}

@@ -1,7 +1,7 @@
-"""How long a Python program takes until it has its first answer: `python -m tests.bench.bench_python [RUNS]`.
+"""Measure the Python client's time to its first response: `python -m tests.bench.bench_python [RUNS]`.
 
-Limit: import and connect at most 250 ms in all. The yardstick, `python -c pass`, is measured in the same run, turn by
-turn with the rest, because other work on the machine moves all of them.
+Limit: import and connect take at most 250 ms in total. The baseline, `python -c pass`, is interleaved with the other
+measurements, because load on the machine affects all of them.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def main(runs: int) -> int:
             daemon.end()
     show(taken, runs)
     connect = statistics.median(taken[CONNECT])
-    print(f"{CONNECT}: {connect:.1f} ms in all (limit {CONNECT_MILLISECONDS_MAX:g})")
+    print(f"{CONNECT}: {connect:.1f} ms in total (limit {CONNECT_MILLISECONDS_MAX:g})")
     return 0 if connect <= CONNECT_MILLISECONDS_MAX else 1
 
 

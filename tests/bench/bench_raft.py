@@ -1,8 +1,8 @@
-"""How many commands three processes agree on a second, and how long one takes: the log alone, without HTTP and plans.
+"""Measure the commit throughput and latency of three Raft processes, without HTTP or planning.
 
     python -m tests.bench.bench_raft [--seconds 5] [--clients 64] [--bytes 512]
 
-Each process has its own log on the disk, and links with TLS to the others, as a daemon has. The last line is JSON.
+Like a daemon, each process has its own log on disk and TLS links to the others. The last line of output is JSON.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ async def nothing() -> None:
 
 
 def command(size: int, number: int) -> AdmitNode:
-    """Of so many bytes, and always news; the state stays as small as it is."""
+    """Return a command of `size` bytes that always changes the state without growing it."""
     text = f"{number:08}".ljust(max(8, size - 120), "x")
     capabilities = Capabilities(cpus_milli=1000, memory_mib=1, undetected=(text,))
     return AdmitNode(node=NODES[0], name="n1", advertise="127.0.0.1", capabilities=capabilities)
 
 
 async def member(node: NodeId, directory: Path, ports: dict[NodeId, int], given: argparse.Namespace) -> None:
-    """One process, until its parent ends it; the first may_bootstrap the log, lets the others in, and measures."""
+    """Run one member until its parent kills it. The first bootstraps the log, admits the others and measures."""
     voter = RaftServer(
         directory / node / "log.db",
         own=node,
@@ -139,7 +139,7 @@ def main() -> None:
     parser.add_argument("--bytes", type=int, default=512)
     given = parser.parse_args()
     ports = {node: free_port() for node in NODES}
-    # Forked, so that all have certificates of one authority.
+    # Fork, so that one CA issues all certificates.
     context = multiprocessing.get_context("fork")
     with tempfile.TemporaryDirectory(dir=os.environ.get("BENCH_DIRECTORY")) as name:
         directory = Path(name)

@@ -1,8 +1,8 @@
-"""How long `gpulayer resources detect` takes: `python -m tests.bench.bench_resources [RUNS]`.
+"""Measure `gpulayer resources detect`: `python -m tests.bench.bench_resources [RUNS]`.
 
-Limits: 400 ms on a machine of eight (fake) GPUs, 5 s where the driver hangs. The yardsticks are measured in the same
-run, turn by turn with the rest, because other work on the machine moves all of them. Of the runs with a driver that
-hangs there are a fifth as many: each waits for seconds.
+Limits: 400 ms with eight fake GPUs, and 5 s if the driver hangs. The baselines are interleaved with the other
+measurements, because load on the machine affects all of them. The hanging driver gets a fifth of the runs, since each
+takes seconds.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def main(runs: int) -> int:
         for turn in range(runs + 1):
             for name, (words, environment) in commands.items():
                 value = milliseconds(words, environment)
-                # The first turn fills the file cache and writes .pyc files.
+                # The first round warms the file cache and writes .pyc files.
                 if turn:
                     taken[name].append(value)
         fake.hang("nvmlDeviceGetCount_v2")
@@ -71,7 +71,7 @@ def main(runs: int) -> int:
     )
     medians = {name: told(name, values) for name, values in taken.items()}
     hangs = told("resources detect, the driver hangs", hanging)
-    print(f"limits: {DETECT_MILLISECONDS_MAX:g} ms on {GPUS} GPUs, {HANGING_MILLISECONDS_MAX:g} ms where it hangs")
+    print(f"limits: {DETECT_MILLISECONDS_MAX:g} ms on {GPUS} GPUs, {HANGING_MILLISECONDS_MAX:g} ms if the driver hangs")
     is_fast = all(median <= DETECT_MILLISECONDS_MAX for median in medians.values())
     return 0 if is_fast and hangs <= HANGING_MILLISECONDS_MAX else 1
 

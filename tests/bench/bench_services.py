@@ -1,7 +1,7 @@
-"""What one host costs and how fast it is: `python -m tests.bench.bench_services [--only NAME] [--quick]`.
+"""Measure one node's latencies and resource use: `python -m tests.bench.bench_services [--only NAME] [--quick]`.
 
-A replica says itself when it was executed: it is a shell whose first act is `date +%s%N`. What that takes by itself is
-among the yardsticks and is not subtracted. Each row has the number of measurements and their spread.
+Each replica is a shell that first records its start time with `date +%s%N`. That overhead is one of the baselines and
+is not subtracted. Each row shows the number of measurements and their spread.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Effort:
-    """How often. `--quick` for a look, else for a number."""
+    """Repetition counts. `--quick` uses too few for figures that are worth publishing."""
 
     submits: int
     commands: int
@@ -65,7 +65,7 @@ def stamped(*command: str) -> list[str]:
 
 
 def stamps(out: Path, replica: int = 0) -> list[int]:
-    """When each run was executed, in ns of wall-clock time."""
+    """Return the start time of each run, in nanoseconds of wall-clock time."""
     path = Path(f"{out}.{replica}")
     return [int(line) for line in path.read_text().split()] if path.exists() else []
 
@@ -80,14 +80,14 @@ def running() -> Iterator[Daemon]:
             try:
                 daemon.end()
             except AssertionError as problem:
-                print(f"not in order at the end: {problem}", file=sys.stderr)
+                print(f"cleanup failed: {problem}", file=sys.stderr)
 
 
 def measure(count: int, act: Callable[[int], float]) -> list[float]:
     return [act(number) for number in range(count)]
 
 
-# --- yardsticks -------------------------------------------------------------------------------------------------
+# Baselines
 
 
 def yardsticks(effort: Effort) -> list[Row]:
@@ -121,18 +121,18 @@ def yardsticks(effort: Effort) -> list[Row]:
             return (stamps(out)[-1] - begun) / 1e6
 
         return [
-            Row("yardstick: python -c pass", "ms", measure(count, python_pass)),
-            Row("yardstick: posix_spawn", "ms", measure(count, spawn)),
-            Row("yardstick: write 4 KiB, fsync", "ms", measure(count, fsync)),
-            Row("yardstick: sh -c date, to its stamp", "ms", measure(count, spawn_date)),
+            Row("baseline: python -c pass", "ms", measure(count, python_pass)),
+            Row("baseline: posix_spawn", "ms", measure(count, spawn)),
+            Row("baseline: write 4 KiB, fsync", "ms", measure(count, fsync)),
+            Row("baseline: sh -c date, to its timestamp", "ms", measure(count, spawn_date)),
         ]
 
 
-# --- submit -----------------------------------------------------------------------------------------------------
+# Submit
 
 
 def submit(effort: Effort) -> list[Row]:
-    """From the request to the first act of the process; durable in between."""
+    """Measure from the request to the start of the process, including the durable commit."""
     with running() as daemon:
 
         def through_the_api(number: int) -> float:
@@ -159,11 +159,11 @@ def submit(effort: Effort) -> list[Row]:
         ]
 
 
-# --- restarts ---------------------------------------------------------------------------------------------------
+# Restarts
 
 
 def killed_one_by_one(effort: Effort) -> list[Row]:
-    """Each replica is killed once, so that its backoff is the first one."""
+    """Kill each replica once, so that only its first backoff applies."""
     with running() as daemon:
 
         def kill_one(number: int) -> float:
@@ -208,7 +208,7 @@ def killed_at_once(effort: Effort) -> list[Row]:
 
 
 def many(daemon: Daemon, replicas: int, *, listens: bool = False) -> tuple[Path, str]:
-    """A service of many replicas, all ready: servers, or (so that their own start takes no time) sleepers."""
+    """Start a service with many ready replicas: servers, or `sleep` processes that have no startup time."""
     out = daemon.home / "many"
     command = stamped(*serve()) if listens else stamped("sleep", "1000")
     job = daemon.submit(command, replicas=replicas, spread="any", port=listens, env={"OUT": str(out)})
@@ -216,14 +216,14 @@ def many(daemon: Daemon, replicas: int, *, listens: bool = False) -> tuple[Path,
     return out, job
 
 
-# --- standing still -----------------------------------------------------------------------------------------------
+# Idle
 
 
 def idle(effort: Effort) -> list[Row]:
-    """Daemon and spawner, and the shims, with many replicas that do nothing."""
+    """Measure the daemon, the spawner and the shims with many idle replicas."""
     with running() as daemon:
         many(daemon, effort.replicas, listens=True)
-        time.sleep(3)  # what a start leaves to do: checkpoints, first checks
+        time.sleep(3)  # let startup work finish: checkpoints, first checks
         ours = [daemon.pid, *spawners(daemon)]
         shims = sorted(daemon.shims_on_host())
         before, begun = cpu_seconds(ours), time.monotonic()
@@ -233,7 +233,7 @@ def idle(effort: Effort) -> list[Row]:
         with_replicas = f"with {effort.replicas} replicas"
         return [
             Row(f"idle, {with_replicas}: PSS of daemon and spawner", "MiB", [sum(map(pss_mib, ours))], "(75)"),
-            Row("  of these the spawner", "MiB", [sum(map(pss_mib, spawners(daemon)))]),
+            Row("  of which the spawner", "MiB", [sum(map(pss_mib, spawners(daemon)))]),
             Row("  PSS of a shim", "MiB", [pss_mib(pid) for pid in shims], "(5)"),
             Row("  CPU of daemon and spawner", "%", [(cpu_seconds(ours) - before) / elapsed * 100], "(0.5)"),
             Row("  CPU of all shims", "%", [(cpu_seconds(shims) - shims_before) / elapsed * 100]),
@@ -260,7 +260,7 @@ def cpu_seconds(pids: list[int]) -> float:
     return total
 
 
-# --- the daemon comes back ------------------------------------------------------------------------------------------
+# Daemon restart
 
 
 def adopted(effort: Effort) -> list[Row]:

@@ -1,8 +1,8 @@
-"""How late a daemon's loop is while its status is asked for again and again: python -m tests.bench.bench_storm.
+"""Measure a daemon's event loop lag under a flood of status requests: `python -m tests.bench.bench_storm`.
 
-Three daemons on loopback, joined; one that does not hold the log is asked GET /v1/status at a fixed rate over
-a few kept connections by another process. Printed: what was answered, how long an answer took, and the lateness of the
-asked daemon's loop in the last minute, as its own /metrics tell it; first with nothing asked, in the same run.
+Three daemons form a cluster on loopback. Another process sends GET /v1/status at a fixed rate, over a few persistent
+connections, to a node that does not hold the log. The output has the response rate, the latency, and the node's loop
+lag over the last minute from its /metrics, preceded by the idle lag.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 
 READY_SECONDS = 60.0
-# What the daemon's own quantiles look back on.
+# The window of the daemon's lag quantiles.
 LOOKED_AT_SECONDS = 60.0
 
 
@@ -56,7 +56,7 @@ def ready(path: Path) -> None:
         except (OSError, http.client.HTTPException):
             pass
         time.sleep(0.1)
-    raise SystemExit(f"the daemon at {path} does not become ready")
+    raise SystemExit(f"the daemon at {path} did not become ready")
 
 
 def lag(path: Path) -> str:
@@ -66,7 +66,7 @@ def lag(path: Path) -> str:
 
 
 def storm(path: Path, rate: float, seconds: float, connections: int) -> None:
-    """In a process of its own: its work must not be the daemon's."""
+    """Send the requests. Runs in a separate process, so that its work is not counted as the daemon's."""
     took: list[float] = []
     until = time.monotonic() + seconds
 
@@ -101,7 +101,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rate", type=float, default=500.0)
     parser.add_argument("--connections", type=int, default=8)
-    parser.add_argument("--storm", type=Path, help="the asking process: this socket")
+    parser.add_argument("--storm", type=Path, help="internal: send the requests to this socket")
     options = parser.parse_args()
     if options.storm:
         storm(options.storm, options.rate, LOOKED_AT_SECONDS, options.connections)
@@ -123,11 +123,11 @@ def main() -> None:
                 ready(data / "gpulayer.sock")
             path = base / "n3" / "gpulayer.sock"
             time.sleep(LOOKED_AT_SECONDS)
-            print(f"nothing asked for a minute: loop lag {lag(path)}", flush=True)
+            print(f"idle for a minute: loop lag {lag(path)}", flush=True)
             again = [sys.executable, "-m", "tests.bench.bench_storm", "--storm", str(path)]
             again += ["--rate", str(options.rate), "--connections", str(options.connections)]
             subprocess.run(again, check=True)
-            print(f"while it was asked: loop lag {lag(path)}", flush=True)
+            print(f"under load: loop lag {lag(path)}", flush=True)
         finally:
             for process in running:
                 process.terminate()

@@ -1,6 +1,6 @@
-"""The yardstick of bench_cluster_api: etcd (Debian's etcd-server) on the same hosts and disk, asked in the same run.
+"""Run etcd (Debian's etcd-server) as the baseline of bench_cluster_api, on the same hosts and disk in the same run.
 
-A time says little about a machine that nobody else has; how it stands to etcd's says more.
+The ratio to etcd's times carries over to other machines better than absolute times do.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.integration.programs import python
 
 
 def read_answer(connection: socket.socket) -> tuple[int, bytes]:
-    """Status and body of an HTTP answer that says how long it is."""
+    """Return the status and body of an HTTP response that has a Content-Length."""
     answer = b""
     while True:
         head, has_head, body = answer.partition(b"\r\n\r\n")
@@ -31,7 +31,7 @@ def read_answer(connection: socket.socket) -> tuple[int, bytes]:
         answer += more
 
 
-# Puts of one client over a connection that stays open, through etcd's own JSON gateway: seconds of each, as JSON.
+# Sends puts to etcd's JSON gateway over one persistent connection, and prints the seconds of each as JSON.
 _PUTS = f"""
 import json, socket, sys, time
 {inspect.getsource(read_answer)}
@@ -51,7 +51,7 @@ print(json.dumps(found))
 
 
 class Etcd:
-    """One member on each host, with its defaults."""
+    """An etcd cluster with default settings and one member on each host."""
 
     def __init__(self, directory: Path, hosts: Sequence[Host]) -> None:
         self._hosts = hosts
@@ -80,7 +80,7 @@ class Etcd:
             return False
 
     def puts(self, count: int, pause: float) -> list[float]:
-        """At the leader, or it would be passed on: the fastest of the members, asked some times each."""
+        """Time puts at the leader, to avoid forwarding. The leader is taken to be the member that responds fastest."""
         tried = {host: min(self._puts(host, 5, 0.0)) for host in self._hosts}
         return self._puts(min(tried, key=lambda host: tried[host]), count, pause)
 

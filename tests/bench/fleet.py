@@ -1,7 +1,7 @@
-"""Nodes of several programs that watch one another, each in a network namespace of its own, and what they say of it.
+"""Run clusters of several membership systems in network namespaces, and collect their membership events.
 
-Every program says on its output what it sees of the others; one reader stamps each line with the moment at which it
-arrives, so all of them are measured the same way.
+Each system prints its view of the other nodes. One reader timestamps every line on arrival, so all systems are measured
+the same way.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import ClassVar
 
 from tests.hosts.network import Host
 
-# All three seal what they say; the two others with one key for all.
+# All three systems encrypt their traffic. Serf and kinship use one shared key.
 GOSSIP_KEY = b64encode(secrets.token_bytes(32)).decode()
 KINSHIP_NODE = """\
 import asyncio, os, sys
@@ -49,16 +49,16 @@ asyncio.run(main(sys.argv[1], sys.argv[2], sys.argv[3].split(",")))
 
 @dataclass(frozen=True)
 class Seen:
-    """One line that says something of a node."""
+    """A membership event parsed from one line of output."""
 
     kind: str
-    """`ready` (of itself), `alive`, `suspect` or `dead`."""
+    """`ready` (about the observer itself), `alive`, `suspect` or `dead`."""
     subject: str = ""
     detail: str = ""
 
 
 class System(ABC):
-    """How one program is started, and what its lines mean."""
+    """The command line and output parser of one system."""
 
     name = ""
 
@@ -66,7 +66,7 @@ class System(ABC):
         self.directory = directory
 
     def prepare(self, hosts: list[Host]) -> None:  # noqa: B027
-        """Once, before all are started together. Most need nothing."""
+        """Do any one-time setup before all nodes start together."""
 
     @abstractmethod
     def command(self, host: Host, hosts: list[Host]) -> list[str]: ...
@@ -81,7 +81,7 @@ class Gpulayer(System):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self.gpus: dict[int, int] = {}
-        """By host, from its next start on, where they are not 8."""
+        """GPU counts other than 8, by host number. Applies from the host's next start."""
         self._names: dict[str, str] = {}
 
     def _up(self, host: Host, *more: str) -> list[str]:
@@ -110,7 +110,7 @@ class Gpulayer(System):
         return done.stdout
 
     def prepare(self, hosts: list[Host]) -> None:
-        """All of them join, one after another, and are stopped again."""
+        """Join the nodes one at a time, then stop them."""
         first, others = hosts[0], hosts[1:]
         running = [subprocess.Popen(self._up(first), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)]
         self._wait_ready(first)
@@ -140,7 +140,7 @@ class Gpulayer(System):
             if done.returncode == 0:
                 return
             time.sleep(0.05)
-        raise SystemExit(f"n{host.number} does not become ready")
+        raise SystemExit(f"n{host.number} did not become ready")
 
     def command(self, host: Host, hosts: list[Host]) -> list[str]:
         return self._up(host)
@@ -203,13 +203,13 @@ class Kinship(System):
 
 @dataclass
 class Fleet:
-    """All nodes of one system, and a reader that stamps their lines."""
+    """All nodes of one system, and a reader that timestamps their output."""
 
     system: System
     hosts: list[Host]
     processes: dict[int, subprocess.Popen[bytes]] = field(default_factory=dict)
     seen: list[tuple[float, int, Seen]] = field(default_factory=list)
-    """(monotonic time, observer, what)."""
+    """(monotonic time, observer, event)."""
     _selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _over: bool = False
@@ -262,7 +262,7 @@ class Fleet:
         return at
 
     def since(self, at: float, kind: str, subject: str) -> dict[int, float]:
-        """Observer -> seconds after `at` at which it first said so."""
+        """Return, by observer, the seconds after `at` of its first matching event."""
         found: dict[int, float] = {}
         for when, observer, seen in list(self.seen):
             if when >= at and seen.kind == kind and seen.subject == subject:
@@ -288,7 +288,7 @@ class Fleet:
         return ticks / os.sysconf("SC_CLK_TCK")
 
     def sent_bytes(self) -> list[int]:
-        """By each host."""
+        """Return the bytes sent by each host."""
         return [int(host.run("cat", "/proc/net/dev").partition("eth0:")[2].split()[8]) for host in self.hosts]
 
     def said(self, kind: str, begun: float, until: float) -> int:

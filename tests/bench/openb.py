@@ -1,13 +1,15 @@
-"""How much of a production cluster the planner fills, and others: python -m tests.bench.openb [list …] [--orders 10].
+"""Compare how well planners fill a production cluster: `python -m tests.bench.openb [LIST …] [--orders 10]`.
 
-The trace of Weng et al. ("Beware of Fragmentation", USENIX ATC 2023) with their protocol: tasks of a list are drawn
-until they ask for 130 % of all GPUs, shuffled, and placed one after another; what fits nowhere is refused, and nothing
-ends. `ours` is the product's own planner, asked once for each task with the state as the log would have it; the list is
-there as history, as FGD has it as its distribution. FGD and BestFit are written here, after the paper and the rules in
-its artifact, and see the same orders. Published values are means of other orders, so compare in pairs.
+The trace and protocol are those of Weng et al. ("Beware of Fragmentation", USENIX ATC 2023). Tasks are drawn from a
+list until they request 130 % of all GPUs, shuffled, and placed one at a time. A task that fits nowhere is rejected, and
+no task ends.
 
-The files (openb_*.csv, published.json) are looked for in $GPULAYER_OPENB, else beside this repository in
-shared/data/openb.
+`ours` is gpulayer's planner, called once per task with the state that the log would have. It gets the list as job
+history, as FGD gets it as its distribution. FGD and BestFit are implemented here from the paper and its artifact, and
+see the same orders. The published values are means over other orders, so compare planners within one run.
+
+The files (openb_*.csv, published.json) are read from $GPULAYER_OPENB, or from shared/data/openb next to this
+repository.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from gpulayer.model.replica import Assignment, Outcome, Reason
 DATA = Path(os.environ.get("GPULAYER_OPENB", Path(__file__).parents[3] / "shared" / "data" / "openb"))
 LISTS = ("default", "multigpu50", "gpuspec33")
 ASKED = (80, 90, 95, 100, 110, 120, 130)
-# GiB per GPU. G2 and G3 are names that stand for others; no task asks for memory.
+# GiB per GPU. G2 and G3 are anonymized models; no task requests GPU memory.
 MEMORY = {"P100": 16, "T4": 16, "V100M16": 16, "A10": 24, "V100M32": 32, "G2": 32, "G3": 80}
 
 
@@ -54,9 +56,9 @@ class Task(NamedTuple):
     memory: int
     gpus: int
     share: int
-    """Of each GPU, in thousandths."""
+    """Thousandths of each GPU."""
     models: frozenset[str]
-    """Empty: any."""
+    """Empty means any model."""
 
     @property
     def asks(self) -> int:
@@ -98,7 +100,7 @@ def order(known: list[Task], all_milli: int, seed: int) -> list[Task]:
 
 
 def replay(arriving: Iterable[Task], all_milli: int, place: Callable[[Task], bool]) -> list[float]:
-    """Percent of all GPUs that is allocated when tasks for so many percent have arrived."""
+    """Return the percentage of GPUs that is allocated at each percentage of arrived demand."""
     marks, asked, held = [], 0, 0
     for task in arriving:
         held += task.asks if place(task) else 0
@@ -108,11 +110,11 @@ def replay(arriving: Iterable[Task], all_milli: int, place: Callable[[Task], boo
     return marks + [held * 100 / all_milli] * (len(ASKED) - len(marks))
 
 
-# --- the product's planner ----------------------------------------------------------------------------------------
+# gpulayer's planner
 
 
 def ours(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
-    """One state after another, as apply would make them: a job is submitted, planned, and placed or taken back."""
+    """Return a placer that builds states as apply would: each job is submitted, planned, then placed or withdrawn."""
     index = 10_000
     ended = Outcome(result="succeeded", reason=Reason(code="exit_zero"))
     jobs = {}
@@ -192,11 +194,11 @@ def job_for(task: Task, id: str, replicas: tuple[Replica, ...], *, submitted_at_
     )
 
 
-# --- others, for comparison ---------------------------------------------------------------------------------------
+# Baseline planners
 
 
 class Free(NamedTuple):
-    """Of a host; the GPUs' thousandths in rising order. Hosts that are equal in this are judged once."""
+    """A host's free resources, with milli-GPUs in ascending order. Hosts with equal values are scored once."""
 
     model: str
     cpus: int
@@ -212,7 +214,8 @@ class Free(NamedTuple):
         )
 
     def without(self, task: Task, gpu: int) -> Free:
-        """`gpu`: where a share is taken. Whole GPUs are the last ones."""
+        """Return the resources left after placing the task. A share comes from `gpu`; whole GPUs are taken from the
+        end."""
         left = list(self.gpus)
         if task.share == 1000 and task.gpus:
             left = [0] * task.gpus + left[: len(left) - task.gpus]
@@ -225,8 +228,10 @@ Cost = Callable[[Free, Free], float]
 
 
 def by_cost(there: list[Host], cost: Cost, *, tries_every_gpu: bool) -> Callable[[Task], bool]:
-    """Takes the place of the lowest cost, the first host where several have it. A share goes to the fullest GPU with
-    room, unless every GPU is tried."""
+    """Return a placer that picks the lowest cost, and the first host on a tie.
+
+    A share goes to the fullest GPU with room, unless `tries_every_gpu` is set.
+    """
     groups: dict[Free, list[int]] = {}
     for number, host in enumerate(there):
         groups.setdefault(Free(host.model, host.cpus, host.memory, (1000,) * host.gpus), []).append(number)
@@ -262,15 +267,17 @@ def by_cost(there: list[Host], cost: Cost, *, tries_every_gpu: bool) -> Callable
 
 
 def best_fit(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
-    """The host with the least left of CPUs and GPUs, each as a part of the largest host's."""
+    """Pick the host with the least CPU and GPU left, each relative to the largest host."""
     cpus, gpus = max(host.cpus for host in there), 1000 * max(host.gpus for host in there)
     return by_cost(there, lambda _, left: left.cpus / cpus + sum(left.gpus) / gpus, tries_every_gpu=False)
 
 
 def fgd(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
-    """Fragmentation gradient descent: the place after which the least more of the free GPUs is of no use to a task
-    drawn from the list. Like theirs it looks at the most frequent tasks (95 % of all), and rounds a sigmoid to a
-    hundredth: not rounded, it allocates two points less on the default list."""
+    """Fragmentation gradient descent: pick the place that adds the least GPU capacity unusable by a typical task.
+
+    Like the original, it considers the most frequent tasks (95 % of all) and rounds a sigmoid to hundredths. Without
+    the rounding it allocates two points less on the default list.
+    """
     frequent, share = [], 0.0
     for task, count in Counter(known).most_common():
         if share >= 0.95:
@@ -295,7 +302,7 @@ def fgd(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
     return by_cost(there, cost, tries_every_gpu=True)
 
 
-# --- the table ----------------------------------------------------------------------------------------------------
+# Output
 
 PLANNERS = {"ours": ours, "FGD": fgd, "BestFit": best_fit}
 
@@ -305,12 +312,12 @@ def main() -> None:
     parser.add_argument("lists", nargs="*", choices=[*LISTS, []], help="default: all")
     parser.add_argument("--orders", type=int, default=10)
     parser.add_argument("--first", type=int, default=42, help="seed of the first order")
-    parser.add_argument("--planner", action="append", choices=[*PLANNERS], help="repeats; default: all")
+    parser.add_argument("--planner", action="append", choices=[*PLANNERS], help="repeatable; default: all")
     asked = parser.parse_args()
     there = hosts()
     all_milli = 1000 * sum(host.gpus for host in there)
     published = json.loads((DATA / "published.json").read_text())["results"]
-    print(f"{'percent of all GPUs allocated when asked for':46}" + "".join(f"{percent:>8}" for percent in ASKED))
+    print(f"{'percent of GPUs allocated at a demand of':46}" + "".join(f"{percent:>8}" for percent in ASKED))
     for name in asked.lists or LISTS:
         known = tasks(name)
         results: dict[str, list[list[float]]] = {}

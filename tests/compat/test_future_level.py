@@ -41,5 +41,5 @@ def test_a_log_at_a_higher_level_is_refused_even_without_the_pin(tmp_path: Path)
 def test_a_backup_at_a_higher_level_is_refused() -> None:
     backup = backup_of(ClusterState(feature_level=SUPPORTED_LEVEL), made_at_utc=0.0, version="9.0.0")
     assert read_backup(json.dumps(backup).encode(), "b.json").state.feature_level == SUPPORTED_LEVEL
-    with pytest.raises(InvalidRequest, match="use the gpulayer that wrote it"):
+    with pytest.raises(InvalidRequest, match="version that wrote it"):
         read_backup(json.dumps(backup | {"format": f"gpulayer backup {FUTURE + 1}"}).encode(), "b.json")

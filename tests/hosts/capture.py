@@ -1,4 +1,4 @@
-"""What a third party sees of a host's network, by tcpdump."""
+"""Capture a host's network traffic with tcpdump."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ class Packet:
     source: tuple[str, int]
     target: tuple[str, int]
     is_datagram: bool
-    """Else a segment of TCP."""
+    """False for a TCP segment."""
     payload: bytes
 
 
 @contextmanager
 def capturing(host: Host, port: int, path: Path) -> Iterator[None]:
-    """All of IPv4 from and to that port goes into the file, packet by packet."""
+    """Write every IPv4 packet from or to the port into `path`, unbuffered."""
     if shutil.which("tcpdump") is None:
         pytest.skip("there is no tcpdump here")
     options = ("-i", "eth0", "-B", "32768", "-U", "-Z", "root", "--immediate-mode", "-w", str(path))
@@ -43,7 +43,7 @@ def capturing(host: Host, port: int, path: Path) -> Iterator[None]:
 
 
 def packets(path: Path) -> list[Packet]:
-    """Those with a payload, of a pcap file that may still be written."""
+    """Return the packets with a payload from a pcap file, which may still be growing."""
     capture, found, at = path.read_bytes(), [], _FILE_HEADER
     while at + _PACKET_HEADER <= len(capture):
         (size,) = struct.unpack_from("=I", capture, at + 8)

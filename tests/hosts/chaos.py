@@ -1,11 +1,11 @@
-"""A cluster under faults and clients at once, and whether what the clients were told was true.
+"""Run clients against a cluster under random faults, and check that its responses were correct.
 
     python -m tests.hosts.chaos --seconds 1800 --nodes 5 --seed 1
 
-Clients submit, read and cancel at any node, while daemons are killed, stopped and cut off, hosts lose power, and disks
-are full or slow. What they were told is one history, which has to be linearizable (tests/sim/linearizability.py); every
-acknowledged job is there at the end, no batch has run twice, and nothing is on the hosts that should not be. As root;
-one seed is one order of faults, not one history.
+Clients submit, read and cancel jobs at any node while daemons are killed, paused and partitioned, hosts lose power, and
+disks fill up or slow down. The history must be linearizable (tests/sim/linearizability.py), every acknowledged job must
+exist at the end, no batch job may run twice, and the hosts must have no stray processes. Needs root. A seed fixes the
+order of faults, but not the history.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ CLIENTS = 4
 PAUSE_SECONDS = 0.05
 CALL_SECONDS_MAX = 20.0
 DISK_MIB = 512
-"""Of each node: soon filled, and enough for what some thousand jobs leave."""
+"""Per node: quick to fill, and enough for a few thousand jobs."""
 SLOW_DISK = "log.before_commit=sleep:0.15"
-# Of the errors that a node answers: nothing was done, and nothing is said of the state.
+# Error codes that mean that the request had no effect and observed no state.
 NOTHING_DONE = ("no_leader", "busy", "disk_full", "storage_failed")
 PHASES = {"cancelled": "cancelled", "succeeded": "ended", "failed": "ended", "lost": "ended"}
 
 
 @dataclass
 class History:
-    """Of all clients."""
+    """The operations of all clients."""
 
     operations: list[Operation] = field(default_factory=list)
     ids: dict[str, str] = field(default_factory=dict)
-    """By key, of what was acknowledged."""
+    """Ids of acknowledged jobs by idempotency key."""
     refused: int = 0
     slowest_seconds: float = 0.0
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -85,7 +85,7 @@ class Client(threading.Thread):
             self.count += 1
             self._submit(f"c{self.number}-{self.count}")
             return
-        # Mostly of late: that is where histories go wrong.
+        # Prefer recent jobs, where violations are most likely.
         key, id = known[-1 - min(int(self.random.expovariate(0.2)), len(known) - 1)]
         if chance < 0.5:
             self._submit(key)
@@ -120,7 +120,7 @@ class Client(threading.Thread):
             status, content = node.request(method, path, body, headers=headers, timeout=CALL_SECONDS_MAX)
             answer = json.loads(content)
             if kind == "read" and answer.get("state") == "stopping":
-                return None  # cancelled, or over by itself and not released yet: it does not say which
+                return None  # either cancelled, or finished and not yet released
             if status == 404:
                 ended = time.monotonic()
             elif status < 400 or (status == 409 and kind == "cancel"):
@@ -135,7 +135,7 @@ class Client(threading.Thread):
         except FileNotFoundError:
             return None
         except (OSError, http.client.HTTPException, ValueError):
-            pass  # it was asked, and nobody knows what has become of it
+            pass  # the request was sent, and its outcome is unknown
         operation = Operation(
             process=self.number,
             kind=kind,
@@ -149,11 +149,11 @@ class Client(threading.Thread):
         return result
 
 
-# --- faults ---------------------------------------------------------------------------------------------------------
+# Faults
 
 
 class Faults:
-    """One at a time, each for some seconds."""
+    """Inject one fault at a time, each for a few seconds."""
 
     def __init__(self, cluster: Cluster, random: Random, say: Callable[[str], None]) -> None:
         self.cluster, self.random, self.say = cluster, random, say
@@ -169,7 +169,7 @@ class Faults:
         fault()
 
     def _victim(self) -> Node:
-        """The leader, as often as not."""
+        """Return a node to fail, which is the leader half of the time."""
         nodes = self.cluster.running()
         if self.random.random() < 0.5:
             try:
@@ -243,7 +243,7 @@ class Faults:
         self._for_a_while(8.0)
         ballast.unlink()
         if not node.is_running or any("storage failed" in text for text in node.warnings()):
-            # What the node says is to be done then.
+            # The node's warning recommends a restart.
             self._restart(node)
 
     def slow_disk(self) -> None:
@@ -261,7 +261,7 @@ class Faults:
         node.wait_until_ready()
 
 
-# --- the whole ------------------------------------------------------------------------------------------------------
+# Running and checking
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -276,7 +276,7 @@ class Told:
 
 
 def play(cluster: Cluster, *, seconds: float, seed: int, runs: Path, say: Callable[[str], None] = print) -> Told:
-    """`cluster`: started. `runs`: an empty directory that every host has."""
+    """Run clients and faults against a started cluster. `runs` is an empty directory that all hosts share."""
     random, history = Random(seed), History()
     began = time.monotonic()
     clients = [Client(number, seed, cluster, history, runs, began + seconds) for number in range(CLIENTS)]
@@ -306,7 +306,7 @@ def play(cluster: Cluster, *, seconds: float, seed: int, runs: Path, say: Callab
 
 
 def _differences(cluster: Cluster, history: History, runs: Path) -> list[str]:
-    """Between what was acknowledged, what has run, and what is on the hosts."""
+    """Return the inconsistencies between acknowledged jobs, recorded runs and the processes on the hosts."""
     first = cluster[1]
     wait_for(lambda: not first.call("GET", "/v1/jobs?state=live&limit=1")["jobs"], 60, lambda: _live(first))
     found = []
@@ -352,7 +352,7 @@ def main() -> int:
 
 
 def wait_until_all_vote(cluster: Cluster) -> None:
-    """As many as should of so many nodes, and the leader hears all that have the log."""
+    """Wait until the cluster has its target number of voters and the leader reaches every log replica."""
     votes = 1 if len(cluster.nodes) < 3 else 3 if len(cluster.nodes) < 7 else 5
 
     def all_vote() -> bool:

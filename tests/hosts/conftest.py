@@ -1,4 +1,4 @@
-"""Fixtures: clusters in network namespaces, ended with all that they started. Skipped where none can be made."""
+"""Fixtures for clusters in network namespaces. Tests are skipped if namespaces cannot be created."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ClusterMaker = Callable[..., Cluster]
 
 @pytest.fixture(scope="module")
 def make_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterMaker]:
-    """Makes hosts, so many (as Cluster); nothing runs on them yet. One network serves a file: what it starts takes
+    """Provide a factory of clusters that are not started yet. They last for the module, because a start takes
     seconds."""
     if reason := missing():
         pytest.skip(reason)

@@ -1,7 +1,7 @@
-"""Daemons on the hosts of a Lan: a real one in each namespace, and what a test wants to know of several at once.
+"""Run a real daemon on each host of a Lan, and query them together.
 
-Only the network of such a host is its own. Its files lie beside the others', so that a daemon's socket is asked from
-where the tests run, whatever its network suffers.
+Hosts have separate networks but share the file system, so a test can reach every daemon's Unix socket during a network
+fault.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ print(connection.getresponse().read().decode(), end="")
 """
 
 API_PORT, PEER_PORT = 7450, 7451
-# Without cgroups: a host that is switched off leaves none behind. Elsewhere they are tested.
+# No cgroups, because a simulated power-off would leave them behind. Other tests cover cgroups.
 CONFIG = """
 [[accelerators]]
 kind = "cuda"
@@ -42,10 +42,10 @@ cgroups = "off"
 
 
 class Node(Daemon):
-    """`gpulayer up` on a host, listening on its address; it carries the label `host=NAME`."""
+    """A daemon that listens on its host's address and has the label `host=NAME`."""
 
     def __init__(self, host: Host, home: Path, *, command: Iterable[str] = (), config: str = CONFIG) -> None:
-        """`command`: in the place of gpulayer in the host's network."""
+        """`command` replaces the default, which runs gpulayer in the host's namespace."""
         super().__init__(
             home,
             config=config,
@@ -68,15 +68,15 @@ class Node(Daemon):
     def id(self) -> str:
         return str(json.loads((self.data_dir / "node.json").read_text())["node_id"])
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # Lifecycle
 
     def up(self, *more: str) -> subprocess.Popen[bytes]:
-        """Started, and not waited for. What `more` says of --bind holds."""
+        """Start the daemon without waiting for it. A --bind in `more` overrides the host's address."""
         bind = () if "--bind" in more else ("--bind", self.address)
         return self.spawn("--log-format", "json", "--label", f"host={self.name}", *bind, *more)
 
     def join_words(self, seed: str, token: str) -> tuple[str, ...]:
-        """For up(): the token in a file, as nobody else is to see it."""
+        """Return the arguments of up() for joining. The token goes in a file, to keep it out of the process list."""
         path = self.home / "token"
         path.touch(mode=0o600)
         path.write_text(token)
@@ -94,20 +94,20 @@ class Node(Daemon):
         return self
 
     def wait_until_ended(self) -> int:
-        """The exit code."""
+        """Wait for the daemon to exit, and return its exit code."""
         assert self.process is not None
         return self.process.wait(SECONDS_MAX)
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        """Its daemon stands still, and nothing else of it."""
+        """Pause the daemon, but not its shims and replicas."""
         with standing_still({self.pid}):
             yield
 
-    # --- what it says ---------------------------------------------------------------------------------------------
+    # Queries
 
     def new_token(self, *, uses: int = 1, seconds: float = 600.0) -> str:
-        """That lets hosts join."""
+        """Create a join token."""
         made = self.call("POST", "/v1/join-tokens", {"uses": uses, "lasts_seconds": seconds})
         return str(made["token"])
 
@@ -115,7 +115,7 @@ class Node(Daemon):
         return {node["name"]: node for node in self.call("GET", "/v1/nodes")}
 
     def states(self) -> dict[str, str]:
-        """Of every node, as this one sees it."""
+        """Return the state of every node as this node sees it."""
         return {name: node["state"] for name, node in self.nodes().items()}
 
     def status(self) -> Json:
@@ -128,28 +128,28 @@ class Node(Daemon):
         return list(self.call("GET", f"/v1/jobs/{job}/endpoints"))
 
     def runs_of(self, job: str) -> list[Json]:
-        """Replicas of the job on this node, by its own record."""
+        """Return the job's replicas on this node, according to the node's own record."""
         told = self.call("GET", f"/v1/nodes/{self.name}")["replicas"]
         return [replica for replica in told if replica["job"] == job]
 
     def fetch(self, endpoint: str) -> str:
-        """What a client on this host is answered by a service."""
+        """Return a service's response to a client on this host."""
         return self.host.run(*python(_FETCH), endpoint)
 
     def attempts_of(self, job: str) -> list[str]:
-        """The names of its sandboxes here: one for each attempt that this node has begun."""
+        """Return the job's sandbox names on this node, one for each attempt that started here."""
         root = self.data_dir / "sandboxes"
         return sorted(path.name for path in root.glob(f"{job}.*")) if root.exists() else []
 
     def log_events(self, *kinds: str, since: int = 0) -> list[Json]:
-        """Of its own log, those of some kinds, from a position that log_end() gave."""
+        """Return the daemon's log events of these kinds, from a position that log_end() returned."""
         found = []
         for line in self.log_path.read_bytes()[since:].splitlines() if self.log_path.exists() else ():
             if line.startswith(b"{"):
                 try:
                     event = json.loads(line)
                 except ValueError:
-                    continue  # cut by a full disk
+                    continue  # truncated by a full disk
                 if event.get("event") in kinds:
                     found.append(event)
         return found
@@ -159,10 +159,10 @@ class Node(Daemon):
 
 
 class Cluster:
-    """So many nodes on a network of their own; n1 holds the log. Closing it leaves nothing of them."""
+    """Nodes on a private network, with the log on n1. close() removes all their processes."""
 
     def __init__(self, directory: Path, count: int, *, disk_mib: int | None = None) -> None:
-        """`disk_mib`: what each node has is on a disk of its own, of that size."""
+        """With `disk_mib`, each node gets its own disk of that size."""
         self.directory = directory
         self.lan = Lan(count)
         homes = [directory / f"n{host.number}" for host in self.lan.hosts]
@@ -182,13 +182,13 @@ class Cluster:
             subprocess.run(["umount", "-l", str(home)], check=False)
 
     def __getitem__(self, number: int) -> Node:
-        """Counted from 1, as they are called."""
+        """Return a node by its number, starting at 1."""
         return self.nodes[number - 1]
 
-    # --- life -----------------------------------------------------------------------------------------------------
+    # Lifecycle
 
     def start(self, count: int | None = None) -> Cluster:
-        """The first makes a cluster, the others of the first `count` join it, all at once."""
+        """Bootstrap the cluster on n1, and join the rest of the first `count` nodes concurrently."""
         first, *others = self.nodes[:count]
         first.up()
         first.wait_until_ready()
@@ -204,7 +204,7 @@ class Cluster:
         return [node for node in self.nodes if node.is_running]
 
     def mend(self) -> None:
-        """The network is whole, every host on, every daemon runs that ever did, and all see all."""
+        """Heal the network, power on every host, restart every daemon that has run, and wait for convergence."""
         self.lan.heal()
         for node in self.nodes:
             if not node.host.is_on:
@@ -216,14 +216,14 @@ class Cluster:
             node.wait_until_ready()
         self.wait_for_one_view()
 
-    # --- what is seen ---------------------------------------------------------------------------------------------
+    # Waiting
 
-    def wait_for(self, predicate: Callable[[], T], what: str = "") -> T:
-        """As wait_for(), telling what every node says when it was in vain."""
-        return wait_for(predicate, what=lambda: f"{what}\n{self.told()}")
+    def wait_for(self, predicate: Callable[[], T], what: str = "", *, seconds: float = SECONDS_MAX) -> T:
+        """Like wait_for(), but report every node's view on a timeout."""
+        return wait_for(predicate, seconds, what=lambda: f"{what}\n{self.told()}")
 
     def wait_for_one_view(self) -> None:
-        """Every node that runs sees all that run alive, with their names, and has what this run of them says."""
+        """Wait until every running node sees all running nodes alive, by name and with their current records."""
         names = {node.name for node in self.running()}
 
         def is_one() -> bool:
@@ -255,7 +255,7 @@ class Cluster:
         return "\n".join(lines)
 
     def serve_on(self, node: Node, *options: str, by: Node | None = None, **spec: object) -> str:
-        """A service that can run on that node alone, ready; its id."""
+        """Submit a service that is restricted to the node, wait until it is ready, and return its id."""
         asked = by or self[1]
         job = asked.submit(serve(*options), labels={"host": node.name}, **spec)
         asked.wait_ready(job)
@@ -263,13 +263,13 @@ class Cluster:
 
 
 class Watched:
-    """What each node of a cluster logs from now on."""
+    """The log events of a cluster's nodes since this object was created."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._from = {node.name: (node, node.log_end()) for node in cluster.nodes}
 
     def deaths(self, *, at: Iterable[Node] = (), of: Node | None = None) -> list[str]:
-        """`n1: n3 (silent)` for each death that was said, at some of the nodes or all of them, of one or of any."""
+        """Return each reported death as `n1: n3 (silent)`, optionally only those reported by `at` or about `of`."""
         names = {node.name for node in at} or self._from.keys()
         return [
             f"{name}: {event['member']} ({event.get('cause')})"
@@ -281,7 +281,7 @@ class Watched:
 
 
 def stays_so(predicate: Callable[[], bool], seconds: float) -> bool:
-    """Whether it holds now and as long."""
+    """Return whether the predicate holds throughout the next `seconds`."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         if not predicate():

@@ -1,7 +1,6 @@
-"""Several hosts on one machine: a network namespace each, joined by a bridge in one of its own.
+"""Simulate several hosts on one machine: one network namespace each, connected by a bridge in another namespace.
 
-For everything but the kernel a daemon in such a namespace is on a host of its own. Needs root, iproute2 and nftables;
-`missing()` says what is not there. Everything that was made goes away with `close()`, whatever the test did.
+Needs root, iproute2 and nftables; `missing()` reports what is absent. `close()` removes everything that was created.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-# One of them asks a service for as long as its update takes.
+# One command sends requests to a service for the duration of an update.
 COMMAND_SECONDS_MAX = 180.0
 _TABLE = "gpulayer"
 
 
 def missing() -> str:
-    """Why namespaces cannot be used here; empty where they can."""
+    """Return why namespaces cannot be used here, or an empty string if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     for program in ("ip", "nft", "nsenter", "unshare"):
@@ -44,7 +43,7 @@ def _run(*words: str) -> str:
 
 
 class Host:
-    """One namespace with the address `10.77.0.N`, and the default route on that network."""
+    """A namespace with the address `10.77.0.N` and a default route on that network."""
 
     def __init__(self, lan: Lan, number: int) -> None:
         self.lan = lan
@@ -54,11 +53,12 @@ class Host:
         self.is_on = True
 
     def inside(self, *words: str) -> list[str]:
-        """The command line that runs `words` on this host. Only the network is another one: paths are the same."""
+        """Return the command line that runs `words` in this host's network namespace. The file system is shared."""
         return ["nsenter", f"--net=/run/netns/{self.namespace}", "--", *words]
 
     def inside_with(self, files: Mapping[str, Path], *words: str) -> list[str]:
-        """As inside(), with other files in the place of some, as `/etc/hosts`: what is in them now and later."""
+        """Like inside(), with files such as `/etc/hosts` replaced by others. Later changes to those files are
+        visible."""
         mounts = [f"mount --bind {shlex.quote(str(file))} {shlex.quote(place)}" for place, file in files.items()]
         script = " && ".join([*mounts, 'exec "$@"'])
         return self.inside("unshare", "--mount", "--propagation", "private", "/bin/sh", "-c", script, "sh", *words)
@@ -67,7 +67,8 @@ class Host:
         return _run(*self.inside(*words))
 
     def add_address(self, address: str, *, device: str = "eth0") -> None:
-        """A further one; on a device that is not there yet: of a bridge that leads nowhere, as containers have one."""
+        """Add an address. A device that does not exist yet is created as an unconnected bridge, like a container
+        bridge."""
         if device != "eth0":
             self.run("ip", "link", "add", device, "type", "bridge")
             self.run("ip", "link", "set", device, "up")
@@ -77,7 +78,7 @@ class Host:
         return [int(pid) for pid in _run("ip", "netns", "pids", self.namespace).split()]
 
     def power_off(self) -> None:
-        """Nothing on it answers any more, from one moment to the next; then all of it ends."""
+        """Disconnect the host instantly, then kill all its processes."""
         self.is_on = False
         _run("ip", "-n", self.lan.switch, "link", "set", f"p{self.number}", "down")
         for pid in self.pids():
@@ -85,14 +86,14 @@ class Host:
                 os.kill(pid, signal.SIGKILL)
 
     def power_on(self) -> None:
-        """The network is there again; nothing runs yet."""
+        """Reconnect the host, without starting any process."""
         self.is_on = True
         _run("ip", "-n", self.lan.switch, "link", "set", f"p{self.number}", "up")
 
-    # --- trouble on the way ---------------------------------------------------------------------------------------
+    # Network faults
 
     def rule(self, *rules: str) -> None:
-        """nft rules in the chains `incoming` and `outgoing` of this host, as `incoming ip saddr 10.77.0.2 drop`."""
+        """Add nft rules to this host's `incoming` and `outgoing` chains, such as `incoming ip saddr 10.77.0.2 drop`."""
         script = (
             f"table inet {_TABLE} {{\n"
             "  chain incoming { type filter hook input priority 0; }\n"
@@ -113,18 +114,18 @@ class Host:
             self.run("nft", "delete", "table", "inet", _TABLE)
 
     def lose(self, percent: int) -> None:
-        """Of what comes in. With the same on every host that is the loss of every way."""
+        """Drop a percentage of incoming packets. Applied to every host, this is the loss on every path."""
         self.rule(f"incoming numgen random mod 100 < {percent} drop")
 
     def deaf_to(self, *others: Host) -> None:
-        """Hears nothing of them; they hear it."""
+        """Drop packets from these hosts. They still receive this host's packets."""
         self.rule(*(f"incoming ip saddr {other.address} drop" for other in others))
 
 
 class Lan:
-    """So many hosts on one network."""
+    """Hosts on one network."""
 
-    # A process may have several networks at a time, and namespace names are global.
+    # Namespace names are global, and one process may have several networks.
     _serials = itertools.count(1)
 
     def __init__(self, count: int) -> None:
@@ -160,11 +161,12 @@ class Lan:
         self.close()
 
     def cut(self, one_side: Sequence[Host], other_side: Sequence[Host]) -> None:
-        """Nothing passes between the two, in either direction; who tries hears nothing."""
+        """Partition the two sides by silently dropping packets in both directions."""
         for here, there in ((one_side, other_side), (other_side, one_side)):
             for host in here:
                 addresses = ", ".join(other.address for other in there)
-                host.rule(f"incoming ip saddr {{ {addresses} }} drop")  # outgoing, it would be an error to who sends
+                # an outgoing drop would raise an error in the sender
+                host.rule(f"incoming ip saddr {{ {addresses} }} drop")
 
     def heal(self) -> None:
         for host in self.hosts:

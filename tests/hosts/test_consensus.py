@@ -1,8 +1,9 @@
-"""Those that agree with one another, on hosts that lose power and the network: one leads, and what was agreed stays."""
+"""Raft under power loss and partitions: the cluster has one leader, and committed changes survive."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,10 +17,10 @@ from tests.suite import SEED
 
 pytestmark = pytest.mark.production_timing
 
-# Seeds of faults and clients, for so long in CI; by hand for half an hour (tests/hosts/chaos.py).
+# The chaos runs in CI are short. Run tests/hosts/chaos.py manually for half an hour.
 CHAOS_SECONDS = float(os.environ.get("GPULAYER_TEST_CHAOS_SECONDS", "45"))
-# While two of three voters are the majority, half a second without a processor for either rightly brings an election
-# about. One that the cut itself brings about comes with every cut.
+# With two of three voters left, starving either of CPU for half a second legitimately causes an election. An election
+# that the partition itself causes would occur on every attempt.
 CUTS_MAX = 3
 
 
@@ -58,7 +59,7 @@ def test_when_the_leader_s_host_loses_power_the_others_go_on(cluster: Cluster) -
 
 
 def test_who_leads_next_tells_that_the_daemon_of_the_one_before_is_gone(cluster: Cluster) -> None:
-    """Its death was seen by all before there was anybody to tell it: in the events it only ever came back."""
+    """The death is detected before a new leader exists to record it, and must still appear in the events."""
     led = leader_of(cluster)
     other = next(node for node in cluster.nodes if node is not led)
     led.kill9()
@@ -68,8 +69,8 @@ def test_who_leads_next_tells_that_the_daemon_of_the_one_before_is_gone(cluster:
         return [event["text"] for event in events if event["kind"] == "node.unsupervised" and event["node"] == led.name]
 
     [text] = cluster.wait_for(told, what="its end in the events")
-    assert text.startswith(f"node {led.name} is unsupervised: dead, says n"), text
-    assert "says n-" not in text
+    assert text.startswith(f"node {led.name} is unsupervised: "), text
+    assert re.search(r"by n\d+:", text), "the reporter is given by name, not by id"
 
 
 @pytest.mark.full

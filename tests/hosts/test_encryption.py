@@ -1,4 +1,4 @@
-"""What somebody on the network of a cluster can read, or bring about, and how the keys against that get around."""
+"""Peer traffic cannot be read or replayed, and gossip keys reach all members."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.hosts.hosts import PEER_PORT, Cluster, Node
 from tests.integration.daemon import remove
 from tests.integration.programs import python, serve
 
-# Sends what a file holds, in hex with a packet a line, to a peer port; prints the number of datagrams that came back.
+# Sends a file's packets (hex, one per line) to a peer port, and prints the number of datagrams received in reply.
 REPLAY = f"""
 import select, socket, sys, time
 thief = socket.socket(type=socket.SOCK_DGRAM)
@@ -29,7 +29,8 @@ print(len(select.select([thief], [], [], 1.0)[0]))
 
 @pytest.fixture(scope="module")
 def whole(make_cluster: ClusterMaker) -> Cluster:
-    """n1 alone has the log, so that nothing here waits for an election. The fourth host is no member."""
+    """Provide a cluster with the log only on n1, so that no test waits for an election. The fourth host is not a
+    member."""
     cluster = make_cluster(4).start(1)
     token = cluster[1].new_token(uses=2)
     for node in cluster.nodes[1:3]:
@@ -56,7 +57,7 @@ def counted(node: Node, what: str) -> int:
 
 
 def keys_of(node: Node) -> list[str]:
-    """On its disk; the first one seals."""
+    """Return the gossip keys on the node's disk. The first is used for encryption."""
     return [f"{key.id:08x}" for key in TrustFiles(node.data_dir).read(NodeId(node.id)).key_ring.keys]
 
 
@@ -85,7 +86,7 @@ def test_a_capture_holds_nothing_of_a_record_and_its_replay_changes_nothing(clus
 
     tapped.kill9()
     with capturing(tapped.host, PEER_PORT, path):
-        start_again(tapped)  # its whole record goes out, and those of the others come in
+        start_again(tapped)  # it sends its full record and receives those of the others
         job = first.submit(serve(), name=name, labels={"host": "n2"}, env={"PASSWORD": password})
         first.wait_ready(job)
         cluster.wait_for(lambda: cluster[3].endpoints(job))
@@ -124,7 +125,8 @@ def test_a_node_that_was_away_until_its_key_opened_nothing_is_given_the_new_ones
 
 @pytest.mark.full
 def test_the_keys_of_a_restored_backup_replace_newer_ones_and_can_be_rotated(cluster: Cluster, tmp_path: Path) -> None:
-    """The others kept theirs, whose version was higher: no datagram of the leader was read, and no rotation ended."""
+    """If the members kept their keys of a higher version, they could not read the leader's datagrams or finish a
+    rotation."""
     first, backup = cluster[1], str(tmp_path / "backup")
     assert first.cli("cluster", "backup", backup).returncode == 0
     rotate(cluster)

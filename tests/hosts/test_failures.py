@@ -1,5 +1,4 @@
-"""What the others see of a host that fails, and what becomes of its replicas: daemons that are killed or stand still,
-hosts that go off, packets that are lost, networks that are cut."""
+"""Failure detection and its effect on replicas: killed and paused daemons, power loss, packet loss and partitions."""
 
 from __future__ import annotations
 
@@ -16,13 +15,13 @@ from tests.integration.programs import serve
 pytestmark = pytest.mark.production_timing
 
 LOSS_SECONDS = 10.0
-# Longer than the three seconds after which a suspicion becomes a death.
+# Longer than the suspicion timeout of three seconds.
 CUT_SECONDS = 8.0
 
 
 @pytest.fixture(scope="module")
 def whole(make_cluster: ClusterMaker) -> Cluster:
-    """Four nodes, with a service on n2, n3 and n4 each."""
+    """Provide four nodes, with one service on each of n2, n3 and n4."""
     return make_cluster(4).start()
 
 
@@ -50,7 +49,7 @@ def pid_of(node: Node, job: str) -> int:
     return int(node.runs_of(job)[0]["pid"])
 
 
-# --- daemons and hosts ----------------------------------------------------------------------------------------------
+# Daemon and host failures
 
 
 def test_replicas_of_a_daemon_that_was_killed_serve_on_and_are_taken_up_by_the_next(
@@ -61,7 +60,7 @@ def test_replicas_of_a_daemon_that_was_killed_serve_on_and_are_taken_up_by_the_n
     node.kill9()
     cluster.wait_until_seen(node, "unsupervised", by=others(cluster, node))
     reason = cluster[2].nodes()["n3"]["reason"]
-    assert "its host is up, but its daemon is not" in reason
+    assert "host is up" in reason
     assert cluster[2].fetch(endpoint) == "hello"
     for other in others(cluster, node):
         listed = other.endpoints(job)
@@ -84,7 +83,7 @@ def test_a_daemon_that_is_told_to_stop_says_so_before_it_goes(cluster: Cluster, 
     node = cluster[2]
     assert node.stop() == 0
     cluster.wait_until_seen(node, "unsupervised", by=others(cluster, node))
-    assert "its daemon said that it restarts" in cluster[1].nodes()["n2"]["reason"]
+    assert "restart" in cluster[1].nodes()["n2"]["reason"]
 
 
 def test_a_host_that_is_switched_off_is_silent_and_what_can_run_there_alone_waits_for_it(
@@ -108,26 +107,26 @@ def test_a_host_that_is_switched_off_is_silent_and_what_can_run_there_alone_wait
 
 @pytest.mark.full
 def test_a_host_that_goes_off_after_its_daemon_is_silent_too(cluster: Cluster, services: dict[str, str]) -> None:
-    """Its host had refused when the daemon was gone: it was said to be up for as long as it was away."""
+    """The host refused connections when its daemon died, but must not count as up after it loses power."""
     node, job = cluster[4], services["n4"]
     node.kill9()
     cluster.wait_until_seen(node, "unsupervised", by=others(cluster, node))
     node.host.power_off()
     cluster.wait_until_seen(node, "silent", by=others(cluster, node))
     cluster.wait_for(lambda: cluster[1].job(job)["state"] == "waiting")
-    assert "its host is up" not in str(cluster[1].call("GET", f"/v1/jobs/{job}/explain"))
+    assert "host is up" not in str(cluster[1].call("GET", f"/v1/jobs/{job}/explain"))
 
 
 @pytest.mark.full
 def test_a_daemon_that_stood_still_for_a_moment_is_never_dead(cluster: Cluster, watched: Watched) -> None:
     for node in cluster.nodes[:3]:
         with node.stopped():
-            time.sleep(1.5)  # and what a busy machine adds; how long exactly is tried in tests/sim
+            time.sleep(1.5)  # with a margin for a busy machine; tests/sim checks the exact time
         cluster.wait_for_one_view()
     assert watched.deaths() == []
 
 
-# --- packets that are lost ------------------------------------------------------------------------------------------
+# Packet loss
 
 
 @pytest.mark.parametrize("percent", [25, 40])
@@ -161,14 +160,15 @@ def test_a_node_whose_datagrams_are_dropped_stays_alive_and_it_is_said(cluster: 
     )
 
 
-# --- cuts -----------------------------------------------------------------------------------------------------------
+# Partitions
 
 
 def test_two_halves_of_a_cut_cluster_are_one_again_by_themselves(cluster: Cluster, services: dict[str, str]) -> None:
     pids = {name: pid_of(cluster[int(name[1:])], job) for name, job in services.items()}
     hosts = cluster.lan.hosts
     cluster.lan.cut(hosts[:2], hosts[2:])
-    # Half of what they try fails, so that each doubts itself first: one may say sooner than another that they are dead.
+    # Half of their probes fail, which raises their own timeouts, so the nodes may declare the deaths at different
+    # times.
     time.sleep(CUT_SECONDS)
     for here, there in ((cluster[1], "n3"), (cluster[2], "n4"), (cluster[3], "n1"), (cluster[4], "n2")):
         cluster.wait_for(lambda here=here, there=there: here.states()[there] in ("suspect", "silent"))
@@ -183,7 +183,7 @@ def test_two_halves_of_a_cut_cluster_are_one_again_by_themselves(cluster: Cluste
 def test_a_cut_in_one_direction_heals_by_itself(cluster: Cluster, watched: Watched) -> None:
     cluster[3].host.deaf_to(cluster[1].host, cluster[2].host)
     time.sleep(CUT_SECONDS)
-    # n4 is heard by all, and hears all.
+    # n4 can still reach every node in both directions.
     assert [death for death in watched.deaths() if "n4" in death.split(": ")[1]] == []
     cluster.lan.heal()
     cluster.wait_for_one_view()

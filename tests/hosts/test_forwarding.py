@@ -1,4 +1,4 @@
-"""Any node answers for the cluster: requests that are passed on, and a command line on a host that is no member."""
+"""Any node serves the whole cluster: request forwarding, and the CLI on a host that is not a member."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.integration.programs import python, serve, sh
 
 @pytest.fixture(scope="module")
 def whole(make_cluster: ClusterMaker) -> Cluster:
-    """Three nodes and a fourth host that is no member."""
+    """Provide three nodes and a fourth host that is not a member."""
     return make_cluster(4).start(3)
 
 
@@ -31,13 +31,13 @@ def cluster(whole: Cluster) -> Cluster:
 
 @pytest.fixture(scope="module")
 def service(whole: Cluster) -> str:
-    """Submitted at n3; runs on n2."""
+    """Provide a service that was submitted at n3 and runs on n2."""
     job = whole[3].submit(serve("--say", "begun"), name="web", labels={"host": "n2"})
     whole[3].wait_ready(job)
     return job
 
 
-# --- from a node to another -----------------------------------------------------------------------------------------
+# Between nodes
 
 
 def test_a_service_that_one_node_was_told_of_runs_on_another_and_is_found_on_a_third(
@@ -79,8 +79,7 @@ def test_every_node_tells_all_of_a_replica_that_runs_elsewhere(cluster: Cluster,
 
 @pytest.mark.parametrize("asked_for", ["status", "list", "endpoints"])
 def test_what_a_node_has_called_ready_is_ready_in_its_next_answer(cluster: Cluster, asked_for: str) -> None:
-    """Who waits has the leader's word, and gossip brings it to the others later: `job status` said `starting` after
-    `submit --wait`, and `job endpoints` nothing."""
+    """A wait is answered by the leader, ahead of gossip. `job status` and `job endpoints` must not lag behind it."""
     wait_until_all_vote(cluster)
     leader = cluster[1].by_leader()["leader"]
     asked, runs = (node for node in cluster.running() if node.name != leader)
@@ -109,7 +108,7 @@ def test_a_job_that_waits_is_at_no_node_given_the_endpoints_of_one_whose_name_go
 
 
 def test_whoever_waited_for_all_endpoints_is_given_all_at_every_node(cluster: Cluster) -> None:
-    """The leader knows that all are ready a moment before the others do: they gave those that they had heard of."""
+    """The leader learns that all replicas are ready before other nodes do, which must not return a partial list."""
     given = []
     for round_ in range(4):
         job = cluster[3].submit(serve(), name=f"all-{round_}", replicas=3)
@@ -137,7 +136,7 @@ def test_a_batch_that_is_followed_on_one_node_is_told_to_its_end_on_another(clus
     assert done.stdout.splitlines() == ["one", "two"]
 
 
-# --- from a host that is no member ----------------------------------------------------------------------------------
+# From a host that is not a member
 
 
 class Laptop:
@@ -161,7 +160,7 @@ class Laptop:
         )
 
     def curl(self, url: str, *headers: str) -> tuple[int, str]:
-        """Whoever asks without knowing the CA."""
+        """Send a request without verifying the CA, and return the status and body."""
         words = [word for header in headers for word in ("-H", header)]
         done = subprocess.run(
             self.node.host.inside("curl", "-sk", "--noproxy", "*", "-m", "10", "-w", "\n%{http_code}", *words, url),
@@ -221,7 +220,7 @@ def test_a_laptop_whose_node_dies_goes_on_with_another_and_learns_of_a_new_one(
     file = next(laptop.home.glob(".config/gpulayer/logins/*.json"))
     kept = json.loads(file.read_text())
     assert {host for host, _ in kept["endpoints"]} == {node.address for node in cluster.running()}
-    # As it was before n1 came.
+    # Simulate a login that was stored before n1 joined.
     file.write_text(json.dumps(kept | {"endpoints": [[node.address, API_PORT] for node in (cluster[3], cluster[2])]}))
     cluster[3].kill9()
     try:
@@ -244,7 +243,8 @@ def test_a_laptop_that_was_told_another_fingerprint_shows_no_token(
     other = "sha256:" + "0" * 64
     done = laptop.cli("login", cluster[2].url, "--fingerprint", other, "--token-file", str(token_file))
     assert done.returncode == 5
-    assert "do not log in" in done.stderr
+    assert other in done.stderr
+    assert "intercepted" in done.stderr
     assert laptop.cli("login", "--list", "--json").stdout.strip() == "[]"
 
 
@@ -265,7 +265,7 @@ def test_nothing_is_answered_to_who_shows_no_token_or_a_wrong_one(
 
 @pytest.mark.full
 def test_a_peer_port_says_nothing_to_who_is_no_member(cluster: Cluster, laptop: Laptop) -> None:
-    """Not even an error: neither by datagram nor in plain words on a connection."""
+    """The port sends no reply, not even an error, to a datagram or to plaintext on a connection."""
     source = """
 import socket, sys
 where = (sys.argv[1], 7451)

@@ -1,4 +1,4 @@
-"""A checked replica on a host that is cut off from the others for a while."""
+"""Health checks of a replica whose host is temporarily partitioned."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""Hosts become nodes of a cluster, and stop being that: what is advertised, who is refused, with which words."""
+"""Joining and leaving a cluster: advertised addresses, tokens, clones and rejections."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from pathlib import Path
 
 import pytest
 
+from gpulayer.core.membership.removal import LEAVE_GRACE_SECONDS
 from gpulayer.model.locations import API_PORT
-from gpulayer.node.membership.mesh import PARTING_SECONDS
 from gpulayer.runtime import timing
 from tests.hosts.conftest import ClusterMaker
 from tests.hosts.hosts import PEER_PORT, Cluster, Node, Watched, stays_so
 from tests.integration.daemon import GPULAYER, wait_for
 
 BRIDGE_ADDRESS = "172.30.0.1"
-# For the second that a test adds: else both would vote after two seconds, and their end would be that of n1's majority.
+# For a test's second extra node. Otherwise both would become voters after two seconds, and stopping them would cost n1
+# its quorum.
 NO_VOTE = ("--voter", "no")
 
 
@@ -46,13 +47,13 @@ def first(cluster: Cluster) -> Node:
 
 @pytest.fixture
 def host(cluster: Cluster) -> Node:
-    """One that nothing has run on."""
+    """Provide a host that has never run a daemon."""
     return next(node for node in cluster.nodes if node.process is None)
 
 
 @pytest.fixture(autouse=True)
 def no_more_than_before(cluster: Cluster) -> Iterator[None]:
-    """A daemon that a test has added ends with it: so no test waits for the nodes of another."""
+    """Stop the daemons that a test added, so that no test waits for another test's nodes."""
     before = cluster.running()
     yield
     for node in cluster.running():
@@ -66,7 +67,7 @@ def joins(node: Node, first: Node, *more: str, token: str | None = None) -> Node
 
 
 def refused(node: Node, first: Node, *more: str, token: str) -> str:
-    """What is said by a daemon that is not let in."""
+    """Return the output of a daemon whose join is rejected."""
     node.up(*more, *node.join_words(first.address, token))
     assert node.wait_until_ended() != 0
     return node.log_tail()
@@ -78,11 +79,11 @@ def two_see_each_other(one: Node, other: Node) -> None:
 
 
 def stays_there(node: Node, *, by: Node) -> bool:
-    """On a busy machine it is doubted now and then, which it refutes."""
+    """Return whether the node stays a member. On a busy machine it may be suspected briefly."""
     return stays_so(lambda: by.states()[node.name] in ("alive", "suspect"), 3.0)
 
 
-# --- who is let in --------------------------------------------------------------------------------------------------
+# Admission
 
 
 @pytest.mark.full
@@ -90,7 +91,8 @@ def stays_there(node: Node, *, by: Node) -> bool:
 def test_a_host_that_was_removed_while_it_was_cut_off_ends_what_it_runs_and_joins_again(
     cluster: Cluster, first: Node, host: Node
 ) -> None:
-    """The first one here: where most nodes are away, as after the others, none is given up."""
+    """This test must run first: later, most nodes are down, and the failover brake keeps any from being declared
+    lost."""
     joins(host, first)
     two_see_each_other(first, host)
     job = cluster.serve_on(host, by=first)
@@ -100,15 +102,15 @@ def test_a_host_that_was_removed_while_it_was_cut_off_ends_what_it_runs_and_join
     removed = first.cli("node", "remove", host.name)
     assert removed.returncode == 0, removed.stderr
     host.kill9()
-    time.sleep(PARTING_SECONDS + 2)  # until then it would still be told what it is to run: nothing
+    time.sleep(LEAVE_GRACE_SECONDS + 2)  # during the grace period it would still receive its (empty) assignments
     cluster.lan.heal()
     host.up()
     host.wait_until_ready()
-    wait_for(lambda: any("no member of its cluster" in text for text in host.warnings()))
+    wait_for(lambda: any("no longer a member" in text for text in host.warnings()))
     told = host.cli("job", "cancel", job)
     assert (told.returncode, "gpulayer leave --stop-all" in told.stderr) == (3, True)
     refused = host.cli("leave")
-    assert (refused.returncode, "1 replica not ended here" in refused.stderr) == (5, True), refused.stderr
+    assert (refused.returncode, "1 replica " in refused.stderr) == (5, True), refused.stderr
     assert pid in host.runs_on_host()
     left = host.cli("leave", "--stop-all")
     assert left.returncode == 0, left.stderr
@@ -124,7 +126,7 @@ def test_a_host_that_was_removed_while_it_was_cut_off_ends_what_it_runs_and_join
 def test_the_command_that_is_printed_on_a_node_makes_the_next_host_one(first: Node, host: Node) -> None:
     printed = first.cli("token", "create", "--join")
     assert printed.returncode == 0, printed.stderr
-    # Nothing but its data directory, its name and where gpulayer is was said before on that host.
+    # The environment sets only the data directory, the name and the path to gpulayer.
     host.process = subprocess.Popen(
         host.host.inside("/bin/sh", "-c", f"exec env {printed.stdout.strip()}"),
         env=os.environ
@@ -145,7 +147,7 @@ def test_the_command_that_is_printed_on_a_node_makes_the_next_host_one(first: No
 
 
 def test_a_second_node_on_a_host_that_others_reach_is_not_sent_to_loopback(first: Node) -> None:
-    """The command was printed, and led to a refusal on the host that ran it."""
+    """The printed join command must work on the host that runs it."""
     printed = first.cli("token", "create", "--join", "--advertise", "127.0.0.1")
     assert printed.returncode == 5
     assert printed.stdout == ""
@@ -167,7 +169,7 @@ def test_who_comes_is_logged_by_name(first: Node, host: Node) -> None:
 
 @pytest.mark.full
 def test_of_two_addresses_that_on_the_way_to_the_seed_is_advertised(first: Node, host: Node) -> None:
-    """As on a host with containers, whose default route is another way."""
+    """As on a host with containers, where the default route uses another interface."""
     host.host.add_address(BRIDGE_ADDRESS, device="containers")
     host.host.run("ip", "route", "replace", "default", "dev", "containers", "src", BRIDGE_ADDRESS)
     joins(host, first, "--bind", "0.0.0.0")
@@ -182,7 +184,7 @@ def test_of_two_addresses_that_on_the_way_to_the_seed_is_advertised(first: Node,
 
 @pytest.mark.full
 def test_a_node_on_a_network_without_a_way_out_starts_again(first: Node, host: Node) -> None:
-    """It joined, and its next start wanted to be told its address."""
+    """A node that has joined must restart without --advertise."""
     host.host.run("ip", "route", "delete", "default")
     joins(host, first, "--bind", "0.0.0.0")
     host.stop()
@@ -193,7 +195,7 @@ def test_a_node_on_a_network_without_a_way_out_starts_again(first: Node, host: N
 
 @pytest.mark.full
 def test_a_node_that_was_told_its_address_once_keeps_it(first: Node, host: Node) -> None:
-    """The next start took that on the way to the others, where it was looked for by nobody."""
+    """A restart must not switch to the address of the route to the peers, which they do not know."""
     host.host.add_address("10.77.9.9")
     joins(host, first, "--bind", "0.0.0.0", "--advertise", "10.77.9.9")
     host.stop()
@@ -208,12 +210,12 @@ def test_a_node_that_was_told_its_address_once_keeps_it(first: Node, host: Node)
 def test_a_host_that_loses_its_address_says_so_and_is_found_at_the_new_one_after_a_restart(
     first: Node, host: Node
 ) -> None:
-    """Links that stood hid it: it was alive to everybody, and its services were nowhere."""
+    """Established links can hide the change, so that the node looks alive while its services are unreachable."""
     joins(host, first, "--bind", "0.0.0.0")
     two_see_each_other(first, host)
     host.host.run("ip", "address", "add", "10.77.9.10/16", "dev", "eth0")
     host.host.run("ip", "address", "delete", f"{host.address}/16", "dev", "eth0")
-    host.host.run("ip", "address", "replace", "10.77.9.10/16", "dev", "eth0")  # it went with the first
+    host.host.run("ip", "address", "replace", "10.77.9.10/16", "dev", "eth0")  # it was removed with the first address
     wait_for(lambda: any(host.address in text for text in host.warnings()))
     wait_for(lambda: "impaired" in first.nodes()[host.name]["conditions"])
     host.stop()
@@ -226,7 +228,7 @@ def test_a_host_that_loses_its_address_says_so_and_is_found_at_the_new_one_after
 
 @pytest.mark.full
 def test_a_host_that_has_no_network_looks_after_what_it_runs(host: Node) -> None:
-    """Its daemon did not start again, as nothing told which address others would reach."""
+    """The daemon must restart even though it cannot determine an address to advertise."""
     host.up("--bind", "0.0.0.0")
     host.wait_until_ready()
     host.stop()
@@ -266,7 +268,7 @@ def test_a_host_behind_a_firewall_joins_and_is_warned_of_it(cluster: Cluster, fi
 
 
 def test_who_joins_at_the_port_of_the_api_is_told_the_right_one(first: Node, host: Node) -> None:
-    """It was told of a frame of 1213486160 bytes, which is "HTTP" as a number."""
+    """The error must not report a frame of 1213486160 bytes, which is "HTTP" read as a length."""
     host.up(*host.join_words(f"{first.address}:{API_PORT}", first.new_token()))
     (said,) = wait_for(lambda: host.log_events("join.no_answer"), what=host.log_tail)
     assert str(PEER_PORT) in str(said["tried"])
@@ -289,7 +291,7 @@ def test_hosts_that_have_only_ipv6_are_a_cluster_as_any_other(cluster: Cluster) 
     wait_for(lambda: one.states()[other.name] == "unsupervised")
 
 
-# --- tokens ---------------------------------------------------------------------------------------------------------
+# Tokens
 
 
 @pytest.mark.full
@@ -315,7 +317,7 @@ def test_a_token_that_has_expired_lets_nobody_in(first: Node, host: Node) -> Non
 
 def test_a_token_that_nobody_gave_lets_nobody_in_and_is_not_shown(first: Node, host: Node) -> None:
     token = first.new_token()
-    # gpj_SECRET.PIN: another secret, for the same cluster.
+    # gpj_SECRET.PIN with a wrong secret and the right cluster.
     forged = token[:10] + token[10:20].swapcase() + token[20:]
     said = refused(host, first, token=forged)
     assert "token" in said
@@ -324,12 +326,13 @@ def test_a_token_that_nobody_gave_lets_nobody_in_and_is_not_shown(first: Node, h
 
 
 def test_a_foreign_cluster_s_address_is_not_shown_the_token(cluster: Cluster, first: Node, host: Node) -> None:
-    """As when an address is now another cluster's. Neither of the two takes anything of the other."""
+    """As when an address is reassigned to another cluster. Neither cluster accepts anything from the other."""
     foreign = next(node for node in cluster.nodes if node.process is None and node is not host)
     foreign.up()
     foreign.wait_until_ready()
     said = refused(host, foreign, token=first.new_token())
-    assert "another cluster" in said or "authority" in said
+    assert f"{foreign.address}:{PEER_PORT} " in said
+    assert "not sent" in said
     assert foreign.log_events("join.rejected", "join.accepted") == []
     assert list(foreign.states()) == [foreign.name]
 
@@ -342,14 +345,14 @@ def test_a_member_does_not_join_another_cluster(cluster: Cluster, first: Node, h
     foreign.wait_until_ready()
     host.stop()
     said = refused(host, foreign, token=foreign.new_token())
-    assert "is that of a node of cluster" in said
+    assert "belongs to cluster" in said
     assert "--abandon-state" in said
     host.up()
     host.wait_until_ready()
     two_see_each_other(first, host)
 
 
-# --- copies ---------------------------------------------------------------------------------------------------------
+# Clones
 
 
 @pytest.mark.full
@@ -359,7 +362,8 @@ def test_a_copied_data_directory_is_refused(cluster: Cluster, first: Node, host:
     host.copy_data_dir(copy.data_dir)
     copy.up()
     assert copy.wait_until_ended() == 5
-    assert "is a copy of that of node" in copy.log_tail()
+    assert "is a copy" in copy.log_tail()
+    assert host.id in copy.log_tail()
     assert "--abandon-state" in copy.log_tail()
 
 
@@ -374,10 +378,10 @@ def test_a_cloned_host_is_told_apart_and_the_original_is_not_harmed(cluster: Clu
     copy.up()
     assert copy.wait_until_ended() == 5
     said = copy.log_tail()
-    assert "copied" in said or "copy" in said
+    assert "is a clone" in said
     assert "--abandon-state" in said
 
-    assert any(f"two processes say that they are node {host.name}" in each for each in first.warnings())
+    assert any(f"two daemons claim to be node {host.name}" in each for each in first.warnings())
     assert stays_there(host, by=first)
     assert host.runs_of(job)[0]["pid"] == pid
     assert watched.deaths(of=host) == []
@@ -394,7 +398,7 @@ def test_a_cloned_host_is_told_apart_and_the_original_is_not_harmed(cluster: Clu
 def test_a_clone_is_refused_also_where_it_advertises_the_address_of_the_original(
     cluster: Cluster, first: Node, host: Node
 ) -> None:
-    """As an image has it in its configuration. It went for a restart, and ran the original's batches once more."""
+    """An image's configuration includes the address. The clone must not pass for a restart and rerun the batch jobs."""
     words = ("--bind", "0.0.0.0", "--advertise", host.address)
     joins(host, first, *words)
     two_see_each_other(first, host)
@@ -402,7 +406,7 @@ def test_a_clone_is_refused_also_where_it_advertises_the_address_of_the_original
     host.clone_data_dir(copy.data_dir)
     copy.up(*words)
     assert copy.wait_until_ended() == 5
-    assert "this data directory is a copy" in copy.log_tail()
+    assert "is a clone" in copy.log_tail()
     assert stays_there(host, by=first)
 
 
@@ -411,7 +415,7 @@ def test_a_clone_is_refused_also_where_it_advertises_the_address_of_the_original
 def test_a_clone_that_starts_cut_off_ends_when_it_meets_a_member_and_the_original_stays(
     cluster: Cluster, first: Node, host: Node
 ) -> None:
-    """Its epoch is the higher one. While nobody can tell it so it begins nothing, and calls nobody."""
+    """The clone has the higher epoch. While it is partitioned, it must start nothing and contact no peer."""
     joins(host, first)
     copy = next(node for node in cluster.nodes if node.process is None)
     host.clone_data_dir(copy.data_dir)
@@ -462,7 +466,7 @@ def test_a_clone_of_the_node_with_the_log_that_starts_cut_off_ends_when_it_meets
     first.wait_ended(job)
 
 
-# --- names ----------------------------------------------------------------------------------------------------------
+# Host names
 
 
 @pytest.mark.full
@@ -477,7 +481,7 @@ def test_a_seed_whose_name_is_not_known_yet_is_joined_soon_after_it_is(first: No
     )
     host.process = named.up(*named.join_words("first.cluster.test", first.new_token()))
     wait_for(lambda: named.log_events("join.no_answer"), what=named.log_tail)
-    time.sleep(5)  # so that it has been in vain for a while
+    time.sleep(5)  # let several lookups fail
     assert named.is_running
     hosts.write_text(f"127.0.0.1 localhost\n{first.address} first.cluster.test\n")
     wait_for(lambda: named.log_events("join.joined"), what=named.log_tail)
@@ -485,7 +489,7 @@ def test_a_seed_whose_name_is_not_known_yet_is_joined_soon_after_it_is(first: No
     two_see_each_other(first, named)
 
 
-# --- leaving --------------------------------------------------------------------------------------------------------
+# Leaving
 
 
 @pytest.mark.full
@@ -526,7 +530,7 @@ def test_a_node_that_leaves_is_not_taken_for_dead_and_joins_again_with_a_new_tok
 def test_a_node_that_was_removed_while_it_was_away_does_not_come_back_by_itself(
     cluster: Cluster, first: Node, host: Node, voter: str
 ) -> None:
-    """Its certificate is good still; what counts is who the cluster says that it has."""
+    """Its certificate is still valid, but the cluster's registry decides membership."""
     joins(host, first)
     two_see_each_other(first, host)
     backup = host.copy_data_dir(host.home / "backup")
@@ -538,7 +542,7 @@ def test_a_node_that_was_removed_while_it_was_away_does_not_come_back_by_itself(
             shutil.copytree(there, host.data_dir / name, dirs_exist_ok=True)
         else:
             shutil.copy(there, host.data_dir / name)
-    time.sleep(PARTING_SECONDS)  # so long the last words of who leaves are heard
+    time.sleep(LEAVE_GRACE_SECONDS)  # a removed node's messages are accepted during the grace period
     if voter == "restarts":
         first.kill9()
         first.up()

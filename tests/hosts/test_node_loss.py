@@ -1,7 +1,8 @@
-"""Work whose host goes: placed again where nothing answers, left alone where something does; and hosts that return."""
+"""Failover: replicas move when their host is unreachable and stay when it responds, and lost hosts can return."""
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -17,10 +18,11 @@ from tests.hosts.hosts import Cluster, Node, stays_so
 from tests.integration.daemon import Answered, is_alive
 from tests.integration.local_cluster import once_led
 from tests.integration.programs import python, serve, sh
+from tests.wording import pin
 
 pytestmark = pytest.mark.production_timing
 
-# The daemon of a host that is being upgraded is away for less.
+# Longer than a daemon's downtime during an upgrade.
 AWAY_SECONDS = 20.0
 PAUSED_SECONDS = 2.0
 
@@ -46,7 +48,7 @@ def listed(node: Node, job: str) -> set[str]:
 
 
 def wait_until_all_list(cluster: Cluster, job: str) -> None:
-    """The leader knows it first."""
+    """Wait until every node lists the job's endpoints. The leader knows them first."""
     ready = set(cluster[1].wait_ready(job))
     cluster.wait_for(lambda: all(listed(node, job) == ready for node in cluster.running()))
 
@@ -75,7 +77,7 @@ def test_a_service_runs_elsewhere_when_its_host_is_off_and_only_what_was_there_m
     gone.wait_until_ready()
     cluster.wait_for_one_view()
     assert all(dead not in listed(node, job) for node in cluster.running())
-    # It can be placed on again once it has said that nothing is left of what it had.
+    # The node becomes schedulable again once it reports that its old replicas are gone.
     cluster[1].cancel(job)
     cluster[1].wait_ended(job)
     assert cluster[1].wait_ended(cluster[1].batch(["/bin/true"], labels={"host": gone.name}))["state"] == "succeeded"
@@ -83,7 +85,7 @@ def test_a_service_runs_elsewhere_when_its_host_is_off_and_only_what_was_there_m
 
 @pytest.mark.full
 def test_a_batch_is_not_lost_to_a_host_that_has_gone_and_is_not_missed_yet(cluster: Cluster) -> None:
-    """It has one attempt, and takes all GPUs that there are: a place on that host would cost it."""
+    """The job has one attempt and needs all GPUs, so placing it on the dead host would lose it."""
     led = cluster[1].by_leader()["leader"]
     gone = next(node for node in cluster.nodes[1:] if node.name != led)
     gone.host.power_off()
@@ -98,14 +100,14 @@ def test_nothing_moves_while_a_daemon_is_away_for_a_moment_or_its_host_stands_st
     wait_until_all_list(cluster, job)
     pids = {node.name: node.runs_of(job)[0]["pid"] for node in cluster.nodes}
     voters = cluster.wait_for(lambda: len(found := cluster[1].call("GET", "/v1/cluster")["voters"]) == 3 and found)
-    # Of three that vote two go on, and lead.
+    # Two of the three voters remain, which is a quorum.
     killed = next(node for node in cluster.nodes if node.name not in voters)
     first, second, paused = (node for node in cluster.nodes if node is not killed)
     killed.kill9()
     back_at = time.monotonic() + AWAY_SECONDS
     with paused.stopped():
         assert stays_so(lambda: len(listed(first, job)) == 4, PAUSED_SECONDS), "who is doubted is listed"
-        # The kernel of its host answers for it; the leader finds that out, and everybody hears of it.
+        # The host's kernel still answers probes. The leader detects that and informs the other nodes.
         cluster.wait_for(lambda: {node.nodes()[paused.name]["state"] for node in (first, second)} == {"unsupervised"})
     cluster.wait_for(lambda: len(first.endpoints(job)) == 4)
     time.sleep(max(0.0, back_at - time.monotonic()))
@@ -121,7 +123,7 @@ def test_nothing_moves_while_a_daemon_is_away_for_a_moment_or_its_host_stands_st
 
 @pytest.mark.full
 def test_what_must_not_run_twice_stops_itself_without_its_daemon_before_it_is_placed_again(cluster: Cluster) -> None:
-    lease_seconds = 8.0  # a busy machine may stand still for half of it
+    lease_seconds = 8.0  # a busy machine may stall for half of this time
     job = cluster[1].submit(
         serve(), name="one", stop_after_seconds=lease_seconds, stop_grace_seconds=1, lost_after_seconds=lease_seconds
     )
@@ -162,7 +164,7 @@ def test_a_drained_service_is_ready_elsewhere_before_it_is_stopped(cluster: Clus
     at_once = ("node", "drain", drained.name, "--deadline", "0s", "--wait")
     done = cluster.wait_for(lambda: (asking := asked.cli(*at_once)).returncode == 0 and asking)
     assert not is_alive(pid), "it takes two seconds to stop, and that is waited for"
-    assert done.stdout == f"{drained.name}: nothing is left there\n"
+    pin(done.stdout, drained.name)
     assert asked.job(slow)["state"] == "waiting"
     cluster.wait_for(lambda: all(node.nodes()[drained.name]["marks"] == ["drained"] for node in cluster.nodes))
     cluster.wait_for(lambda: asked.cli("node", "uncordon", drained.name).returncode == 0)
@@ -175,7 +177,7 @@ def test_a_drained_service_is_ready_elsewhere_before_it_is_stopped(cluster: Clus
 
 @pytest.mark.full
 def test_an_update_loses_no_request_and_outlives_its_leader(cluster: Cluster, tmp_path: Path) -> None:
-    """Asked without a pause by a client that looks up the addresses five times a second."""
+    """A client sends requests continuously, and looks up the endpoints five times per second."""
     job = cluster[1].submit(serve(), name="changed", replicas=3, gpus=1, env={"VERSION": "one"})
     wait_until_all_list(cluster, job)
     name = cluster[1].by_leader()["leader"]
@@ -189,7 +191,7 @@ def test_an_update_loses_no_request_and_outlives_its_leader(cluster: Cluster, tm
         fresh.replace(addresses)
 
     def keep_looking_up() -> None:
-        """Also while the test waits for an election."""
+        """Refresh the endpoints, even while the test waits for an election."""
         try:
             while not is_over.wait(0.2):
                 look_up()
@@ -197,7 +199,7 @@ def test_an_update_loses_no_request_and_outlives_its_leader(cluster: Cluster, tm
             addresses.write_text("")
 
     def is_updated() -> bool:
-        with suppress(Answered):  # nobody leads for a moment
+        with suppress(Answered):  # an election is in progress
             return bool(node.job(job)["rollout"] is None)
         return False
 
@@ -225,7 +227,7 @@ def test_an_update_loses_no_request_and_outlives_its_leader(cluster: Cluster, tm
     node.wait_ended(job)
 
 
-# One after the other of the addresses in a file, until that is empty.
+# Sends requests to the addresses in a file in turn, until the file is empty.
 ASK_ON = """
 import http.client, sys
 while addresses := open(sys.argv[1]).read().split():
@@ -264,8 +266,7 @@ def test_a_host_that_was_cut_off_keeps_its_copy_and_the_one_that_took_its_place_
 def test_scaling_while_network_and_daemons_come_and_go_leaves_what_was_agreed_and_nothing_else(
     cluster: Cluster,
 ) -> None:
-    """Elsewhere last month's processes lived on beside this month's, and kept their GPUs; or a worker was deaf from the
-    restart of its server on."""
+    """No stale process may survive and keep its GPUs, and no node may stop following the leader after a restart."""
     chance = Random(56)
     job = cluster[1].submit(serve(), name="scaled", gpus=1, spread="any")
     cluster[1].wait_ready(job)
@@ -294,7 +295,7 @@ def test_scaling_while_network_and_daemons_come_and_go_leaves_what_was_agreed_an
 
 @pytest.mark.full
 def test_hundreds_of_jobs_that_fit_nowhere_cost_no_leader_its_place(cluster: Cluster) -> None:
-    """They stay: cancelling them would take as long again. bench_loss has a thousand."""
+    """The jobs stay queued, because cancelling takes as long as submitting. bench_loss uses a thousand."""
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda number: cluster[1 + number % 4].batch(["/bin/true"], gpus=8), range(300)))
 
@@ -306,13 +307,13 @@ def test_hundreds_of_jobs_that_fit_nowhere_cost_no_leader_its_place(cluster: Clu
         after = cluster[2].by_leader()
         return bool((after["leader"], after["term"]) == (before["leader"], before["term"]))
 
-    # The machine may stand still for longer than a leader may; the queue would cost one its place each time.
+    # A stalled machine can cause an occasional election. A slow queue would cause one on every attempt.
     assert any(leads_on() for _ in range(3))
 
 
 @pytest.mark.full
 def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster) -> None:
-    """The last one here: it does not come back."""
+    """This test must run last, because the node does not return."""
     voters = whole.wait_for(lambda: len(found := whole[1].call("GET", "/v1/cluster")["voters"]) == 3 and found)
     gone = next(node for node in whole.nodes if node.name in voters)
     asked = next(node for node in whole.nodes if node is not gone)
@@ -325,21 +326,22 @@ def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster)
     gone.host.power_off()
     whole.wait_for(lambda: "lost" in asked.nodes()[gone.name]["marks"])
     removed = asked.cli("node", "remove", gone.name)
-    assert removed.stdout == f"{gone.name}: it is no longer of the cluster\n", removed.stderr
+    assert removed.returncode == 0, removed.stderr
+    pin(removed.stdout, gone.name)
     whole.wait_for(lambda: gone.name not in asked.nodes())
     assert asked.job(job)["state"] == "waiting"
 
-    # Four that are one have no place on three nodes: none of them runs until it is content with fewer.
+    # A gang of four does not fit on three nodes, so no replica runs until the job is scaled down.
     asked.wait_job(one, lambda status: {replica["state"] for replica in status["replicas"]} == {"waiting"})
-    asked.wait_replica(one, lambda each: "4 replicas start together, and 3 have a place now" in each["reason"]["text"])
+    asked.wait_replica(one, lambda each: re.search(r"4 replicas .*together.* 3 ", each["reason"]["text"]))
     whole.wait_for(lambda: all(node.runs_of(one) == [] for node in whole.running()))
     once_led(lambda: asked.call("POST", f"/v1/jobs/{one}/scale", {"replicas": 3}))
     asked.wait_ready(one)
 
-    # Who was forgotten and is there again is told what to do.
+    # A removed node that returns shows a warning with instructions.
     gone.host.power_on()
     gone.up()
     gone.wait_until_ready()
-    whole.wait_for(lambda: any("no member of its cluster" in text for text in gone.warnings()))
+    whole.wait_for(lambda: any("no longer a member" in text for text in gone.warnings()))
     refused = gone.cli("job", "list")
     assert (refused.returncode, "gpulayer leave --stop-all" in refused.stderr) == (3, True)

@@ -1,10 +1,10 @@
-"""All of a cluster at once, and all but the node that votes: what goes on, what is not done meanwhile, and what
-is never done twice."""
+"""Outages of the whole cluster or of its only voter: services continue, new work waits, and nothing runs twice."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import time
 from collections.abc import Iterator
@@ -19,13 +19,13 @@ from tests.integration.programs import serve, sh
 
 pytestmark = pytest.mark.production_timing
 
-# A node is not current any more three seconds after the last word of its leader.
+# A node's assignments become stale three seconds after the leader's last heartbeat.
 NOT_CURRENT_SECONDS = 4.0
 
 
 @pytest.fixture(scope="module")
 def whole(make_cluster: ClusterMaker) -> Cluster:
-    """Three nodes, with a service on each of n2 and n3. n1 alone votes, so that one can be without a leader."""
+    """Provide three nodes with a service on n2 and on n3. Only n1 votes, so stopping it leaves no leader."""
     cluster = make_cluster(3)
     for node in cluster.nodes[1:]:
         node.config_path.write_text(f'voter = "no"\n{node.config_path.read_text()}')
@@ -51,7 +51,7 @@ def runs_on_hosts(cluster: Cluster) -> set[int]:
     return {pid for node in cluster.nodes for pid in node.runs_on_host()}
 
 
-# --- all of it ------------------------------------------------------------------------------------------------------
+# Whole-cluster outages
 
 
 def test_a_cluster_whose_daemons_were_all_killed_comes_back_in_another_order_with_all_that_ran(
@@ -95,7 +95,7 @@ def test_a_cluster_that_was_switched_off_comes_back_with_its_services(
         assert len(cluster[int(name[1:])].runs_of(job)) == 1
 
 
-# --- without the voter ----------------------------------------------------------------------------------------------
+# Without the voter
 
 
 def test_without_the_voter_services_go_on_and_every_node_lists_where_they_are(
@@ -105,7 +105,7 @@ def test_without_the_voter_services_go_on_and_every_node_lists_where_they_are(
     voter, others = cluster[1], cluster.nodes[1:]
     endpoints = {}
     for job in services.values():
-        for node in others:  # each has heard of it
+        for node in others:  # every node knows the endpoints
             endpoints[job] = [each["endpoint"] for each in cluster.wait_for(partial(node.endpoints, job))]
     voter.kill9()
     cluster.wait_until_seen(voter, "unsupervised", by=others)
@@ -115,7 +115,7 @@ def test_without_the_voter_services_go_on_and_every_node_lists_where_they_are(
             assert node.fetch(listed[0]) == "hello"
     refused = cluster[3].cli("job", "list")
     assert refused.returncode == 3
-    assert "nobody leads the cluster: 1 of its 1 voter is away (n1 is unsupervised" in refused.stderr
+    assert re.search(r"quorum: 1 of 1 voter .*\(n1 is unsupervised", refused.stderr), refused.stderr
     assert json.loads(cluster[3].request("GET", "/v1/jobs")[1])["code"] == "no_leader"
     assert cluster[2].cli("node", "list").returncode == 0
     assert cluster[2].cli("status").returncode == 0
@@ -140,7 +140,7 @@ def test_a_node_restarted_without_the_voter_keeps_what_runs_and_begins_nothing(
     node, job = cluster[3], services["n3"]
     pid, running = pid_of(node, job), node.runs_on_host()
     begun = sorted(path.name for path in (node.data_dir / "sandboxes").iterdir())
-    # Once it is back, this is its to run; it hears of it only from a voter.
+    # The batch job is meant for this node, which can learn of it only from a voter once it is back.
     node.kill9()
     batch = cluster[1].batch(sh("echo ran >> ran.txt; exec sleep 0.1"), labels={"host": "n3"})
     cluster[1].kill9()
@@ -157,7 +157,7 @@ def test_a_node_restarted_without_the_voter_keeps_what_runs_and_begins_nothing(
     assert pid_of(node, job) == pid
 
 
-# --- orders and cuts ------------------------------------------------------------------------------------------------
+# Assignments and partitions
 
 
 @pytest.mark.full
@@ -166,11 +166,11 @@ def test_what_was_submitted_for_a_node_while_it_was_cut_off_runs_on_it_once(
 ) -> None:
     node = cluster[3]
     cluster.lan.cut([node.host], [other.host for other in cluster.nodes if other is not node])
-    # At once: the leader believes still that it is there, and places on it.
+    # Submit immediately, while the leader still considers the node alive and places jobs on it.
     early = cluster[1].batch(sh("echo once; exec sleep 0.2"), labels={"host": "n3"})
     cluster.wait_until_seen(node, "silent", by=[cluster[1], cluster[2]])
     late = cluster[1].batch(sh("echo once; exec sleep 0.2"), labels={"host": "n3"})
-    time.sleep(6)  # longer than an order that nobody accepted waits
+    time.sleep(6)  # longer than the timeout of an unaccepted assignment
     assert node.attempts_of(early) == []
     assert cluster[1].job(late)["state"] == "waiting"
 
@@ -190,7 +190,7 @@ def test_a_node_that_was_cut_off_ends_what_was_cancelled_meanwhile(cluster: Clus
     cluster.lan.cut([node.host], [other.host for other in cluster.nodes if other is not node])
     cluster[1].cancel(job)
     cluster.wait_until_seen(node, "silent", by=[cluster[1]])
-    # Its host is given up, and with it what is to stop there.
+    # The node is declared lost, along with the replica that it has to stop.
     assert cluster[1].wait_ended(job)["state"] == "cancelled"
     assert is_alive(pid), "it was not told"
     cluster.lan.heal()

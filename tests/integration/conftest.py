@@ -1,4 +1,4 @@
-"""Fixtures: a running daemon with two declared GPUs, and a maker of daemons for tests that need it otherwise."""
+"""Fixtures: a running daemon with two declared GPUs, and factories for other daemons and clusters."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ DaemonMaker = Callable[..., Daemon]
 
 @pytest.fixture
 def make_daemon(tmp_path: Path) -> Iterator[DaemonMaker]:
-    """Makes daemons (not started), each in a directory of its own, and ends what they and their replicas became."""
+    """Provide a factory of unstarted daemons, each in its own directory. Teardown ends them and their replicas."""
     made: list[Daemon] = []
 
     def make(**options: Any) -> Daemon:
@@ -49,7 +49,7 @@ def make_daemon(tmp_path: Path) -> Iterator[DaemonMaker]:
 
     yield make
     problems = []
-    # The first holds the log of those that joined it, and may not leave before them.
+    # The first daemon holds the log of those that joined it, so it must leave last.
     for daemon in reversed(made):
         try:
             daemon.end()

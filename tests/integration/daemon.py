@@ -1,6 +1,6 @@
-"""A real daemon for a test: its own data directory, its own words to it, and a look at the host that does not ask it.
+"""Run a real daemon in its own data directory, send it requests, and inspect its processes through /proc.
 
-Whatever a test did, `end()` leaves nothing of it on the host, and says so if it had to help.
+`end()` removes all of its processes from the host, and fails if the daemon did not stop them itself.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -25,15 +26,16 @@ T = TypeVar("T")
 Json = dict[str, Any]
 
 GPULAYER = (sys.executable, "-m", "gpulayer")
-# Whatever is waited for. What comes at all comes long before, but on a machine that has other things to do; how fast it
-# comes is a question for tests/bench.
+# The timeout of every wait, generous enough for a busy machine. tests/bench measures speed.
 SECONDS_MAX = 60.0
 LOOKS_SECONDS_MAX = 0.25
 ENDED = ("succeeded", "failed", "cancelled", "lost")
+# An election and a lost quorum share the code no_leader. The second wording is that of the release in tests/compat.
+ELECTION = re.compile(rb"no leader at the moment|nobody leads the cluster just now")
 
 
 def wait_for(predicate: Callable[[], T], seconds: float = SECONDS_MAX, what: str | Callable[[], object] = "") -> T:
-    """The first true value that `predicate` gives; AssertionError with `what` after the time."""
+    """Poll `predicate` and return its first true value. On timeout, raise AssertionError with `what`."""
     begun = time.monotonic()
     while True:
         value = predicate()
@@ -43,14 +45,14 @@ def wait_for(predicate: Callable[[], T], seconds: float = SECONDS_MAX, what: str
         if waited > seconds:
             detail = what() if callable(what) else what
             raise AssertionError(
-                f"waited {seconds:g} s in vain{f': {detail}' if detail else ''}; last: {value!r:.2000}"
+                f"timed out after {seconds:g} s{f': {detail}' if detail else ''}; last: {value!r:.2000}"
             )
-        # A look costs the daemon that is asked some milliseconds, and others wait beside.
+        # Back off, because each poll costs the daemon a few milliseconds and other tests run in parallel.
         time.sleep(min(max(0.02, waited / 10), LOOKS_SECONDS_MAX))
 
 
 class Answered(Exception):
-    """An HTTP answer that is an error: `status`, and the body's `code`, `message` and `hint`."""
+    """An HTTP error response: `status`, and the body's `code`, `message` and `hint`."""
 
     def __init__(self, status: int, body: Json) -> None:
         super().__init__(f"{status} {body}")
@@ -99,11 +101,11 @@ class Daemon:
         self.config_path.write_text(undisturbed(config))
 
     def place(self, data_dir: Path) -> None:
-        """Another data directory than `home/data`; before the start."""
+        """Use a data directory other than `home/data`. Call before start()."""
         self.data_dir = data_dir
         self.socket = data_dir / "gpulayer.sock"
 
-    # --- life ---------------------------------------------------------------------------------------------------
+    # Lifecycle
 
     def spawn(self, *more: str, env: Mapping[str, str] | None = None) -> subprocess.Popen[bytes]:
         with open(self.log_path, "ab") as log:
@@ -159,7 +161,7 @@ class Daemon:
         self.process.wait(60)
 
     def stop(self) -> int:
-        """SIGTERM, as systemd does it; the exit code."""
+        """Send SIGTERM, as systemd does, and return the exit code."""
         assert self.process is not None
         self.process.terminate()
         return self.process.wait(SECONDS_MAX)
@@ -170,29 +172,30 @@ class Daemon:
 
     @contextmanager
     def files_at_rest(self) -> Iterator[None]:
-        """Daemon and shims stand still: else a file that was listed may be gone when it is looked at."""
+        """Pause the daemon and its shims, so that files do not disappear between listing and reading."""
         with standing_still({self.pid} if self.is_running else set()), standing_still(self.shims_on_host()):
             yield
 
     def copy_data_dir(self, to: Path) -> Path:
-        """As it is at one moment, like a snapshot of its disk."""
+        """Copy the data directory at one instant, like a disk snapshot."""
         with self.files_at_rest():
             subprocess.run(["cp", "-a", self.data_dir, to], check=True, timeout=SECONDS_MAX)
         return to
 
     def clone_data_dir(self, to: Path) -> Path:
-        """As it is on a host made from an image of its disk: it seems to be the directory that it was made in."""
+        """Copy the data directory as a disk image would: its recorded inode matches, so the copy is not detected
+        locally."""
         note = self.copy_data_dir(to) / "node.json"
         note.write_text(json.dumps(json.loads(note.read_text()) | {"inode": to.stat().st_ino}))
         return to
 
     def log_on_disk(self) -> dict[Path, bytes]:
-        """Of the cluster, while it is stopped."""
+        """Return the files of the Raft log. The daemon must be stopped."""
         files = (self.data_dir / "log.db", self.data_dir / "log.db-wal")
         return {file: file.read_bytes() if file.exists() else b"" for file in files}
 
     def set_log_back(self, older: Mapping[Path, bytes]) -> None:
-        """As a disk does that had not written what it said."""
+        """Roll the log back, like a disk that lost acknowledged writes."""
         for file, content in older.items():
             file.write_bytes(content)
 
@@ -200,7 +203,7 @@ class Daemon:
         text = self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
         return "\n".join(text.splitlines()[-lines:])
 
-    # --- words --------------------------------------------------------------------------------------------------
+    # Requests
 
     def cli(
         self,
@@ -237,7 +240,8 @@ class Daemon:
         headers: Mapping[str, str] | None = None,
         timeout: float = SECONDS_MAX,
     ) -> tuple[int, bytes]:
-        """One request over the socket: status and body. `body`: bytes as they are, all else as JSON."""
+        """Send one request over the socket and return the status and body. A `body` that is not bytes is sent as
+        JSON."""
         connection = UnixConnection(self.socket, timeout=timeout)
         try:
             content = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
@@ -249,11 +253,14 @@ class Daemon:
             connection.close()
 
     def call(self, method: str, path: str, body: object = None, **more: Any) -> Any:
-        """The JSON of a good answer, or Answered. An election is waited for: a machine that stands still for a second
-        brings one about in any test, and nothing was done of what is refused for it."""
+        """Return the JSON body of a successful response, or raise Answered.
+
+        Retries during an election, which a stalled machine can cause in any test. A request refused for that reason had
+        no effect.
+        """
         deadline = time.monotonic() + SECONDS_MAX
         status, content = self.request(method, path, body, **more)
-        while status == 503 and b"nobody leads the cluster just now" in content and time.monotonic() < deadline:
+        while status == 503 and ELECTION.search(content) and time.monotonic() < deadline:
             time.sleep(LOOKS_SECONDS_MAX)
             status, content = self.request(method, path, body, **more)
         if status >= 400:
@@ -262,11 +269,11 @@ class Daemon:
         return json.loads(content) if len(lines) <= 1 else [json.loads(line) for line in lines if line]
 
     def by_leader(self, path: str = "/v1/cluster") -> Json:
-        """Of that or /v1/status, which a node answers by itself where no leader does within a second."""
+        """Return the leader's response to /v1/cluster or /v1/status, skipping a node's local fallback responses."""
         return dict(wait_for(lambda: (told := self.call("GET", path))["leader"] and not told["log_unknown"] and told))
 
     def submit(self, command: list[str], kind: str = "service", **spec: Any) -> str:
-        """The id of an acknowledged job. With a key, as the client does it: the next leader is asked again."""
+        """Submit a job and return its id. An idempotency key makes a retry at the next leader safe."""
         key = {"Idempotency-Key": os.urandom(8).hex()}
         answer = self.call("POST", "/v1/jobs", {"kind": kind, "command": command, **spec}, headers=key)
         return str(answer["id"])
@@ -287,11 +294,11 @@ class Daemon:
         except Answered as error:
             if error.code != "no_answer":
                 raise
-            # The leader changed under it, and it may have been done.
+            # The leader changed during the request, which may have committed.
             wait_for(lambda: self.request("POST", path)[0] in (202, 409))
 
     def wait_job(self, job: str, predicate: Callable[[Json], bool]) -> Json:
-        """The first status of the job for which the predicate holds."""
+        """Return the first status of the job for which the predicate holds."""
         seen: list[Json] = [{}]
 
         def look() -> bool:
@@ -306,7 +313,7 @@ class Daemon:
         return dict(status["replicas"][index])
 
     def wait_ready(self, job: str) -> list[str]:
-        """The endpoints of all replicas, in their order, once each is ready."""
+        """Wait until every replica is ready, and return the endpoints in replica order."""
         status = self.wait_job(job, lambda status: status["ready"] == len(status["replicas"]))
         return [replica["endpoint"] for replica in status["replicas"]]
 
@@ -325,18 +332,18 @@ class Daemon:
         return list(self.call("GET", "/v1/audit")["differences"])
 
     def wait_in_order(self) -> None:
-        """Until an audit finds nothing: a supervisor that was let go takes its time to end."""
+        """Wait until the audit is clean. A released shim takes a moment to exit."""
         wait_for(lambda: not self.differences(), what=self.differences)
 
-    # --- the host, without asking the daemon ----------------------------------------------------------------------
+    # Processes on the host, found without the daemon
 
     def runs_on_host(self) -> set[int]:
-        """Living processes with $GPULAYER_SANDBOX below our data directory."""
+        """Return the live processes whose $GPULAYER_SANDBOX is under this data directory."""
         wanted = f"GPULAYER_SANDBOX={self.data_dir}/".encode()
         return {pid for pid in living() if any(v.startswith(wanted) for v in environment(pid))}
 
     def shims_on_host(self) -> set[int]:
-        """Living processes of the shim's code that have something of our sandboxes open."""
+        """Return the live shims that have a file open in this daemon's sandboxes."""
         return {
             pid
             for pid in living()
@@ -347,11 +354,11 @@ class Daemon:
         return self.runs_on_host() | self.shims_on_host()
 
     def wait_nothing_left(self) -> None:
-        """Until nothing of ours is on the host: a supervisor that was let go takes its time to end."""
+        """Wait until no run or shim of this daemon remains. A released shim takes a moment to exit."""
         wait_for(lambda: not self.all_on_host(), what=lambda: describe(self.all_on_host()))
 
     def end(self) -> None:
-        """Called by the fixture: everything of ours is ended, by the daemon if it can; the host is clean afterwards."""
+        """End the daemon, its shims and its runs: with `leave --stop-all` if possible, and otherwise with SIGKILL."""
         disordered = ""
         if self.is_running:
             try:
@@ -377,7 +384,7 @@ class Daemon:
         assert not disordered, disordered
 
 
-# --- /proc ------------------------------------------------------------------------------------------------------
+# /proc
 
 
 def read(path: str) -> bytes:
@@ -389,7 +396,7 @@ def read(path: str) -> bytes:
 
 
 def living() -> list[int]:
-    """Every process but zombies."""
+    """Return all pids except those of zombies."""
     return [int(name) for name in os.listdir("/proc") if name.isdigit() and is_alive(int(name))]
 
 
@@ -400,7 +407,8 @@ def is_alive(pid: int) -> bool:
 
 @contextmanager
 def standing_still(pids: set[int]) -> Iterator[None]:
-    """SIGSTOP, until each thread has heeded it: one that is in a system call finishes that first."""
+    """Pause the processes with SIGSTOP, and wait until every thread has stopped, since a system call may finish
+    first."""
 
     def send(number: signal.Signals) -> None:
         for pid in pids:
@@ -461,7 +469,7 @@ def end_process(pid: int) -> None:
 
 
 def remove(path: Path) -> None:
-    """As `rm -r` does it, and again where somebody puts something into it just then."""
+    """Remove a path recursively, retrying if another process creates files in it meanwhile."""
     for _ in range(100):
         shutil.rmtree(path, ignore_errors=True) if path.is_dir() else path.unlink(missing_ok=True)
         if not path.exists():
@@ -470,8 +478,11 @@ def remove(path: Path) -> None:
 
 
 def interrupted(command: subprocess.Popen[str]) -> tuple[str, str]:
-    """What it said until Ctrl-C ended it, pressed again if need be: of one that comes right between two instructions,
-    when it is about to wait, Python knows only after the wait; one in a callback of an import it drops."""
+    """Send Ctrl-C until the command exits, and return its output.
+
+    One signal may not be enough: Python notices a signal that arrives just before a blocking call only after the call,
+    and drops one that arrives in an import callback.
+    """
     for _ in range(6):
         os.killpg(command.pid, signal.SIGINT)
         try:
@@ -487,11 +498,11 @@ def describe(pids: Iterable[int]) -> str:
     )
 
 
-# --- the network --------------------------------------------------------------------------------------------------
+# Network
 
 
 def get(endpoint: str, path: str = "/", seconds: float = 10) -> str:
-    """The body of a GET; OSError if nobody answers."""
+    """Return the body of a GET, or raise OSError if the endpoint does not respond."""
     host, _, port = endpoint.rpartition(":")
     connection = http.client.HTTPConnection(host.strip("[]"), int(port), timeout=seconds)
     try:

@@ -1,4 +1,4 @@
-"""What tests of GPUs ask a daemon and its host, in few words."""
+"""Helpers that query a daemon and its host about GPUs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def devices(daemon: Daemon) -> dict[str, dict[str, Any]]:
 
 
 def wait_device(daemon: Daemon, uuid: str, what: str, **wanted: Any) -> dict[str, Any]:
-    """Until the device's key `what` holds the text, or is null where that is empty."""
+    """Wait until the device's field `what` contains `text`, or is null if `text` is empty."""
 
     def look() -> dict[str, Any] | None:
         device = devices(daemon).get(uuid)
@@ -34,7 +34,7 @@ def wait_device(daemon: Daemon, uuid: str, what: str, **wanted: Any) -> dict[str
 
 
 def held(daemon: Daemon, job: str) -> str:
-    """The UUIDs that the job's process sees, as the host says it."""
+    """Return the GPU UUIDs that the job's process sees, read from /proc."""
     replica = daemon.wait_replica(job, lambda replica: replica["pid"] is not None)
     found = dict(line.split(b"=", 1) for line in environment(replica["pid"]) if b"=" in line)
     assert found[b"CUDA_DEVICE_ORDER"] == b"PCI_BUS_ID"

@@ -1,4 +1,4 @@
-"""Several daemons on one host that are one cluster, and what is asked of them."""
+"""Run a cluster of several daemons on one host, and query it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SLEEP = ["sleep", "300"]
 
 
 class Hosts:
-    """Daemons named n1, n2, … of one cluster."""
+    """A cluster of daemons named n1, n2, …."""
 
     def __init__(self, directory: Path, count: int, *, config: str = "") -> None:
         self.all = [
@@ -36,12 +36,12 @@ class Hosts:
             other.start("--join", f"127.0.0.1:{first.peer_port}", env={"GPULAYER_JOIN_TOKEN": made["token"]})
         if len(self.all) > 1:
             self.wait_for_members(voters=1 if len(self.all) == 2 else min(len(self.all), 3))
-            # A standby is named before it has the log.
+            # A standby is listed before it has replicated the log.
             wait_for(lambda: all(member["lag"] == 0 for member in self.status()["members"]), what=self.status)
         return self
 
     def join(self, by: Daemon) -> Daemon:
-        """One more, which has the log when this returns."""
+        """Add a node, and wait until it has replicated the log."""
         name = f"n{len(self.all) + 1}"
         self.all.append(new := Daemon(by.home.parent / name, name=name, peer_port=free_port()))
         token = once_led(lambda: by.call("POST", "/v1/join-tokens", {"advertise": "127.0.0.1"}))["token"]
@@ -54,12 +54,12 @@ class Hosts:
             for each in self.all:
                 stack.callback(each.end)
             for each in self.all:
-                # One after another they would ask for a leader that is not there any more.
+                # Stopped gracefully in turn, they would wait for a leader that is already gone.
                 if each.is_running:
                     each.kill9()
 
     def status(self) -> Json:
-        """By any node that is there."""
+        """Return the cluster status from any running node."""
         return dict(next(each for each in self.all if each.is_running).call("GET", "/v1/cluster"))
 
     def wait_for_members(self, *, voters: int, standbys: int | None = None) -> Json:
@@ -83,7 +83,7 @@ class Hosts:
 
 
 def once_led(ask: Callable[[], T]) -> T:
-    """What is answered. An election is waited for by whoever is asked, but not as long as a busy machine may take."""
+    """Return the result of `ask`, retrying on 503: on a busy machine an election can outlast the daemon's own wait."""
     answers: list[T] = []
 
     def is_answered() -> bool:
@@ -99,7 +99,7 @@ def once_led(ask: Callable[[], T]) -> T:
 
 
 def add(node: Daemon, name: str) -> str:
-    """An acknowledged job. Its name is its key, so that it is there once however often this is called."""
+    """Submit a job and return its id. The name is the idempotency key, so repeated calls create one job."""
     body = {"kind": "batch", "command": ["true"], "name": name}
     return str(once_led(lambda: node.call("POST", "/v1/jobs", body, headers={"Idempotency-Key": name}))["id"])
 
@@ -109,7 +109,7 @@ def jobs_of(node: Daemon) -> set[str]:
 
 
 def stale_jobs_of(node: Daemon) -> set[str]:
-    """By its own copy of the log; none while it has none."""
+    """Return the job ids in the node's own log replica, or none if it has no replica."""
     with closing(UnixConnection(node.socket, SECONDS_MAX)) as connection:
         connection.request("GET", "/v1/jobs?state=all&limit=1000&stale=ok")
         answer = connection.getresponse()
@@ -118,7 +118,7 @@ def stale_jobs_of(node: Daemon) -> set[str]:
 
 
 def wait_for_copy(node: Daemon, jobs: set[str]) -> None:
-    """Until its own copy of the log has them: jobs_of() is the leader's word."""
+    """Wait until the node's own log replica has the jobs. jobs_of() asks the leader instead."""
     wait_for(lambda: jobs <= stale_jobs_of(node), what=node.log_tail)
 
 

@@ -1,17 +1,17 @@
-"""Small programs that the tests submit. Each is the standard library only and starts in some ten milliseconds."""
+"""Small programs for tests to submit. Each uses only the standard library and starts in tens of milliseconds."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
 
-# -I -S: nothing of the environment, no site packages: twice as fast.
+# -I -S skip the environment and site packages, which halves the startup time.
 PYTHON = [sys.executable, "-I", "-S"]
 HERE = Path(__file__).parent
 
 
 def serve(*options: str) -> list[str]:
-    """An HTTP server on $HOST:$PORT; see serve.py."""
+    """Return the command of an HTTP server on $HOST:$PORT; see serve.py."""
     return [*PYTHON, str(HERE / "serve.py"), *options]
 
 

@@ -1,7 +1,7 @@
-"""A service for tests: HTTP on $HOST:$PORT, one request at a time.
+"""A test service that handles one HTTP request at a time on $HOST:$PORT.
 
-Asked for /exit/N it ends with N, for /pid, /run and /env/NAME it says what it is, for /say/TEXT it prints. Options:
---host and --port instead of the variables; --delay SECONDS before it listens; --say TEXT at its start.
+/exit/N exits with status N; /pid, /run and /env/NAME return those values; /say/TEXT prints TEXT. Options: --host and
+--port override the variables; --delay SECONDS waits before listening; --say TEXT prints at startup.
 """
 
 import argparse
@@ -41,7 +41,7 @@ def main() -> None:
         with connection:
             request = connection.recv(4096)
             if not request:
-                continue  # the daemon's look at the port
+                continue  # the daemon's port probe
             path = request.split(b" ", 2)[1].decode()
             body = answer_to(path)
             connection.sendall(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body) + body)

@@ -1,4 +1,4 @@
-"""`audit` finds what should not be there, by looking at the host. What it says is compared with a walk of our own."""
+"""`audit` finds stray processes on the host. Its findings are compared with an independent scan of /proc."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_a_host_in_order_has_no_differences(daemon: Daemon) -> None:
     family = daemon.submit(sh("sleep 1000 & setsid sleep 1000 & wait"), port=False)
     daemon.submit(serve(), gpus=9)
     daemon.wait_ready(job)
-    daemon.wait_ready(family)  # after a second: all of them are there
+    daemon.wait_ready(family)  # all of them exist after a second
     report = daemon.call("GET", "/v1/audit")
     assert report["differences"] == []
     assert report["replicas_checked"] == 3
@@ -58,7 +58,7 @@ def _environment(pid: int) -> list[str]:
 
 @pytest.mark.full
 def test_a_killed_shim_is_found_or_already_put_right(daemon: Daemon) -> None:
-    """The daemon puts it right within a moment; while it is away it cannot, and the next one has to."""
+    """A running daemon repairs this immediately. If the shim dies while the daemon is down, the next daemon must."""
     job = daemon.submit(serve())
     daemon.wait_ready(job)
     (shim,) = daemon.shims_on_host()
@@ -88,7 +88,7 @@ def test_a_foreign_listener_on_a_replicas_port_is_found(daemon: Daemon) -> None:
 
 @pytest.mark.full
 def test_a_supervisor_that_nobody_ordered_is_found_or_ended(daemon: Daemon) -> None:
-    """A sandbox of a job that is not in the log, with a living shim: as after a restored backup."""
+    """A live shim whose job is not in the log, as after restoring a backup."""
     job = daemon.submit(serve())
     daemon.wait_ready(job)
     daemon.kill9()

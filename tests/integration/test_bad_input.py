@@ -1,4 +1,4 @@
-"""What is wrong is refused with what and why, and changes nothing (P12)."""
+"""Invalid input is rejected with an explanation and changes nothing (P12)."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ import pytest
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import GPULAYER, Answered, Daemon, get, wait_for
 from tests.integration.programs import serve, sh
+from tests.wording import pin
 
 
 def index_of(daemon: Daemon) -> int:
@@ -62,7 +63,7 @@ def test_wrong_words_are_refused_with_a_right_one(daemon_of_all: Daemon, words: 
 
 @pytest.fixture(scope="module")
 def daemon_of_all(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
-    """One for all tests that must not change it."""
+    """Provide one daemon for all tests that must not change its state."""
     daemon = Daemon(tmp_path_factory.mktemp("bad-input")).start()
     yield daemon
     daemon.end()
@@ -71,8 +72,8 @@ def daemon_of_all(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
 def test_an_interpreter_that_is_no_text_is_a_bad_command_and_no_end_of_the_daemon(
     daemon_of_all: Daemon, tmp_path: Path
 ) -> None:
-    """The bytes after #! went into the reason as lone surrogates, which no entry of the log can hold: the daemon ended,
-    and so did each one after it, for the run's note was still there."""
+    """The bytes after #! must not reach the reason as lone surrogates, which the log cannot store. That would crash
+    this daemon and, because the run's note persists, every later one."""
     script = tmp_path / "script"
     script.write_bytes(b"#!/none/\xff\xfe\n")
     script.chmod(0o755)
@@ -120,7 +121,7 @@ def test_a_wrong_body_is_refused_and_changes_nothing(daemon_of_all: Daemon, what
     try:
         answered, content = daemon_of_all.request("POST", "/v1/jobs", body)
     except (BrokenPipeError, ConnectionResetError):
-        # A body far too long: the answer was given, and the rest is not listened to.
+        # For an oversized body, the server responds and closes without reading the rest.
         assert status == 413
     else:
         error = json.loads(content)
@@ -247,7 +248,7 @@ def test_a_daemon_with_a_wrong_configuration_does_not_start(make_daemon: DaemonM
 
 
 def refused_start(daemon: Daemon, *words: str) -> str:
-    """What a daemon says that cannot start."""
+    """Return the output of a daemon that refuses to start."""
     process = daemon.spawn(*words)
     assert process.wait(60) not in (0, None)
     said = daemon.log_tail()
@@ -257,7 +258,7 @@ def refused_start(daemon: Daemon, *words: str) -> str:
 
 @pytest.mark.full
 def test_a_copied_data_directory_is_refused(daemon: Daemon, make_daemon: DaemonMaker) -> None:
-    """Two nodes with one identity would take each other's work (C42)."""
+    """Two nodes with the same id would take each other's work (C42)."""
     job = daemon.submit(serve())
     daemon.wait_ready(job)
     assert daemon.stop() == 0
@@ -289,7 +290,7 @@ def test_a_damaged_data_directory_is_refused_and_left_as_it_is(daemon: Daemon, n
 
 @pytest.mark.full
 def test_a_daemon_whose_epoch_is_damaged_takes_up_what_runs_and_says_so(daemon: Daemon) -> None:
-    """As a disk leaves it that had not written what it said when the power went."""
+    """A disk that loses acknowledged writes in a power failure can leave the file in this state."""
     job = daemon.submit(serve())
     endpoint = daemon.wait_ready(job)[0]
     daemon.kill9()
@@ -334,7 +335,7 @@ def test_a_read_only_or_full_place_is_refused_with_its_cause(make_daemon: Daemon
 
 def test_an_address_that_no_other_host_can_reach_is_not_advertised(make_daemon: DaemonMaker) -> None:
     daemon = make_daemon()
-    assert "no other host can reach 127.0.0.1" in refused_start(daemon, "--bind", "0.0.0.0", "--advertise", "127.0.0.1")
+    pin(refused_start(daemon, "--bind", "0.0.0.0", "--advertise", "127.0.0.1"))
     assert not daemon.data_dir.exists()
 
 
@@ -343,19 +344,19 @@ def test_a_data_directory_that_was_open_to_others_is_closed_and_that_is_said(mak
     daemon.data_dir.mkdir(parents=True, mode=0o755)
     daemon.start()
     assert daemon.data_dir.stat().st_mode & 0o777 == 0o700
-    assert "was open to other users" in daemon.log_tail()
+    assert "0755 to 0700" in daemon.log_tail()
 
 
 @pytest.mark.full
 def test_connections_that_a_daemon_has_no_room_for_are_told_once(make_daemon: DaemonMaker) -> None:
-    """Each of them was a traceback, ten times a second: the log took the disk."""
+    """A traceback for every failed accept, ten times per second, would fill the disk."""
     daemon = make_daemon(command=("sh", "-c", 'ulimit -n 60; exec "$0" "$@"', *GPULAYER)).start()
     with ExitStack() as opened:
         for _ in range(60):
             connection = opened.enter_context(socket.socket(socket.AF_UNIX))
             connection.connect(str(daemon.socket))
         wait_for(lambda: "connections.wait" in daemon.log_path.read_text())
-        time.sleep(0.5)  # in which it tries again five times
+        time.sleep(0.5)  # long enough for five retries
     assert daemon.log_path.read_text().count("connections.wait") == 1
     assert "Traceback" not in daemon.log_path.read_text()
     wait_for(daemon.is_ready)

@@ -1,4 +1,4 @@
-"""A node that was away while the cluster went on."""
+"""A node catches up with the changes that the cluster made while it was down."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.production_timing
 
 
 def test_a_standby_takes_the_log_from_a_leader_that_joined_while_it_was_away(cluster: Callable[[int], Hosts]) -> None:
-    """By its own log that one was no member, and so it never got the entry that says otherwise."""
+    """The leader is not a member according to the standby's log, which must still accept the entry that admits it."""
     hosts = cluster(2)
     first, away = hosts.all
     away.stop()
@@ -39,7 +39,7 @@ def test_a_standby_takes_the_log_from_a_leader_that_joined_while_it_was_away(clu
 def test_a_node_with_a_new_address_gets_its_certificate_when_somebody_leads_again(
     cluster: Callable[[int], Hosts],
 ) -> None:
-    """It asked once, at its start, and then after six hours."""
+    """A request that fails at startup must be retried well before the next regular one, six hours later."""
     leader, moved = cluster(2).all
     moved.stop()
     leader.stop()
@@ -51,7 +51,7 @@ def test_a_node_with_a_new_address_gets_its_certificate_when_somebody_leads_agai
 
 @pytest.mark.full
 def test_who_follows_the_events_goes_on_with_those_of_the_next_leader(cluster: Callable[[int], Hosts]) -> None:
-    """The stream stayed with the one before, to which nobody tells anything any more."""
+    """The stream must not stay with the former leader, which receives no more events."""
     hosts = cluster(3)
     led = hosts.leader()
     other = next(each for each in hosts.all if each is not led)
@@ -70,7 +70,7 @@ def test_who_follows_the_events_goes_on_with_those_of_the_next_leader(cluster: C
 
 @pytest.mark.full
 def test_a_voter_that_returns_makes_a_majority_with_one_that_joined_meanwhile(cluster: Callable[[int], Hosts]) -> None:
-    """It took nothing from a node that its log did not know, and no leader was there to tell it."""
+    """The voter must accept a peer that its log does not know, since there is no leader to introduce it."""
     hosts = cluster(3)
     dies, away, leaves = hosts.all
     away.stop()
@@ -85,7 +85,7 @@ def test_a_voter_that_returns_makes_a_majority_with_one_that_joined_meanwhile(cl
 
 @pytest.mark.full
 def test_who_led_last_does_not_disown_a_node_that_joined_after_its_end(cluster: Callable[[int], Hosts]) -> None:
-    """That one then advised `leave`, which removes the newest log there is."""
+    """The new node would otherwise recommend `leave`, which deletes the newest log."""
     hosts = cluster(3)
     led = hosts.leader()
     others = [each for each in hosts.all if each is not led]
@@ -95,7 +95,7 @@ def test_who_led_last_does_not_disown_a_node_that_joined_after_its_end(cluster: 
         each.kill9()
     led.start("--join", f"127.0.0.1:{new.peer_port}")
     wait_for(lambda: new.name in [each["name"] for each in led.call("GET", "/v1/nodes")], what=led.log_tail)
-    assert "no member" not in str(new.call("GET", "/v1/status")["warnings"])
+    assert "no longer a member" not in str(new.call("GET", "/v1/status")["warnings"])
 
 
 def remove(node: Daemon, *, by: Daemon) -> None:
@@ -108,7 +108,8 @@ def remove(node: Daemon, *, by: Daemon) -> None:
 def test_a_removed_node_is_refused_also_by_one_that_was_restarted_since_and_can_leave(
     cluster: Callable[[int], Hosts],
 ) -> None:
-    """Only the leader turned it away: to any other its certificate was enough to be a member, and to hand out keys."""
+    """Every member must reject a removed node. A valid certificate is not enough to be a member or to distribute
+    keys."""
     hosts = cluster(3)
     *others, removed = hosts.all
     remove(removed, by=others[0])
@@ -116,7 +117,7 @@ def test_a_removed_node_is_refused_also_by_one_that_was_restarted_since_and_can_
     leader = hosts.leader()
     restarted = next(each for each in others if each is not leader)
     once_led(lambda: leader.call("POST", f"/v1/nodes/{leader.name}/cordon"))
-    leader.wait_ended(add(leader, "there"))  # so the other one has orders of after the removal on its disk
+    leader.wait_ended(add(leader, "there"))  # the other node now has assignments from after the removal on disk
     restarted.kill9()
     leader.kill9()
     restarted.start()
@@ -137,7 +138,7 @@ def test_the_last_node_does_not_miss_one_that_was_removed(cluster: Callable[[int
 
 @pytest.mark.full
 def test_who_follows_a_job_gets_its_last_lines_from_a_daemon_that_is_just_back(cluster: Callable[[int], Hosts]) -> None:
-    """That node was not to be asked again yet, and the stream ended as if it were whole."""
+    """While the node is in reconnect backoff, the stream must not end as if it were complete."""
     asked, runs = cluster(2).all
     asked.call("POST", "/v1/nodes/n1/cordon")
     go = runs.home / "go"
@@ -154,7 +155,7 @@ def test_who_follows_a_job_gets_its_last_lines_from_a_daemon_that_is_just_back(c
 
 @pytest.mark.full
 def test_the_first_that_is_back_after_all_were_down_tells_what_it_knows(cluster: Callable[[int], Hosts]) -> None:
-    """Until somebody led there was "no job", as if all were lost."""
+    """Until there is a leader, the node must not report "no job" as if all jobs were lost."""
     hosts = cluster(3)
     first = hosts[1]
     job = first.submit(sh("echo begun; sleep 300"), port=False, replicas=3)
@@ -171,10 +172,10 @@ def test_the_first_that_is_back_after_all_were_down_tells_what_it_knows(cluster:
 
 @pytest.mark.full
 def test_a_daemon_that_stops_while_it_waits_for_the_leader_says_so(cluster: Callable[[int], Hosts]) -> None:
-    """It answered 500 without a word, which ended a command that would have waited for it."""
+    """A bare 500 would end a command that could have waited for the daemon."""
     leader, asked = cluster(2).all
     with standing_still({leader.pid}), closing(UnixConnection(asked.socket, SECONDS_MAX)) as connection:
         connection.request("GET", "/v1/events?follow=1")
-        assert all(asked.is_ready() for _ in range(3))  # and has read what came before
+        assert all(asked.is_ready() for _ in range(3))  # and has read the earlier request
         asked.stop()
         assert connection.getresponse().status == 503

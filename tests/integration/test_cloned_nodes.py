@@ -1,4 +1,4 @@
-"""Data directories that were copied with their host: two daemons that say they are one node."""
+"""Data directories cloned with their host, so that two daemons claim to be the same node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def pair(make_daemon: DaemonMaker) -> tuple[Daemon, Daemon]:
-    """n1, which holds the log, and n2, which joined it."""
+    """Provide n1, which holds the log, and n2, which joined it."""
     first = make_daemon(name="n1", peer_port=free_port()).start()
     made = first.call("POST", "/v1/join-tokens", {"uses": 1, "lasts_seconds": 600, "advertise": "127.0.0.1"})
     second = make_daemon(name="n2").start("--join", made["seed"], "--token", made["token"])
@@ -46,12 +46,12 @@ def test_the_copy_of_a_node_that_runs_ends_before_it_does_anything(
     runs = original.runs_on_host()
     copy = make_daemon(name="copy")
     copy.place(original.clone_data_dir(tmp_path / "image"))
-    # Not called "copy": the cluster knows it under its own name.
+    # The cluster knows the clone under the original's name.
     copy.name = original.name
 
     assert copy.spawn().wait(60) == 5
     said = copy.log_tail()
-    assert "this data directory is a copy" in said
+    assert "is a clone" in said
     assert "--abandon-state" in said
     assert copy.runs_on_host() == set()
     assert original.runs_on_host() == runs
@@ -62,7 +62,7 @@ def test_the_copy_of_a_node_that_runs_ends_before_it_does_anything(
 def test_a_copy_is_not_let_in_because_its_original_stands_still_just_then(
     make_daemon: DaemonMaker, pair: tuple[Daemon, Daemon], tmp_path: Path
 ) -> None:
-    """No answer within 0.6 s went for its end: the copy took its place, and ran its replicas once more."""
+    """A short silence must not count as the original's death, or the clone would take over and rerun its replicas."""
     first, original = pair
     copy = make_daemon(name="copy")
     copy.place(original.clone_data_dir(tmp_path / "image"))
@@ -72,12 +72,12 @@ def test_a_copy_is_not_let_in_because_its_original_stands_still_just_then(
         wait_for(lambda: "duplicate.undecided" in copy.log_tail() or "daemon.ready" in copy.log_tail())
         assert "duplicate.undecided" in copy.log_tail()
     assert process.wait(60) == 5
-    assert "this data directory is a copy" in copy.log_tail()
+    assert "is a clone" in copy.log_tail()
     see_each_other(first, original)
 
 
 def test_a_node_that_was_killed_comes_back_at_another_address(pair: tuple[Daemon, Daemon]) -> None:
-    """Its next port is another one: nobody answers at the one before, so it is taken for what it is."""
+    """Nothing responds at the previous port, so the node is accepted as a restart and not as a clone."""
     first, second = pair
     second.kill9()
     second.start()

@@ -1,4 +1,4 @@
-"""Several daemons on one host that agree with one another: whoever of them dies, the next command works."""
+"""Raft with several daemons on one host: the next command works whichever daemon dies."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_when_the_leader_is_killed_the_next_command_works_and_nothing_is_lost(
     done = {add(led, f"before-{number}") for number in range(5)}
     other = next(each for each in hosts.all if each is not led)
     led.kill9()
-    # With its key it is passed on until it is answered, whoever leads by then.
+    # A request with an idempotency key is forwarded again until a leader responds.
     done.add(add(other, "after"))
     assert add(other, "after") in done
     assert hosts.leader(other_than=led) is not led
@@ -81,14 +81,14 @@ def test_a_read_of_the_own_copy_is_answered_while_nobody_leads_and_says_its_age(
         assert (refused.value.status, refused.value.code) == (503, "no_leader")
         return refused.value
 
-    wait_for(lambda: "2 of its 3 voters are away" in refusal().message)
+    wait_for(lambda: "2 of 3 voters" in refusal().message)
     assert job in {each["id"] for each in last.call("GET", "/v1/jobs?state=all&stale=ok")["jobs"]}
     logs = last.cli("job", "logs", job)
     assert logs.returncode == 0, logs.stderr
     told = last.cli("cluster", "status")
     assert told.returncode == 0
     assert "leader=none" in told.stdout
-    assert "own copy of the log" in told.stdout
+    assert "log replica" in told.stdout
     assert last.cli("job", "list").returncode == 3
 
 
@@ -119,7 +119,7 @@ def test_a_node_leaves_although_the_leader_dies_while_it_is_asked(cluster: Calla
     os.kill(led.pid, signal.SIGSTOP)
     with closing(UnixConnection(leaving.socket, timeout=SECONDS_MAX)) as connection:
         connection.request("POST", "/v1/leave", b"{}", {"Content-Type": "application/json"})
-        leaving.call("GET", "/v1/nodes")  # what came before this is passed on by now
+        leaving.call("GET", "/v1/nodes")  # earlier requests have been forwarded by now
         led.kill9()
         assert json.loads(connection.getresponse().read().splitlines()[-1]) == {"state": "left"}
     assert add(staying, "afterwards") in jobs_of(staying)
@@ -129,7 +129,7 @@ def test_a_node_leaves_although_the_leader_dies_while_it_is_asked(cluster: Calla
 @pytest.mark.full
 @pytest.mark.production_timing
 def test_all_may_leave_at_the_same_time(cluster: Callable[[int], Hosts], count: int) -> None:
-    """Each gave its vote to another that left, too: the last one was a node of a cluster that nobody led."""
+    """Nodes must not hand their votes to others that are leaving too, which would strand the last without a leader."""
     hosts = cluster(count)
     with ThreadPoolExecutor(count) as pool:
         left = list(pool.map(lambda each: each.cli("leave"), hosts.all))
@@ -143,7 +143,7 @@ def test_who_is_left_alone_is_not_called_isolated(cluster: Callable[[int], Hosts
     hosts = cluster(2)
     assert hosts[2].cli("leave").returncode == 0
     wait_for(lambda: [each["name"] for each in hosts[1].call("GET", "/v1/nodes") if each["state"] != "left"] == ["n1"])
-    time.sleep(4)  # until then somebody might still be heard
+    time.sleep(4)  # until then, a peer may still count as reachable
     assert [each["conditions"] for each in hosts[1].call("GET", "/v1/nodes") if each["is_self"]] == [[]]
 
 

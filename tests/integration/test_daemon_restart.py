@@ -1,4 +1,4 @@
-"""The daemon goes away and comes back; the replicas do not notice (P8)."""
+"""Replicas are unaffected by a restart of the daemon (P8)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from tests.integration.programs import python, serve, sh
 
 
 def test_a_killed_daemon_adopts_its_replicas_and_can_still_stop_them(daemon: Daemon) -> None:
-    """After a restart of the daemon, stop did not kill the process any more."""
     job = daemon.submit(serve())
     (endpoint,) = daemon.wait_ready(job)
     pid = daemon.replica(job)["pid"]
@@ -33,7 +32,7 @@ def test_a_killed_daemon_adopts_its_replicas_and_can_still_stop_them(daemon: Dae
 
 @pytest.mark.full
 def test_a_restarted_node_is_back_with_everything_at_once(daemon: Daemon) -> None:
-    """There were three minutes of "pending" after a restart."""
+    """Replicas must not stay pending after a restart."""
     jobs = [daemon.submit(serve()) for _ in range(3)]
     endpoints = {job: daemon.wait_ready(job) for job in jobs}
     pids = daemon.runs_on_host()
@@ -46,7 +45,7 @@ def test_a_restarted_node_is_back_with_everything_at_once(daemon: Daemon) -> Non
 
 
 def test_a_stop_of_the_daemon_leaves_replicas_and_only_leave_stop_all_ends_them(daemon: Daemon) -> None:
-    """Users disagreed whether stopping the service must stop the workloads. Here it is a documented choice."""
+    """Stopping the daemon deliberately leaves its workloads running."""
     job = daemon.submit(serve())
     (endpoint,) = daemon.wait_ready(job)
     pid = daemon.replica(job)["pid"]
@@ -144,7 +143,7 @@ def test_a_second_daemon_on_the_same_directory_fails_at_once_and_names_the_first
 
 @pytest.mark.full
 def test_a_pid_that_belongs_to_another_program_by_now_is_never_signalled(make_daemon: DaemonMaker) -> None:
-    """After a reboot, or much forking, the pid in our notes may be anyone's."""
+    """After a reboot or pid wraparound, a recorded pid may belong to any process."""
     daemon = make_daemon(config=ONE_GPU).start()
     job = daemon.submit(serve(), name="web")
     daemon.wait_ready(job)
@@ -187,13 +186,13 @@ def test_the_event_feed_goes_on_where_a_reader_left_off_across_a_crash(daemon: D
     assert not {event["offset"] for event in before} & {event["offset"] for event in after}
     everything = daemon.call("GET", "/v1/events?limit=1000")
     known = [event["offset"] for event in [*before, *after]]
-    assert [event["offset"] for event in everything][: len(known)] == known  # and what has happened since
+    assert [event["offset"] for event in everything][: len(known)] == known  # later events may follow
 
 
 @pytest.mark.parametrize("snapshot_every", [1000, 3])
 @pytest.mark.full
 def test_every_restart_finds_the_same_state(make_daemon: DaemonMaker, snapshot_every: int) -> None:
-    """Replayed from the first entry, or from a snapshot and the rest."""
+    """The state is the same whether it is replayed from the first entry or from a snapshot."""
     daemon = make_daemon(config=f"{ONE_GPU}\n[storage]\nsnapshot_every = {snapshot_every}\n").start()
     running = daemon.submit(serve(), name="running")
     daemon.wait_ready(running)
@@ -223,7 +222,7 @@ def test_every_restart_finds_the_same_state(make_daemon: DaemonMaker, snapshot_e
 @pytest.mark.full
 def test_a_server_that_is_too_busy_for_a_restarted_daemon_is_worth_more_than_one_that_starts(daemon: Daemon) -> None:
     go = daemon.home / "go"
-    # Its queue holds one connection: that of the first daemon.
+    # Its listen backlog holds one connection, which is the first daemon's.
     program = f"""
 import os, socket, time
 time.sleep(1000 * (os.environ["GPULAYER_REPLICA"] == "0"))
@@ -245,8 +244,8 @@ while True:
 
 @pytest.mark.full
 def test_a_server_that_nothing_gets_through_to_is_not_taken_for_busy(daemon: Daemon) -> None:
-    """A restart of the daemon took its start timeout away, and an update waited for it for ever."""
-    # As behind a firewall: IP_MINTTL (21) drops what comes with a usual time to live.
+    """The start timeout must survive a daemon restart, or an update would wait for the replica forever."""
+    # Simulate a firewall: IP_MINTTL (21) drops packets with an ordinary TTL.
     program = """
 import os, socket, time
 server = socket.socket()

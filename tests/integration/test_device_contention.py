@@ -1,7 +1,7 @@
-"""Two daemons, of root and of another user, and local runs fight over one GPU: never more holders than there is GPU.
+"""Daemons of two users and local runs compete for one GPU, which must never be oversubscribed.
 
-What counts is what is seen from outside: every process of a run writes down that it has the GPU while it has it, the
-environments of all processes of the host are read, and the kernel's list of locks.
+The evidence is external: each run records the time during which it holds the GPU, and a watcher reads the environments
+of all processes and the kernel's lock table.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.suite import seed_from
 
 SECONDS = float(os.environ.get("GPULAYER_TEST_FIGHT_SECONDS", "15"))
 STRANGER = "nobody"
-# Notes down under a lock of its own who is on the GPU, and whether that is too much; then works for a moment.
+# Records the GPU's holders and their total share under a separate lock, then works briefly.
 HOLDER = """
 import fcntl, os, signal, sys, time
 place, milli, seconds = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
@@ -53,14 +53,14 @@ finally:
 
 
 def as_stranger() -> list[str]:
-    """The words before a command of another user, who may read the interpreter and the package, wherever they are."""
+    """Return a command prefix that runs as another user, with read access to the interpreter and the package."""
     who = pwd.getpwnam(STRANGER)
     may_read = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
     return ["setpriv", f"--reuid={who.pw_uid}", f"--regid={who.pw_gid}", "--clear-groups", *may_read]
 
 
 def why_no_stranger() -> str:
-    """Why nothing can be started as another user; empty if it can."""
+    """Return why processes cannot run as another user, or an empty string if they can."""
     if os.geteuid() != 0:
         return "only root can start processes of another user"
     try:
@@ -73,7 +73,7 @@ def why_no_stranger() -> str:
 
 @pytest.fixture
 def arena() -> Iterator[Path]:
-    """A directory that both users reach."""
+    """Provide a directory that both users can access."""
     place = Path(tempfile.mkdtemp(prefix="gpulayer-fight-"))
     place.chmod(0o755)
     for name in ("root", STRANGER, "on"):
@@ -88,7 +88,7 @@ def arena() -> Iterator[Path]:
 
 
 class StrangersDaemon(Daemon):
-    """`gpulayer up` of another user."""
+    """A daemon that runs as another user."""
 
     def __init__(self, home: Path, **options: object) -> None:
         who = pwd.getpwnam(STRANGER)
@@ -101,7 +101,7 @@ class StrangersDaemon(Daemon):
 
 
 class Watcher(threading.Thread):
-    """Reads /proc all the time: how much of the GPU the environments of living runs have, and how much is locked."""
+    """Poll /proc for the GPU shares in the environments of live runs, and for the locked share."""
 
     def __init__(self, uuid: str) -> None:
         super().__init__(daemon=True)
@@ -115,10 +115,10 @@ class Watcher(threading.Thread):
         while not self.stopped.wait(0.05):
             self.looks += 1
             before = self._held()
-            # /proc/locks comes in pieces, and a lock that is released between two of them hides another.
+            # /proc/locks is read in chunks, and a lock released between two chunks hides another.
             locked = max(self._locked() for _ in range(3))
             after = self._held()
-            # What was there before and after was there in between, when the locks were read.
+            # A run seen both before and after reading the locks was alive while they were read.
             held = {run: milli for run, milli in before.items() if run in after}
             total = sum(held.values())
             self.most = max(self.most, total)
@@ -171,7 +171,7 @@ def test_two_daemons_of_two_users_and_local_runs_never_share_more_gpu_than_there
     locals_done = 0
     jobs: list[tuple[Daemon, str]] = []
     try:
-        # On a busy machine longer, until there was a fight.
+        # On a busy machine, continue until there has been contention.
         while time.monotonic() < deadline or (not fought() and time.monotonic() < deadline + SECONDS_MAX):
             milli = rng.choice([1000, 1000, 600, 500, 300])
             seconds = rng.uniform(0.05, 1.0)

@@ -1,4 +1,4 @@
-"""Killed at each step of a commit: what was acknowledged is there, what was not is there once. A disk that breaks."""
+"""Crashes at each step of a commit, and disk failures: acknowledged jobs survive, and retried jobs exist once."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ COMMIT = [
     "voter.after_append",
 ]
 SNAPSHOT = ["snapshot.before_blob", "snapshot.after_blob", "snapshot.after_complete", "snapshot.before_truncate"]
-# It does not run, so that only the log is at work: it waits for ever.
+# The job waits forever, so only the log is exercised.
 WAITS = {"kind": "service", "command": ["true"], "gpus": 1}
 
 
 def submit_until_it_dies(daemon: Daemon, most: int = 30) -> tuple[dict[str, str], str]:
-    """Key -> id of what was acknowledged, and the key that was not."""
+    """Return the ids of acknowledged jobs by key, and the key that was not acknowledged."""
     acknowledged = {}
     for number in range(most):
         key = f"key-{number}"
@@ -94,7 +94,7 @@ def test_a_daemon_that_dies_after_it_was_let_in_joins_by_the_same_use_of_its_tok
 
 @pytest.mark.full
 def test_a_disk_that_breaks_stops_the_log_and_no_replica(make_daemon: DaemonMaker) -> None:
-    """P10: control-plane trouble never stops a healthy replica and never hides its endpoint."""
+    """P10: a control-plane failure never stops a healthy replica or hides its endpoint."""
     daemon = make_daemon().start()
     job = daemon.submit(serve())
     (endpoint,) = daemon.wait_ready(job)

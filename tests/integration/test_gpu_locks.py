@@ -1,4 +1,4 @@
-"""One GPU, two daemons of one host: the lock decides, whoever dies."""
+"""Two daemons on one host share a GPU through its lock, whichever processes die."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ def test_a_gpu_stays_locked_whoever_dies(make_daemon: DaemonMaker, tmp_path: Pat
 
 @pytest.mark.full
 def test_a_daemon_that_is_back_takes_nothing_of_its_own_for_that_of_others(make_daemon: DaemonMaker) -> None:
-    """Its first look at the devices came before it had found what runs: `events` said that others use the GPU."""
+    """The first device poll must not precede adoption, or the daemon's own runs would be reported as foreign."""
     daemon = make_daemon(config=DECLARED).start()
     job = ready(daemon, gpus=1)
     daemon.kill9()
     daemon.start()
     assert daemon.replica(job)["run"] == 1
-    time.sleep(1.5)  # one more look
+    time.sleep(1.5)  # one more poll
     assert "used_by_others" not in daemon.log_path.read_text()
 
 
@@ -68,7 +68,7 @@ def test_a_daemon_that_is_back_takes_nothing_of_its_own_for_that_of_others(make_
 def test_the_gpus_of_what_ended_without_a_daemon_are_free_though_its_shim_answers_late(
     make_daemon: DaemonMaker,
 ) -> None:
-    """Their locks came from the shim after they had been given back, and stayed with the daemon until its end."""
+    """Locks that arrive from a shim after their release must not stay with the daemon."""
     daemon = make_daemon(config=DECLARED + "count = 3\n").start()
     jobs = [daemon.batch(SLEEP, gpus=1) for _ in range(3)]
     pids = [daemon.wait_replica(job, lambda replica: replica["pid"])["pid"] for job in jobs]
@@ -85,7 +85,7 @@ def test_the_gpus_of_what_ended_without_a_daemon_are_free_though_its_shim_answer
 def test_a_process_that_outlived_both_daemon_and_shim_keeps_others_from_its_gpu(
     make_daemon: DaemonMaker, tmp_path: Path
 ) -> None:
-    """The lock has died with them; the driver still tells."""
+    """The lock died with them, but the driver still lists the process."""
     nvml = FakeNvml(tmp_path, gpus=1)
     one, two = make_daemon(env=nvml.env()).start(), make_daemon(env=nvml.env()).start()
     job = ready(one, gpus=1)
@@ -108,8 +108,8 @@ def test_a_process_that_outlived_both_daemon_and_shim_keeps_others_from_its_gpu(
 def test_who_comes_back_to_a_gpu_that_others_took_meanwhile_does_not_start_on_it_again(
     make_daemon: DaemonMaker, tmp_path: Path
 ) -> None:
-    """Daemon and shim were killed together, and so the lock was free. The daemon found it taken when it came back, and
-    restarted its run all the same: it had asked once, which was enough to count as having it."""
+    """Killing the daemon and the shim frees the lock. If the next daemon finds it taken, it must not restart the
+    run."""
     nvml = FakeNvml(tmp_path, gpus=1)
     one, two = make_daemon(env=nvml.env()).start(), make_daemon(env=nvml.env()).start()
     job = ready(one, gpus=1)
@@ -138,7 +138,7 @@ def test_what_lost_its_lock_to_others_is_not_restarted_on_the_gpu(make_daemon: D
     finally:
         os.kill(one.pid, signal.SIGCONT)
     wait_for(lambda: "was removed" in one.cli("status").stdout)
-    assert one.replica(job)["pid"] == pid  # what runs is left alone, and told of
+    assert one.replica(job)["pid"] == pid  # the running process is left alone and reported
     os.kill(pid, signal.SIGKILL)
     one.wait_job(job, lambda status: status["state"] == "waiting")
     assert not one.runs_on_host()

@@ -1,7 +1,7 @@
-"""A daemon and a driver that misbehaves: what it says of its GPUs is true, and what runs is left alone.
+"""With a misbehaving driver, the daemon reports its GPUs correctly and leaves running replicas alone.
 
-The driver is a fake libnvidia-ml (tests/fakes/nvml.py) that the product loads as it loads NVIDIA's; its faults are
-switched on and off while the daemon runs.
+The driver is a fake libnvidia-ml (tests/fakes/nvml.py), loaded in the same way as NVIDIA's. Its faults are toggled
+while the daemon runs.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.own_ports import free_port
 
 @pytest.fixture
 def nvml(tmp_path: Path) -> FakeNvml:
-    """Four GPUs."""
+    """Provide a driver with four GPUs."""
     return FakeNvml(tmp_path, gpus=4)
 
 
@@ -38,14 +38,14 @@ def host(make_daemon: DaemonMaker, nvml: FakeNvml) -> Daemon:
 
 @pytest.fixture
 def stranger() -> Iterator[subprocess.Popen[bytes]]:
-    """A process that gpulayer did not start."""
+    """Provide a process that gpulayer did not start."""
     process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(1000)"])
     yield process
     process.kill()
     process.wait()
 
 
-# --- what there is ------------------------------------------------------------------------------------------------
+# Detection
 
 
 def test_the_drivers_gpus_are_there_from_the_first_answer(host: Daemon, nvml: FakeNvml) -> None:
@@ -60,7 +60,7 @@ def test_the_drivers_gpus_are_there_from_the_first_answer(host: Daemon, nvml: Fa
 
 
 def test_a_gpu_is_given_by_uuid_and_in_the_order_of_the_bus(make_daemon: DaemonMaker, tmp_path: Path) -> None:
-    """Numbers mean different devices to different tools."""
+    """Device indices differ between tools."""
     nvml = FakeNvml(tmp_path, gpus=0)
     nvml.add(1, model="NVIDIA A10", memory_mib=23028)
     nvml.add(1, model="NVIDIA A100", memory_mib=40960)
@@ -108,7 +108,7 @@ def test_mig_instances_are_devices_and_exclude_their_gpu(make_daemon: DaemonMake
     assert devices(host)[instances[0].uuid]["parent"] == nvml.uuids[0]
 
 
-# --- a driver that fails ------------------------------------------------------------------------------------------
+# Driver failures
 
 
 def test_one_bad_gpu_of_four_leaves_the_others_and_what_runs_on_them_alone(host: Daemon, nvml: FakeNvml) -> None:
@@ -166,7 +166,8 @@ def test_what_runs_on_a_gpu_that_fails_goes_elsewhere_or_ends_or_stays_as_it_was
         lambda: [event["text"] for event in host.call("GET", "/v1/events") if event["kind"] == "replica.leaving"]
     )
     assert len(told) == 1
-    assert "replica 0 of moves is started elsewhere: GPU " in told[0]
+    assert told[0].startswith("moves.0: ")
+    assert f"GPU {nvml.uuids.index(before[moves][1])} " in told[0]
 
 
 @pytest.mark.full
@@ -260,7 +261,7 @@ def test_a_driver_that_appears_later_is_found_without_a_restart(make_daemon: Dae
     assert held(host, job) == nvml.uuids[0]
 
 
-# --- others on a GPU ----------------------------------------------------------------------------------------------
+# Foreign processes
 
 
 def test_a_gpu_with_a_foreign_process_is_skipped_and_pid_and_amount_are_named(
@@ -305,7 +306,7 @@ def test_the_processes_of_its_own_replicas_are_not_foreign(host: Daemon, nvml: F
 @pytest.mark.full
 def test_a_million_processes_in_the_drivers_list_are_a_number_and_no_burden(host: Daemon, nvml: FakeNvml) -> None:
     nvml.flood(1, 1_000_000)
-    wait_device(host, nvml.uuids[1], "foreign", text="processes are on it")
+    wait_device(host, nvml.uuids[1], "foreign", text="more than")
     assert host.wait_ended(host.batch(["true"], gpus=1))["state"] == "succeeded"
 
 
@@ -313,7 +314,7 @@ def test_a_million_processes_in_the_drivers_list_are_a_number_and_no_burden(host
 def test_what_an_order_meets_at_the_last_moment_sends_it_back_to_the_queue(
     host: Daemon, nvml: FakeNvml, stranger: subprocess.Popen[bytes]
 ) -> None:
-    """The node's own ledger has the last word (P3): a process is on the GPU that nobody has told the leader of yet."""
+    """The node's own ledger is authoritative (P3): the GPU has a process that the leader does not know about yet."""
     nvml.processes(0, {stranger.pid: 1})
     nvml.processes(1, {stranger.pid: 1})
     nvml.processes(2, {stranger.pid: 1})
@@ -326,7 +327,7 @@ def test_what_an_order_meets_at_the_last_moment_sends_it_back_to_the_queue(
     assert [line for line in host.log_lines(job) if line["kind"] == "run_started"]
 
 
-# --- free again ---------------------------------------------------------------------------------------------------
+# Release
 
 
 @pytest.mark.full
@@ -367,7 +368,7 @@ def test_a_gpu_that_is_not_confirmed_free_is_unhealthy_until_it_is(make_daemon: 
 
 @pytest.mark.full
 def test_a_restart_keeps_its_gpu(make_daemon: DaemonMaker, tmp_path: Path) -> None:
-    """There is no moment in which its own GPU is in its way."""
+    """A replica's own use of the GPU never blocks its restart."""
     nvml = FakeNvml(tmp_path, gpus=1)
     host = make_daemon(env=nvml.env()).start()
     job = ready(host, gpus=1)

@@ -1,6 +1,6 @@
-"""Killed at any moment: no acknowledged job is lost, none runs twice, and the host is as the log says (P1, P7, P8).
+"""After kill -9 at any moment, no acknowledged job is lost or runs twice, and the host matches the log (P1, P7, P8).
 
-The moments are random, from a seed that is printed. `GPULAYER_KILLS=200` for as many as the promise was made with.
+The kill times are random, from a printed seed. The guarantee was established with `GPULAYER_KILLS=200`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def rng() -> Random:
 
 
 class Customer(threading.Thread):
-    """Submits and cancels all the time, and remembers what was acknowledged; asks again until it is."""
+    """Submit and cancel jobs continuously, retrying each request until it is acknowledged."""
 
     def __init__(self, daemon: Daemon, rng: Random) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class Customer(threading.Thread):
         self._rng = rng
         self._done = threading.Event()
         self.jobs: dict[str, str] = {}
-        """Key -> id, acknowledged."""
+        """Ids of acknowledged jobs by idempotency key."""
         self.live: list[str] = []
         self.cancelled: list[str] = []
         self.problems: list[str] = []
@@ -77,7 +77,7 @@ class Customer(threading.Thread):
     def _ask(
         self, method: str, path: str, body: object, headers: dict[str, str] | None = None
     ) -> dict[str, str] | None:
-        """Until it is answered: one that is killed before it has started answers nobody."""
+        """Retry until there is a response. A daemon that is killed during startup never responds."""
         asked_of_the_last_one = 0
         while asked_of_the_last_one < 3000:
             asked_of_the_last_one += self._done.is_set()
@@ -85,7 +85,7 @@ class Customer(threading.Thread):
                 return dict(self._daemon.call(method, path, body, headers=headers, timeout=60))
             except Answered as error:
                 if error.status == 409 and "cancel" in path:
-                    return {}  # the one before was heard
+                    return {}  # the previous attempt committed
                 if error.status != 503:
                     self.problems.append(f"{method} {path}: {error}")
                     return None
@@ -97,7 +97,7 @@ class Customer(threading.Thread):
 
 
 def assert_in_order(daemon: Daemon, live: list[str]) -> None:
-    """What runs on the host is what should: the audit's word, and our own."""
+    """Assert that the host runs the expected processes, according to both the audit and /proc."""
     for job in live:
         daemon.wait_replica(job, lambda replica: replica["state"] == "ready")
     daemon.wait_in_order()
@@ -129,11 +129,11 @@ def test_a_daemon_killed_at_random_moments_loses_nothing_that_it_acknowledged(
             before = len(customer.jobs)
             if number >= KILLS and before > KILLS / 2:
                 break
-            # From the middle of its start to a second of work.
+            # Kill between the middle of startup and one second of serving.
             time.sleep(rng.uniform(0.1, longest))
             daemon.kill9()
             daemon.spawn()
-            # On a slow machine they would all die before they took anything.
+            # On a slow machine, every daemon would otherwise die before accepting a request.
             longest = 1.8 if len(customer.jobs) > before else 1.2 * longest
         wait_for(daemon.is_ready, what=daemon.log_tail)
     finally:

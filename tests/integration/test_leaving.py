@@ -1,4 +1,4 @@
-"""A node that leaves its cluster at a bad moment."""
+"""A node leaves its cluster during an update, a crash or a storage failure."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def kill_after_goodbye(node: Daemon) -> None:
 
 @pytest.mark.full
 def test_the_new_copy_of_an_update_counts_as_what_runs_there(hosts: Hosts) -> None:
-    """`leave` was not refused, and with --stop-all ended nothing: it waited for that copy for ever."""
+    """`leave` must be refused, and `leave --stop-all` must stop the new instance instead of waiting for it forever."""
     first, second = hosts.all
     first.call("POST", "/v1/nodes/n2/cordon")
     job = first.submit(serve())
@@ -48,7 +48,7 @@ def test_the_new_copy_of_an_update_counts_as_what_runs_there(hosts: Hosts) -> No
 
 @pytest.mark.full
 def test_a_daemon_that_is_killed_after_its_goodbye_has_left_at_its_next_start(hosts: Hosts) -> None:
-    """It kept the log, with the key of the authority, knew nobody any more, and could neither leave nor join."""
+    """Otherwise it would keep the log and the CA key, know no peers, and be unable to leave or join."""
     first, second = hosts.all
     job = first.submit(serve(), gpus=1, env={"PASSWORD": "hunter2"})
     wait_for(lambda: first.call("GET", "/v1/cluster")["members"][1]["lag"] == 0)
@@ -70,7 +70,7 @@ def test_who_has_left_keeps_nothing_of_the_cluster(hosts: Hosts) -> None:
 
 @pytest.mark.full
 def test_what_is_made_of_the_directory_of_one_killed_while_it_left_outlasts_the_next_start(hosts: Hosts) -> None:
-    """`cluster recover` said "done" of a log that the next start removed."""
+    """The next start must not delete a log that `cluster recover` has just recovered."""
     first, second = hosts.all
     job, backup = first.submit(serve(), gpus=1), str(first.home / "backup")
     assert first.cli("cluster", "backup", backup).returncode == 0
@@ -90,9 +90,9 @@ def test_what_is_made_of_the_directory_of_one_killed_while_it_left_outlasts_the_
 @pytest.mark.parametrize("in_the_way", ["cluster-left.json", "log.db-journal"])
 @pytest.mark.full
 def test_who_leaves_is_told_when_the_secrets_of_the_cluster_stay_on_the_host(hosts: Hosts, in_the_way: str) -> None:
-    """It was said in the log of the daemon alone, on a host that is about to be given away."""
+    """A line in the daemon's log is not enough on a host that is about to be given away."""
     second = hosts[2]
-    (second.data_dir / in_the_way).mkdir()  # neither replaced nor unlinked
+    (second.data_dir / in_the_way).mkdir()  # can be neither replaced nor unlinked
     done = second.cli("leave")
     assert done.returncode == 1, done.stderr
     assert f"remove {second.data_dir}" in done.stderr

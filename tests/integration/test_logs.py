@@ -1,4 +1,4 @@
-"""What a replica wrote is there, in order, with who and when; and never costs the replica anything."""
+"""A replica's output is stored in order with its source and time, and logging never blocks the replica."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from tests.integration.programs import python, serve, sh
 
 @pytest.mark.shared_daemon
 def test_the_output_of_earlier_runs_is_there_with_a_line_for_each_restart(daemon: Daemon) -> None:
-    """Logs were deleted as soon as the run was replaced."""
     job = daemon.submit(
         sh("echo run $GPULAYER_RUN_ID speaks; echo last words >&2; exit 2"), max_restarts=2, name="crashy"
     )
@@ -42,8 +41,7 @@ def test_the_output_of_earlier_runs_is_there_with_a_line_for_each_restart(daemon
 
 @pytest.mark.full
 def test_a_very_chatty_replica_is_never_blocked_and_keeps_its_newest_bytes(make_daemon: DaemonMaker) -> None:
-    """50 MB/s, and the log stream stopped. Here a reader that does not read is connected as well: whoever waited for it
-    would wait for ever."""
+    """A connected reader that never reads must not block the replica either."""
     daemon = make_daemon(config='[logs]\nmax_bytes = "2MiB"\nkeep = 3\n').start()
     source = """
 import os, time
@@ -175,7 +173,7 @@ def test_bytes_that_are_no_text_and_very_long_lines_do_no_harm(daemon: Daemon) -
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 80 MiB that can be filled."""
+    """Provide a file system of 80 MiB that a test can fill."""
     place = tmp_path / "disk"
     place.mkdir()
     if (
@@ -196,7 +194,7 @@ def test_a_full_disk_loses_log_lines_with_a_counted_gap_and_not_the_replica(
     daemon = make_daemon(config='[storage]\nfree_min = "16MiB"\n')
     daemon.place(small_disk / "data")
     daemon.start()
-    # Each line is longer than a page: the last one of the file may have room left for short ones.
+    # Each line is longer than a page, because the file's last page may still have room for short lines.
     long = "n=0; while :; do n=$((n+1)); printf 'line %05000d\\n' $n; sleep 0.05; done"
     talks = daemon.submit(sh(long), port=False)
     ends = daemon.batch(sh("trap 'exit 6' USR1; while :; do sleep 0.05; done"))
@@ -208,7 +206,7 @@ def test_a_full_disk_loses_log_lines_with_a_counted_gap_and_not_the_replica(
     wait_for(lambda: daemon.request("POST", "/v1/jobs", {"command": ["true"], "gpus": 1})[0] == 507)
     fill(fillers[1])
     written = daemon.output(talks, "tail=1")
-    time.sleep(1.0)  # the replica goes on writing, into nothing: there is nothing to wait for
+    time.sleep(1.0)  # the replica's output is dropped, so there is no condition to wait for
     os.kill(ending, signal.SIGUSR1)
     wait_for(lambda: not is_alive(ending))
     status, body = daemon.request("POST", "/v1/jobs", {"command": ["true"]})
@@ -227,7 +225,7 @@ def test_a_full_disk_loses_log_lines_with_a_counted_gap_and_not_the_replica(
 
 
 def fill(path: Path) -> None:
-    """Until nothing more fits."""
+    """Write to the file until the disk is full."""
     with open(path, "wb", buffering=0) as file:
         for size in (65536, 4096, 1):
             try:

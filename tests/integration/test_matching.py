@@ -1,4 +1,4 @@
-"""Who gets which device, who waits for what, and how one is told (P3, P9)."""
+"""Device assignment, waiting, and the explanations of both (P3, P9)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,6 @@ def reason_of(daemon: Daemon, job: str) -> dict[str, str]:
 
 
 def test_a_job_whose_gpu_is_taken_waits_and_no_process_of_it_starts(make_daemon: DaemonMaker) -> None:
-    """It was placed anyway, without the GPU, and without a warning."""
     daemon = make_daemon(config=ONE_GPU).start()
     first = daemon.submit(serve(), gpus=1, name="first")
     (endpoint,) = daemon.wait_ready(first)
@@ -44,7 +43,6 @@ def test_a_job_whose_gpu_is_taken_waits_and_no_process_of_it_starts(make_daemon:
 
 
 def test_what_does_not_fit_is_explained_for_each_node_with_its_own_reason(make_daemon: DaemonMaker) -> None:
-    """It said "no devices match request", and nobody knew why."""
     daemon = make_daemon(config=ONE_GPU).start()
     hold(daemon, gpus=1, name="holder")
     asked = {
@@ -52,7 +50,7 @@ def test_what_does_not_fit_is_explained_for_each_node_with_its_own_reason(make_d
         "small": ("never_fits", {"gpus": 1, "gpu_memory_mib": 40 * 1024}, "24GiB"),
         "other": ("never_fits", {"gpus": 1, "gpu_model": ["H100*"]}, "A10"),
         "kind": ("never_fits", {"gpus": 1, "accelerator": "rocm"}, "rocm"),
-        "many": ("never_fits", {"gpus": 2}, "1 such GPU on"),
+        "many": ("never_fits", {"gpus": 2}, "1 matching GPU"),
         "labels": ("never_fits", {"labels": {"zone": "b"}}, "zone"),
         "cpus": ("never_fits", {"cpus": 5000}, "5000"),
     }
@@ -88,7 +86,7 @@ def test_versions_disk_and_volumes_are_matched_and_a_volume_is_found_by_its_name
     refused: dict[str, dict[str, object]] = {
         "12.4, >=12.6 needed": {"gpus": 1, "cuda": "12.6"},
         "4GiB of 10GiB disk free": {"disk_mib": 5 * 1024},
-        "volume gone is not on": {"volumes": ["gone"]},
+        "volume gone": {"volumes": ["gone"]},
     }
     for words, spec in refused.items():
         assert words in daemon.call("POST", "/v1/jobs?dry_run=1", {"command": ["true"], **spec})["summary"]
@@ -167,7 +165,7 @@ def test_other_voters_look_over_what_the_leader_plans_and_a_placed_job_tells_wha
     leader = hosts.leader()
 
     def placed_among_all() -> str | None:
-        """A node that is a suspect in that moment is not weighed."""
+        """Return a job whose placement scored every node. A node that is suspect at that moment is skipped."""
         job = leader.submit(sh("sleep 1000"), port=False)
         leader.wait_ready(job)
         (replica,) = leader.call("GET", f"/v1/jobs/{job}/explain")["replicas"]
@@ -175,7 +173,7 @@ def test_other_voters_look_over_what_the_leader_plans_and_a_placed_job_tells_wha
 
     job = wait_for(placed_among_all)
     for node in hosts.all:
-        node.call("GET", f"/v1/jobs/{job}/spec")  # answered when its copy of the log is current
+        node.call("GET", f"/v1/jobs/{job}/spec")  # responds once its log replica is current
 
     def counted(node: Daemon, what: str) -> float:
         line = next(
@@ -190,6 +188,6 @@ def test_other_voters_look_over_what_the_leader_plans_and_a_placed_job_tells_wha
     assert len(replica["choice"]["next_best"]) == 2
     assert replica["then"] is None
     shown = others[0].cli("job", "explain", job, "--then").stdout
-    assert "it was chosen since there it costs other jobs" in shown
-    assert "is not in the log" not in shown
+    assert replica["choice"]["text"] in shown
+    assert "verdicts" not in shown, "the log still has the verdicts"
     assert others[1].call("GET", f"/v1/jobs/{job}/explain?then=1&stale=ok")["replicas"][0]["then"] == []

@@ -1,7 +1,8 @@
-"""Nodes on which nothing new is placed for a time, with real daemons: by a person, and by itself."""
+"""Manual and automatic node blocks, with real daemons."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -9,6 +10,7 @@ import pytest
 
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.local_cluster import SLEEP, Hosts
+from tests.wording import pin
 
 
 @pytest.mark.production_timing
@@ -52,7 +54,7 @@ def test_a_blocked_node_gets_nothing_new_until_its_time_is_over_whoever_leads(cl
 
 @contextmanager
 def without_sandboxes(node: Daemon) -> Iterator[None]:
-    """A host on which nothing can be started, and that says nothing of it."""
+    """Make every start on the node fail, without the node reporting a problem."""
     sandboxes = node.data_dir / "sandboxes"
     assert not sandboxes.exists(), "it is made with the first one"
     sandboxes.write_text("")
@@ -74,9 +76,9 @@ def test_a_node_that_fails_whatever_is_started_there_is_blocked_by_itself_and_th
             assert well.wait_job(job, lambda job: job["state"] == "running")["replicas"][0]["node"] == well.name
         (block,) = wait_for(lambda: well.client().node(broken.name)["blocks"])
         assert block["by_itself"]
-        assert "3 jobs could not be started there (s" in block["reason"]
+        assert re.match(r"3 jobs .*\(s\d", block["reason"])
         assert well.client().node(well.name)["blocks"] == []
-    assert "is not blocked any more" in well.cli("node", "unblock", broken.name).stdout
+    pin(well.cli("node", "unblock", broken.name).stdout)
     both = well.submit(SLEEP, name="both", port=False, replicas=2)
     well.wait_ready(both)
     for job in (*jobs, both):

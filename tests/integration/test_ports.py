@@ -1,4 +1,4 @@
-"""Ports: new for every run, never one that is still held, and a clear word where one is taken (P5)."""
+"""Every run gets a new port that is not in use, and port conflicts are reported clearly (P5)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def port_of(endpoint: str) -> int:
 
 @pytest.mark.shared_daemon
 def test_a_new_run_never_gets_the_port_that_the_old_one_still_holds(daemon: Daemon) -> None:
-    """The new copy could not bind, since the old one was still shutting down."""
+    """The new run could not bind while the old one is still shutting down."""
     slow_to_stop = """
 import os, signal, socket, time
 listener = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])))
@@ -42,7 +42,6 @@ while True:
 
 @pytest.mark.full
 def test_a_second_daemon_on_the_same_port_fails_at_once_and_names_the_first(make_daemon: DaemonMaker) -> None:
-    """A fixed port made the second start on a host fail half-way."""
     port = free_port()
     first = make_daemon(api_port=port)
     second = make_daemon(api_port=port)
@@ -71,7 +70,7 @@ def test_two_daemons_on_one_host_give_their_replicas_different_ports(make_daemon
 
 @pytest.mark.shared_daemon
 def test_a_port_in_a_foreign_hand_is_a_reason_that_names_who_holds_it(daemon: Daemon) -> None:
-    # The replica tells its port and does not listen; another program, ours, takes it.
+    # The replica prints its port without listening, and the test binds that port.
     job = daemon.submit(sh("echo $PORT; exec sleep 1000"))
     (port,) = wait_for(lambda: daemon.output(job))
     with socket.create_server(("127.0.0.1", int(port))):
@@ -121,7 +120,7 @@ while True:
 
 @pytest.mark.shared_daemon
 def test_a_worker_that_inherited_the_socket_keeps_the_endpoint_listed(daemon: Daemon) -> None:
-    """Servers fork workers; the first process may be busy or even gone quiet."""
+    """Servers fork workers, and the first process may be busy or no longer accept connections."""
     forks = """
 import os, socket, time
 listener = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])))

@@ -1,4 +1,4 @@
-"""When most of those that agreed are gone, or what one of them had: what a person does, and what comes of it."""
+"""Recovery from the loss of quorum or of a voter's log: `cluster recover`, backups and restores."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import pytest
 
 from tests.integration.daemon import SECONDS_MAX, Daemon, is_alive, standing_still, wait_for
 from tests.integration.local_cluster import SLEEP, Hosts, add, jobs_of, stale_jobs_of, wait_for_copy
+from tests.wording import pin
 
 
 @pytest.mark.production_timing
@@ -31,7 +32,7 @@ def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
     wait_for(lambda: hosts.status()["members"][1]["lag"] == 0)
     refused = second.cli("cluster", "recover", "--yes")
     assert refused.returncode == 5
-    assert "n1 leads the cluster: there is nothing to recover" in refused.stderr
+    pin(refused.stderr)
 
     first.kill9()
     assert second.cli("job", "list").returncode == 3
@@ -55,7 +56,7 @@ def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
 def test_who_is_asked_to_confirm_a_recovery_is_told_how_long_the_others_have_been_away(
     cluster: Callable[[int], Hosts],
 ) -> None:
-    """It was said of each that it had not answered for 3s, which was how long it had been asked."""
+    """The report must give the node's real downtime, not the three seconds for which recovery queried it."""
     first, second = cluster(2).all
     with standing_still({first.pid}):
         wait_for(lambda: second.call("GET", "/v1/nodes/n1")["state"] == "silent")
@@ -65,14 +66,15 @@ def test_who_is_asked_to_confirm_a_recovery_is_told_how_long_the_others_have_bee
 @pytest.mark.full
 @pytest.mark.production_timing
 def test_a_node_that_is_said_not_to_lag_has_everything_on_its_disk(cluster: Callable[[int], Hosts]) -> None:
-    """What it had only received counted, too: a cluster that was recovered from it lacked the last jobs."""
+    """Entries that are received but not synced must count as lag, or recovery from that node would lose the last
+    jobs."""
     hosts = cluster(2)
     first, second = hosts.all
     second.kill9()
-    # Longer than from one heartbeat to the next, and not so long that it stops answering them.
+    # Longer than the heartbeat interval, but short enough that the node keeps responding.
     second.start(env={"GPULAYER_FAILPOINTS": "log.before_commit=sleep:0.48"})
     jobs = set()
-    for _ in range(2):  # the first one waits for the link as well
+    for _ in range(2):  # the first write also waits for the link
         jobs.add(first.batch(["true"], gpus=1))
         wait_for(lambda: hosts.status()["members"][1]["lag"] == 0)
     second.kill9()
@@ -91,7 +93,7 @@ def test_a_stopped_node_is_recovered_by_its_data_directory(cluster: Callable[[in
         each.kill9()
     asked = hosts[2].cli("cluster", "recover")
     assert asked.returncode == 2
-    assert "does not run, so no other node can be asked" in asked.stderr
+    pin(asked.stderr, numbers=False)
     done = hosts[2].cli("cluster", "recover", "--yes")
     assert done.returncode == 0, done.stderr
     hosts[2].start()
@@ -135,7 +137,7 @@ def test_a_voter_whose_log_is_lost_votes_no_more_until_it_has_been_given_it_agai
 def test_a_standby_whose_log_is_gone_is_given_it_again_by_the_node_that_leads_on(
     cluster: Callable[[int], Hosts],
 ) -> None:
-    """The leader held it for one that has everything, and sent it nothing any more: the only other copy was empty."""
+    """The leader must not assume that the standby is up to date, or the only other log replica would stay empty."""
     hosts = cluster(2)
     first, second = hosts.all
     job = add(first, "kept")
@@ -149,7 +151,7 @@ def test_a_standby_whose_log_is_gone_is_given_it_again_by_the_node_that_leads_on
     for path in second.data_dir.glob("log.db*"):
         path.unlink()
     second.start()
-    wait_for(lambda: logs_begun() == 2)  # from then on it answers from its own copy
+    wait_for(lambda: logs_begun() == 2)  # from then on it responds from its own log replica
     own = "/v1/jobs?state=all&stale=ok"
     wait_for(lambda: job in {each["id"] for each in second.call("GET", own)["jobs"]})
     assert hosts.status()["leader"] == "n1"
@@ -171,7 +173,7 @@ def test_what_the_disk_of_the_only_voter_has_lost_is_with_the_node_that_stands_b
     first.set_log_back(older)
     first.spawn()
     wait_for((first.data_dir / "log-given-up.db").exists)
-    assert "gpulayer cluster recover, on a node that stands by" in first.log_path.read_text()
+    assert "gpulayer cluster recover on a standby" in first.log_path.read_text()
     wait_for(lambda: second.cli("cluster", "recover", "--yes").returncode == 0)
     assert job in jobs_of(second)
     wait_for(lambda: hosts.status()["standbys"] == ["n1"], what=first.log_tail)
@@ -187,7 +189,7 @@ def test_a_cluster_of_which_no_node_is_left_comes_back_from_its_backup(tmp_path:
         written = old.cli("cluster", "backup", str(backup))
         assert written.returncode == 0, written.stderr
         assert backup.stat().st_mode & 0o777 == 0o600
-        assert "exists already" in old.cli("cluster", "backup", str(backup)).stderr
+        pin(old.cli("cluster", "backup", str(backup)).stderr)
         cluster_id = old.call("GET", "/v1/status")["cluster_id"]
         old.end()
 
@@ -198,7 +200,7 @@ def test_a_cluster_of_which_no_node_is_left_comes_back_from_its_backup(tmp_path:
         assert not (new.data_dir / "log.db").exists()
         restored = new.cli("cluster", "restore", "--name", "n1", str(backup))
         assert restored.returncode == 0, restored.stderr
-        assert "is of a cluster already" in new.cli("cluster", "restore", str(backup)).stderr
+        pin(new.cli("cluster", "restore", str(backup)).stderr)
         new.start()
         status = new.call("GET", "/v1/cluster")
         assert (status["cluster_id"], status["generation"], status["voters"]) == (cluster_id, 1_000_001, ["n1"])
@@ -214,7 +216,7 @@ def test_a_cluster_of_which_no_node_is_left_comes_back_from_its_backup(tmp_path:
 def test_where_the_only_voter_was_set_back_the_other_node_goes_on_with_what_it_has(
     cluster: Callable[[int], Hosts], tmp_path: Path
 ) -> None:
-    """A snapshot of its machine was played back. It led itself, so that the other one had nothing to recover."""
+    """The voter's machine is restored from a snapshot. If it became leader again, the standby could not recover."""
     hosts = cluster(2)
     first, second = hosts.all
     first.kill9()
@@ -223,7 +225,7 @@ def test_where_the_only_voter_was_set_back_the_other_node_goes_on_with_what_it_h
     job = add(first, "kept")
     wait_for(lambda: hosts.status()["members"][1]["lag"] == 0)
     first.kill9()
-    for file in first.data_dir.iterdir():  # the directory itself stays: it is no copy
+    for file in first.data_dir.iterdir():  # keep the directory itself, so that it is not detected as a copy
         shutil.rmtree(file) if file.is_dir() else file.unlink()
     subprocess.run(["cp", "-a", f"{tmp_path}/snapshot/.", first.data_dir], check=True)
     first.start()
@@ -239,7 +241,7 @@ def test_where_the_only_voter_was_set_back_the_other_node_goes_on_with_what_it_h
 def test_a_backup_that_is_restored_beside_its_living_cluster_takes_nothing_from_it(
     cluster: Callable[[int], Hosts], tmp_path: Path, kind: str
 ) -> None:
-    """Of three hosts one was lost, and restored from a backup: the others gave up all that they had done since."""
+    """When one of three hosts is restored from a backup, the others must not discard their newer state."""
     hosts = cluster(3)
     lost, asked = hosts[1], hosts[2]
     assert asked.cli("cluster", "backup", str(tmp_path / "backup")).returncode == 0
@@ -253,7 +255,7 @@ def test_a_backup_that_is_restored_beside_its_living_cluster_takes_nothing_from_
     restored = lost.cli("cluster", *words)
     assert restored.returncode == 0, restored.stderr
     assert lost.spawn().wait(30) == 5
-    assert "the cluster that it is of goes on" in lost.log_tail()
+    assert "still running" in lost.log_tail()
     assert late in jobs_of(asked)
     add(asked, "next")
 
@@ -261,17 +263,18 @@ def test_a_backup_that_is_restored_beside_its_living_cluster_takes_nothing_from_
 @pytest.mark.full
 @pytest.mark.production_timing
 def test_a_copy_of_a_data_directory_that_is_gone_becomes_the_node_by_a_persons_word(tmp_path: Path) -> None:
-    """It was told to put back a backup, and that to be a copy: what was left was to give up all jobs."""
+    """If the original is gone, `cluster recover` must accept the copy, or the only option would be to abandon all
+    jobs."""
     daemon = Daemon(tmp_path / "n1")
     try:
         daemon.start()
         job = add(daemon, "kept")
         daemon.wait_ended(job)
         assert daemon.stop() == 0
-        original = daemon.data_dir.rename(tmp_path / "gone")  # there still, or the copy might get its inode
+        original = daemon.data_dir.rename(tmp_path / "gone")  # keep the original, or the copy might reuse its inode
         subprocess.run(["cp", "-a", original, daemon.data_dir], check=True)
         assert daemon.spawn().wait(20) == 5
-        assert "gpulayer cluster recover makes this one the node" in daemon.log_tail()
+        assert "gpulayer cluster recover" in daemon.log_tail()
         asked = daemon.cli("cluster", "recover")
         assert (asked.returncode, "ends at entry" in asked.stderr) == (2, True), asked.stderr
         assert daemon.spawn().wait(20) == 5, "nothing was confirmed"
@@ -286,7 +289,7 @@ def test_a_copy_of_a_data_directory_that_is_gone_becomes_the_node_by_a_persons_w
 @pytest.mark.full
 @pytest.mark.production_timing
 def test_those_who_stood_still_during_a_recovery_give_up_what_they_had(cluster: Callable[[int], Hosts]) -> None:
-    """Their majority is whole again when they wake up, and is none any more: all go on from one log."""
+    """The paused nodes resume with their old quorum intact, but must adopt the recovered log."""
     hosts = cluster(3)
     led = hosts.leader()
     alone = next(each for each in hosts.all if each is not led)
@@ -312,7 +315,7 @@ def test_those_who_stood_still_during_a_recovery_give_up_what_they_had(cluster: 
 def test_a_cluster_that_is_between_two_leaders_loses_nothing_to_a_restored_node(
     cluster: Callable[[int], Hosts],
 ) -> None:
-    """A voter gave up its log, or took that node's orders and ended its replicas."""
+    """No voter may discard its log, or accept that node's assignments and stop its replicas."""
     lost, asked, busy = cluster(3).all
     lost.kill9()
     lost.copy_data_dir(lost.home / "copy")

@@ -1,4 +1,4 @@
-"""Programs as people run them: each becomes ready on $PORT, answers, is cancelled, and leaves nothing."""
+"""Real servers become ready on $PORT, respond, and leave no process behind when cancelled."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_a_shell_script_that_execs_its_server(daemon: Daemon, tmp_path: Path) ->
 
 @pytest.mark.shared_daemon
 def test_a_shell_script_that_does_not_exec_its_server(daemon: Daemon) -> None:
-    """The server is the shell's child: the signal to stop reaches both."""
+    """The server is the shell's child, and the stop signal reaches both."""
     job = daemon.submit(sh(f"{sys.executable} -m http.server --bind $HOST $PORT; echo never"))
     (endpoint,) = daemon.wait_ready(job)
     assert get(endpoint)

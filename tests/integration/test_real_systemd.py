@@ -1,7 +1,7 @@
-"""The unit as shipped, run by a real systemd: what restart, a crash, stop and leave do to replicas.
+"""Run the shipped unit under a real systemd, and check how restart, crash, stop and leave affect replicas.
 
-This host's own files are booted once more by systemd-nspawn, with a network of their own, and only as far as the daemon
-needs it; what is written there goes into memory. Needs root and systemd-nspawn.
+systemd-nspawn boots this host's root file system with a private network and an in-memory overlay, and starts only the
+units that the daemon needs. Needs root and systemd-nspawn.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.full
 REPOSITORY = Path(__file__).parents[2]
 PROGRAM = Path(sys.executable).parent / "gpulayer"
 
-# Runs inside, once booted, and leaves what it saw as JSON. Bounded by the test's own time limit for the container.
+# Runs in the container after boot and writes its observations as JSON. The container's timeout bounds it.
 DRILL = r"""
 import json, subprocess, time
 G = "GPULAYER"
@@ -88,7 +88,7 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
     if not PROGRAM.exists():
         pytest.skip(f"gpulayer is not installed where Python is: there is no {PROGRAM}")
     with _this_host_again(tmp_path_factory.mktemp("systemd")) as root:
-        # A node that is on this host is none there.
+        # Hide any node that is installed on this host.
         for place in ("var/lib/gpulayer", "etc/gpulayer"):
             shutil.rmtree(root / place, ignore_errors=True)
         unit = _run([str(PROGRAM), "systemd", "--print"], 60)
@@ -113,13 +113,13 @@ def seen(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
 
 
 def _is_hidden(place: str) -> bool:
-    """It lies on another file system than the root, or where systemd-nspawn has one of its own."""
+    """Return whether the path is on a file system other than the root, or under one that systemd-nspawn mounts."""
     return os.stat(place).st_dev != os.stat("/").st_dev or place.startswith("/tmp/")
 
 
 @contextmanager
 def _this_host_again(place: Path) -> Iterator[Path]:
-    """All files of its root, and changes to them that are gone afterwards."""
+    """Provide an overlay of the root file system whose changes are discarded afterwards."""
     changes, root = place / "changes", place / "root"
     for directory in (changes, root):
         directory.mkdir()

@@ -1,4 +1,4 @@
-"""Every state that a user can see has a reason that they can act on (P9)."""
+"""Every state that a user can see has an actionable reason (P9)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.gpus import held, ready
 from tests.integration.programs import serve, sh
+from tests.wording import pin
 
 
 @pytest.mark.shared_daemon
 def test_five_services_that_fail_differently_have_five_reasons(daemon: Daemon) -> None:
-    """It said "FAILED", without a cause."""
     jobs = {
         "bad_command": daemon.submit(["/no/such/program"], max_restarts=0),
         "exit_nonzero": daemon.submit(sh("exit 3"), max_restarts=0),
@@ -84,7 +84,7 @@ def test_a_replica_that_backs_off_says_what_happened_and_when_it_goes_on(daemon:
     assert "9" in replica["reason"]["text"]
     assert "restart" in replica["next"]
     assert any("about to fail" in line for line in replica["last_lines"])
-    # It runs for a moment now and then.
+    # It runs briefly between backoffs.
     shown = wait_for(lambda: "state=backing_off" in (told := daemon.cli("job", "status", "loop").stdout) and told)
     assert "about to fail" in shown
     wait_for(lambda: [job["name"] for job in daemon.call("GET", "/v1/status")["unhealthy"]] == ["loop"])
@@ -123,7 +123,7 @@ def test_status_shows_what_waits_and_why(daemon: Daemon) -> None:
 def test_a_gpu_that_fails_under_a_service_is_told_with_the_way_to_another_one(
     make_daemon: DaemonMaker, tmp_path: Path
 ) -> None:
-    """The replica was ready, its status was silent, and its program hung. It is to be left there: a person decides."""
+    """A ready replica may be hung on a failed GPU. It keeps running with a warning, and the operator decides."""
     nvml = FakeNvml(tmp_path, gpus=2)
     daemon = make_daemon(env=nvml.env()).start()
     job = ready(daemon, gpus=1, name="serve", on_gpu_fault="keep")
@@ -131,7 +131,7 @@ def test_a_gpu_that_fails_under_a_service_is_told_with_the_way_to_another_one(
     nvml.ecc_errors(nvml.uuids.index(bad), 3)
     warning = daemon.wait_replica(job, lambda replica: replica["warning"])["warning"]
     assert warning["code"] == "device_unhealthy"
-    assert warning["text"].startswith(f"GPU {nvml.uuids.index(bad)} ({bad[:12]}), which it holds, is unhealthy: ")
+    pin(warning["text"], f"{nvml.uuids.index(bad)} ({bad[:12]})")
     assert daemon.job(job)["state"] == "running"
     assert warning["text"] in daemon.cli("job", "status", job).stdout
 

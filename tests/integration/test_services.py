@@ -1,4 +1,4 @@
-"""A service and a batch job from end to end: submitted, answering, restarted, cancelled, nothing left."""
+"""Services and batch jobs end to end: submit, serve, restart, cancel and clean up."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_an_interrupted_submit_leaves_the_service_running_and_says_how_to_stop_i
     )
     job = wait_for(lambda: daemon.call("GET", "/v1/jobs")["jobs"], what="submitted")[0]["id"]
     pid = daemon.wait_replica(job, lambda replica: replica["pid"] is not None)["pid"]
-    time.sleep(0.2)  # so that it is waiting, rather than on its way there; either must work
+    time.sleep(0.2)  # usually lets it start waiting first; either order must work
     said, _ = interrupted(submit)
     assert "gpulayer job cancel slow" in said
     assert is_alive(pid)
@@ -101,7 +101,7 @@ def test_waiting_too_long_for_an_endpoint_is_an_error_of_its_own(daemon: Daemon)
 
 
 def test_a_run_begins_clean(make_daemon: DaemonMaker) -> None:
-    """Nothing of the daemon's own surroundings is handed on: no descriptors, signals, secrets, standard input."""
+    """A run inherits none of the daemon's descriptors, signal dispositions, secrets or standard input."""
     daemon = make_daemon(
         env={"GPULAYER_TOKEN": "gpl_secret", "NOTIFY_SOCKET": "/nowhere", "WATCHDOG_USEC": "900000000"}
     ).start()
@@ -122,7 +122,7 @@ print(json.dumps({
     assert seen["fds"] == [0, 1, 2]
     assert (seen["stdin"], seen["nice"], seen["oom"], seen["leads"]) == ("", 0, "0", True)
     assert int(seen["blocked"], 16) == 0
-    # Python itself ignores SIGPIPE and SIGXFSZ at its start.
+    # Python itself ignores SIGPIPE and SIGXFSZ at startup.
     assert int(seen["ignored"], 16) & ~((1 << (signal.SIGPIPE - 1)) | (1 << (signal.SIGXFSZ - 1))) == 0
     assert not {"GPULAYER_TOKEN", "NOTIFY_SOCKET", "WATCHDOG_USEC", "PORT"} & set(env)
     assert env["MINE"] == "1"

@@ -1,4 +1,4 @@
-"""What the daemon does on signals: it ends well, says so, and leaves the replicas alone."""
+"""On a signal the daemon exits cleanly, logs why, and leaves its replicas running."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.suite import gate_runs_only
 def test_a_signal_ends_the_daemon_well_and_leaves_the_replicas(
     make_daemon: DaemonMaker, number: signal.Signals
 ) -> None:
-    """SIGHUP is the end of the terminal; it used to kill the daemon without a word."""
+    """SIGHUP means that the terminal closed, and must not kill the daemon silently."""
     daemon = make_daemon()
     daemon.start()
     job = daemon.submit(serve())
@@ -49,7 +49,7 @@ def test_under_nohup_the_end_of_the_terminal_is_ignored(make_daemon: DaemonMaker
 def test_a_daemon_started_without_descriptors_and_with_blocked_signals_serves_and_ends(
     make_daemon: DaemonMaker, tmp_path: Path
 ) -> None:
-    """Its first file would become stderr, and SIGTERM would wait for ever."""
+    """The first file that the daemon opens must not become stderr, or SIGTERM would hang."""
     starter = (
         "import os, signal, sys\n"
         "signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())\n"

@@ -1,4 +1,4 @@
-"""A log that cannot be written: what is said of it is true, no replica notices, and words say what to do (P10)."""
+"""When the log cannot be written, errors are accurate and actionable, and replicas are unaffected (P10)."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ QUARTER_MIB = 256 * 1024
 
 @pytest.fixture
 def broken(make_daemon: DaemonMaker) -> Iterator[Daemon]:
-    """Its disk breaks after a service and a batch were submitted; it is whole again after the test."""
+    """Provide a daemon whose disk fails after a service and a batch job are submitted, and recovers after the test."""
     daemon = make_daemon(config="[resources]\ncpus = 1\n").start()
     daemon.wait_ready(daemon.submit(serve(), name="web"))
     daemon.kill9()
-    # Its vote for itself, the first entry of its term, the job; and then the plan.
+    # The writes are its own vote, the first entry of its term, the job, and then the plan.
     daemon.start(env={"GPULAYER_FAILPOINTS": "log.before_commit=error:4"})
     assert daemon.request("POST", "/v1/jobs", {"command": ["true"], "name": "late", "cpus": 1})[0] == 201
     wait_for(lambda: daemon.request("GET", "/readyz")[0] == 503, what="the plan was to break the disk")
@@ -61,7 +61,7 @@ def test_leave_stop_all_behind_a_broken_disk_is_refused_and_stops_nothing(broken
 
 @pytest.mark.full
 def test_a_host_that_is_alone_goes_on_without_what_its_disk_has_lost_and_says_so(make_daemon: DaemonMaker) -> None:
-    """A disk that had not written what it said, or has changed it since, made the log shorter without a word."""
+    """A disk that lost or corrupted acknowledged writes must not shorten the log silently."""
     daemon = make_daemon().start()
     web = daemon.submit(serve(), name="web")
     daemon.wait_ready(web)
@@ -75,19 +75,19 @@ def test_a_host_that_is_alone_goes_on_without_what_its_disk_has_lost_and_says_so
     daemon.set_log_back(older)
 
     daemon.start()
-    assert "its disk has lost" in daemon.cli("status").stdout
-    assert "its disk has lost" in daemon.cli("events").stdout
+    assert "disk has lost" in daemon.cli("status").stdout
+    assert "disk has lost" in daemon.cli("events").stdout
     assert daemon.request("GET", f"/v1/jobs/{late}")[0] == 404
     wait_for(lambda: not is_alive(lost), what="nobody knows of it any more")
     assert daemon.replica(web)["pid"] == pid
     assert daemon.wait_ended(daemon.batch(["true"]))["state"] == "succeeded", "its orders are newer than those lost"
     daemon.restart9()
-    assert "its disk has lost" not in daemon.cli("status").stdout
+    assert "disk has lost" not in daemon.cli("status").stdout
 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 40 MiB."""
+    """Provide a file system of 40 MiB."""
     place = tmp_path / "disk"
     place.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=40m", "gpulayer-test", str(place)]
@@ -100,13 +100,13 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def test_a_disk_that_is_too_small_from_the_start_is_refused_with_words(
     small_disk: Path, make_daemon: DaemonMaker
 ) -> None:
-    daemon = make_daemon()  # 64 MiB free are wanted
+    daemon = make_daemon()  # the daemon requires 64 MiB free
     daemon.place(small_disk / "data")
     assert daemon.spawn().wait(60) == 1
     said = daemon.log_tail()
     assert "Traceback" not in said
     assert "MiB free" in said
-    assert "hint: free some space" in said
+    assert "hint: free up" in said
 
 
 @pytest.mark.full
@@ -144,7 +144,7 @@ def test_a_daemon_starts_on_a_nearly_full_disk_or_says_that_it_is_full(
 
 @contextmanager
 def hosts_with(disk: Path, *, count: int, at: int) -> Iterator[Hosts]:
-    """Started; node number `at` has its data directory on this disk."""
+    """Start a cluster in which node number `at` has its data directory on this disk."""
     hosts = Hosts(disk.parent, count, config='[storage]\nfree_min = "12MiB"\n')
     hosts[at].place(disk / "data")
     try:
@@ -156,11 +156,11 @@ def hosts_with(disk: Path, *, count: int, at: int) -> Iterator[Hosts]:
 @pytest.mark.production_timing
 @pytest.mark.full
 def test_a_leader_whose_disk_is_full_leaves_it_to_another_one(small_disk: Path) -> None:
-    """It refused every job of the cluster, and went on leading: it had found out nothing, since nothing was written."""
+    """The leader refuses jobs before any write fails, and must still step down."""
     with hosts_with(small_disk, count=3, at=1) as hosts:
 
         def first_leads() -> bool:
-            if (led := hosts.leader()) is not hosts[1]:  # a busy machine has brought an election about
+            if (led := hosts.leader()) is not hosts[1]:  # a busy machine caused an election
                 with standing_still({led.pid}):
                     hosts.leader(other_than=led)
             return hosts.leader() is hosts[1]
@@ -174,17 +174,17 @@ def test_a_leader_whose_disk_is_full_leaves_it_to_another_one(small_disk: Path) 
 @pytest.mark.full
 @pytest.mark.production_timing
 def test_a_leader_that_nobody_can_follow_says_whose_disk_is_full(small_disk: Path) -> None:
-    """Of two hosts one votes. Who asked on the other one looked at the disk there, for the path is the same."""
+    """The error must name the leader, because the same path exists on the node that forwarded the request."""
     with hosts_with(small_disk, count=2, at=1) as hosts:
         fill(small_disk / "filler")
         done = hosts[2].cli("submit", "--", "true")
-        assert "gpulayer: on n1, which leads: the disk of " in done.stderr
+        assert f"n1: the disk of {hosts[1].data_dir}" in done.stderr
 
 
 @pytest.mark.full
 def test_a_node_whose_disk_is_full_can_leave_and_keeps_no_secret(small_disk: Path) -> None:
     with hosts_with(small_disk, count=2, at=2) as hosts:
-        (small_disk / "data" / "reserve").unlink(missing_ok=True)  # else the daemon makes room with it
+        (small_disk / "data" / "reserve").unlink(missing_ok=True)  # otherwise the daemon frees this reserve
         fill(small_disk / "filler")
         done = hosts[2].cli("leave")
         assert done.returncode == 0, done.stderr
@@ -209,7 +209,7 @@ def test_a_job_that_fills_the_disk_can_be_cancelled(small_disk: Path, make_daemo
 def test_a_device_that_is_well_again_while_the_disk_was_full_is_used_when_there_is_room(
     small_disk: Path, tmp_path: Path, make_daemon: DaemonMaker
 ) -> None:
-    """Nothing more happens on the device: what could not be committed has to be tried again by itself."""
+    """The device produces no further event, so the failed commit must be retried on a timer."""
     nvml = FakeNvml(tmp_path, gpus=1)
     daemon = make_daemon(env=nvml.env(), config='[storage]\nfree_min = "12MiB"\n')
     daemon.place(small_disk / "data")
@@ -229,7 +229,7 @@ def test_a_device_that_is_well_again_while_the_disk_was_full_is_used_when_there_
 
 @pytest.mark.full
 def test_nothing_is_placed_on_a_node_whose_disk_is_nearly_full(small_disk: Path, make_daemon: DaemonMaker) -> None:
-    """A batch that could not even be prepared has failed for good: one full disk ended all that the queue held."""
+    """A batch job that cannot be prepared fails permanently, so one full disk could fail the whole queue."""
     first = make_daemon(peer_port=free_port()).start()
     made = first.call("POST", "/v1/join-tokens", {"uses": 1, "lasts_seconds": 600, "advertise": "127.0.0.1"})
     second = make_daemon(name="n2", config='[storage]\nfree_min = "12MiB"\n')
@@ -251,7 +251,7 @@ def test_nothing_is_placed_on_a_node_whose_disk_is_nearly_full(small_disk: Path,
 
 
 def fill(path: Path) -> None:
-    """Until nothing more fits."""
+    """Write to the file until the disk is full."""
     with open(path, "ab", buffering=0) as file:
         for size in (QUARTER_MIB, 4096, 512):
             try:
@@ -264,7 +264,7 @@ def fill(path: Path) -> None:
 @pytest.mark.parametrize("loss", ["removed", "emptied", "of another cluster"])
 @pytest.mark.full
 def test_a_log_that_is_lost_is_refused_and_ends_no_replica(make_daemon: DaemonMaker, loss: str) -> None:
-    """It would look like that of a new node: every job forgotten, every replica a leftover to be ended."""
+    """Starting with an empty log would forget every job and stop every replica as a stray."""
     daemon = make_daemon().start()
     job = daemon.submit(serve())
     endpoints = daemon.wait_ready(job)
@@ -281,7 +281,7 @@ def test_a_log_that_is_lost_is_refused_and_ends_no_replica(make_daemon: DaemonMa
         known.write_text(known.read_text().replace("c-", "c-0"))
     assert daemon.spawn().wait(60) == 1
     said = daemon.log_tail(3)
-    assert "has lost its log" in said
+    assert "lost the Raft log" in said
     assert "--abandon-state" in said
     assert is_alive(pid)
     if loss == "of another cluster":
@@ -295,7 +295,7 @@ def test_a_log_that_is_lost_is_refused_and_ends_no_replica(make_daemon: DaemonMa
 
 @pytest.mark.full
 def test_what_ran_for_a_state_that_is_given_up_ends_with_it(make_daemon: DaemonMaker) -> None:
-    """Its supervisor stayed for ever, and held the GPU's lock against everybody."""
+    """A leftover shim would hold the GPU's lock forever."""
     daemon = make_daemon(config='[supervision]\ncgroups = "off"\n').start()
     job = daemon.submit(serve())
     daemon.wait_ready(job)
@@ -331,13 +331,13 @@ def test_the_callers_umask_opens_and_closes_nothing(make_daemon: DaemonMaker, tm
 def test_a_daemon_that_cannot_write_its_own_messages_goes_on_and_says_how_many_are_lost(
     small_disk: Path, make_daemon: DaemonMaker
 ) -> None:
-    """`gpulayer up > daemon.log` on a full disk: whatever had something to say ended the daemon."""
+    """With `gpulayer up > daemon.log` on a full disk, a failed log write must not end the daemon."""
     daemon = make_daemon()
     daemon.log_path = small_disk / "daemon.log"
     daemon.start("--log-format", "json")
     page = os.sysconf("SC_PAGESIZE")
     with standing_still({daemon.pid}), open(daemon.log_path, "ab", buffering=0) as file:
-        file.write(b"\n" * (-(file.tell() + 10) % page))  # the next line is cut
+        file.write(b"\n" * (-(file.tell() + 10) % page))  # the next line is truncated
         fill(small_disk / "filler")
     assert daemon.wait_ended(daemon.batch(["true"]))["state"] == "succeeded"
     (small_disk / "filler").unlink()
@@ -352,7 +352,7 @@ def test_what_replicas_may_ask_for_follows_what_others_write_to_the_disk(
     small_disk: Path, make_daemon: DaemonMaker
 ) -> None:
     daemon = make_daemon()
-    daemon.config_path.write_text('[storage]\nfree_min = "1MiB"\n')  # and no room declared
+    daemon.config_path.write_text('[storage]\nfree_min = "1MiB"\n')  # and no disk capacity is declared
     daemon.place(small_disk / "data")
     daemon.start()
 

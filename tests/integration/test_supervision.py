@@ -1,4 +1,4 @@
-"""A replica's life: restarts, ends, stops. Nothing outlives it (P7)."""
+"""A replica's restarts, exits and stops. No process outlives its replica (P7)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ def run_starts(daemon: Daemon, job: str) -> list[float]:
 
 @pytest.mark.shared_daemon
 def test_a_killed_service_is_back_after_its_backoff(daemon: Daemon) -> None:
-    """A crashed model stayed down until someone noticed."""
     job = daemon.submit(serve())
     daemon.wait_ready(job)
     before = daemon.replica(job)
@@ -38,7 +37,7 @@ def test_a_killed_service_is_back_after_its_backoff(daemon: Daemon) -> None:
 
 @pytest.mark.shared_daemon
 def test_the_endpoint_is_gone_while_the_service_restarts(daemon: Daemon) -> None:
-    # It comes back no more, and waits longer and longer.
+    # It keeps failing, with a growing backoff.
     job = daemon.submit([*sh('test -e once && exit 1; touch once; exec "$@"'), "sh", *serve()])
     daemon.wait_ready(job)
     os.kill(daemon.replica(job)["pid"], signal.SIGKILL)
@@ -76,7 +75,7 @@ while True:
 
 @pytest.mark.parametrize("cgroups", ["auto", "off"])
 def test_a_stop_ends_the_whole_tree_whatever_it_forked_or_ignores(make_daemon: DaemonMaker, cgroups: str) -> None:
-    """Children in sessions of their own, daemonised, deaf to SIGTERM or without our environment stayed behind."""
+    """This includes children that have their own session, daemonize, ignore SIGTERM or clear their environment."""
     daemon = make_daemon(config=f'[supervision]\ncgroups = "{cgroups}"\n').start()
     job = daemon.submit(python(STUBBORN_TREE), port=False, stop_grace_seconds=0.3)
     wait_for(lambda: len(daemon.output(job)) == 6, what=lambda: daemon.output(job))
@@ -102,7 +101,6 @@ def test_what_a_crashed_run_left_is_gone_before_the_next_one_starts(daemon: Daem
 @pytest.mark.full
 @pytest.mark.shared_daemon
 def test_a_service_that_always_fails_is_restarted_as_often_as_allowed_and_then_fails(daemon: Daemon) -> None:
-    """It was retried without end, and the deploy call reported nothing."""
     other = daemon.submit(serve(), name="other")
     daemon.wait_ready(other)
     other_pid = daemon.replica(other)["pid"]
@@ -146,7 +144,6 @@ def test_the_restart_policy_decides_which_ends_are_followed_by_a_new_run(
 
 @pytest.mark.shared_daemon
 def test_a_replica_that_ended_for_good_ends_the_others_unless_told_to_keep_them(daemon: Daemon) -> None:
-    """One replica failed and the whole service was ended, where its user wanted the rest."""
     keep = daemon.submit(serve(), name="keep", replicas=2, spread="any", max_restarts=0, on_replica_end="keep")
     stop = daemon.submit(serve(), name="stop", replicas=2, spread="any", max_restarts=0)
     first, second = daemon.wait_ready(keep)
@@ -169,7 +166,6 @@ def test_a_replica_that_ended_for_good_ends_the_others_unless_told_to_keep_them(
 
 @pytest.mark.parametrize("removed", ["work", "."])
 def test_a_replica_that_was_removed_by_hand_is_noticed_and_replaced(daemon: Daemon, removed: str) -> None:
-    """Its directory and its process were removed, and the system went on believing in both."""
     job = daemon.submit(serve())
     daemon.wait_ready(job)
     before = daemon.replica(job)
@@ -183,7 +179,7 @@ def test_a_replica_that_was_removed_by_hand_is_noticed_and_replaced(daemon: Daem
 
 
 def test_a_restart_keeps_its_own_gpu_and_nobody_gets_in_between(make_daemon: DaemonMaker) -> None:
-    """The restart found its own GPU "still in use"; or the job that waited for it got it in that moment."""
+    """The restart must not find its own GPU in use, and a waiting job must not take the GPU between two runs."""
     daemon = make_daemon(config=ONE_GPU).start()
     job = daemon.submit(serve(), gpus=1, name="first")
     waiting = daemon.submit(serve(), gpus=1, name="second")
@@ -262,7 +258,7 @@ def test_what_a_batch_left_in_the_background_is_swept_and_said(daemon: Daemon) -
 
 
 def test_a_killed_supervisor_takes_its_run_along_and_a_service_starts_again(daemon: Daemon) -> None:
-    """The shim is killed (out of memory): the daemon ends what it left, and says that how it ended is unknown."""
+    """If the shim is killed, as by the OOM killer, the daemon kills the run and reports its exit status as unknown."""
     job = daemon.submit(serve())
     batch = daemon.batch(sh("sleep 1000"))
     daemon.wait_ready(job)

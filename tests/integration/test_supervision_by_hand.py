@@ -1,4 +1,4 @@
-"""What people do to a host by hand, and what a host does to a daemon: files removed, processes stopped, limits."""
+"""Supervision survives outside interference: removed files, stopped processes and resource limits."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import GPULAYER, Daemon, children, environment, get, is_alive, read, remove, wait_for
 from tests.integration.programs import python, serve, sh
 
-# Ignores its stop signal, with a child in a session of its own that does too.
+# Ignores its stop signal, as does its child, which has its own session.
 DEAF = """
 import os, signal, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -31,8 +31,7 @@ def spawner_of(daemon: Daemon) -> int:
 
 @pytest.mark.full
 def test_a_service_whose_stop_needed_a_kill_can_be_restarted(daemon: Daemon) -> None:
-    """On Linux 6.18 a process born in a cgroup that was ever killed is killed at its birth: after one such stop no
-    later run of the replica lived."""
+    """On Linux 6.18, a process that is created in a previously killed cgroup is killed immediately."""
     job = daemon.submit(python(DEAF), port=False, stop_grace_seconds=0.2)
     before = daemon.wait_replica(job, lambda replica: replica["state"] == "ready")
     wait_for(lambda: len(daemon.output(job)) == 2)
@@ -44,7 +43,6 @@ def test_a_service_whose_stop_needed_a_kill_can_be_restarted(daemon: Daemon) -> 
 @pytest.mark.parametrize("removed", ["runs", "logs", "."])
 @pytest.mark.full
 def test_directories_removed_by_hand_are_there_for_the_next_run(daemon: Daemon, removed: str) -> None:
-    """Each later start failed, with a hint to look at the limits of the host, until someone cancelled the job."""
     job = daemon.submit(serve())
     daemon.wait_ready(job)
     before = daemon.replica(job)
@@ -59,7 +57,7 @@ def test_directories_removed_by_hand_are_there_for_the_next_run(daemon: Daemon, 
 @pytest.mark.parametrize("removed", ["shim.sock", "shim.json", "attempt.json", "runs"])
 @pytest.mark.full
 def test_a_supervisor_whose_files_were_removed_is_found_by_the_next_daemon(daemon: Daemon, removed: str) -> None:
-    """P8: its healthy run was ended, and then nothing could be started there, since the lock was held for ever."""
+    """P8: the daemon must adopt the shim, rather than kill its healthy run and leave the lock held."""
     job = daemon.submit(serve())
     daemon.wait_ready(job)
     before = daemon.replica(job)
@@ -76,7 +74,7 @@ def test_a_supervisor_whose_files_were_removed_is_found_by_the_next_daemon(daemo
 
 @pytest.mark.full
 def test_a_sandbox_removed_by_hand_is_no_reason_to_run_a_batch_twice(daemon: Daemon, tmp_path: Path) -> None:
-    """P4: the next daemon found nothing of it on the disk, and would have executed it again, beside the first."""
+    """P4: the next daemon finds no record of the run on disk, and must still not start a second one."""
     count = tmp_path / "count"
     batch = daemon.batch(sh(f"echo x >> {count}; exec sleep 1000"))
     service = daemon.submit(serve())
@@ -97,9 +95,9 @@ def test_a_sandbox_removed_by_hand_is_no_reason_to_run_a_batch_twice(daemon: Dae
 
 @pytest.mark.full
 def test_why_a_command_could_not_be_executed_survives_the_daemon(daemon: Daemon) -> None:
-    """`bad_command` had become `spawn_failed`, with a hint to look at the limits of the host."""
+    """The reason must stay `bad_command` and not become `spawn_failed`."""
     job = daemon.submit(["/no/such/program"], port=False)
-    # The next start is eight seconds away: the next daemon is there before.
+    # The next start is eight seconds away, so the new daemon is up before it.
     before = daemon.wait_replica(job, lambda replica: replica["state"] == "backing_off" and replica["run"] == 4)
     daemon.restart9()
     after = daemon.replica(job)
@@ -133,13 +131,13 @@ def test_a_daemon_started_with_sigchld_ignored_starts_replicas(make_daemon: Daem
 
 @pytest.mark.full
 def test_a_stopped_spawner_is_replaced_and_leaves_no_supervisor_behind(daemon: Daemon) -> None:
-    """The request that it had not read was carried out when it went on: a shim that nobody asked for any more."""
+    """If the old spawner resumed, it would execute its unread request and start an unwanted shim."""
     kept = daemon.submit(serve(), name="kept")
     daemon.wait_ready(kept)
     spawner = spawner_of(daemon)
     os.kill(spawner, signal.SIGSTOP)
     late = daemon.submit(serve(), name="late")
-    # What is cancelled before that is never asked of the spawner.
+    # A job that is cancelled earlier never reaches the spawner.
     daemon.wait_replica(late, lambda replica: replica["state"] == "starting")
     daemon.cancel(late)
     assert daemon.wait_ended(late)["state"] == "cancelled"
@@ -150,7 +148,8 @@ def test_a_stopped_spawner_is_replaced_and_leaves_no_supervisor_behind(daemon: D
 
 @pytest.mark.full
 def test_a_daemon_with_few_descriptors_ends_nothing_and_lists_nothing_dead(make_daemon: DaemonMaker) -> None:
-    """What could not be looked at for want of a descriptor was taken for not there: healthy runs were given up."""
+    """A file that cannot be opened for lack of descriptors must not count as missing, or healthy runs would be
+    dropped."""
     daemon = make_daemon().start()
     job = daemon.submit(serve(), replicas=24, spread="any")
 
@@ -161,7 +160,7 @@ def test_a_daemon_with_few_descriptors_ends_nothing_and_lists_nothing_dead(make_
     runs = {pid for pid in daemon.runs_on_host() if is_alive(pid)}
     assert runs
     daemon.kill9()
-    # Enough for itself, and for some of the supervisors that are all there at once now: it may fail, and loudly.
+    # Enough for the daemon and only some of the shims, which it adopts at once. It may fail, but must report that.
     daemon.command = ["/bin/sh", "-c", 'ulimit -n 38; exec "$@"', "sh", *GPULAYER]
     daemon.spawn()
     wait_for(
@@ -192,7 +191,7 @@ def test_audit_can_look_at_a_tree_of_any_depth(daemon: Daemon, tmp_path: Path) -
 
 
 def test_audit_finds_what_a_stopped_daemon_cannot_mend(daemon: Daemon) -> None:
-    """A second look at the host, while the daemon itself had no chance to see that the shim was killed."""
+    """The audit inspects the host independently, before the daemon can notice that the shim was killed."""
     job = daemon.submit(serve(), name="web")
     daemon.wait_ready(job)
     (shim,) = daemon.shims_on_host()
@@ -205,7 +204,7 @@ def test_audit_finds_what_a_stopped_daemon_cannot_mend(daemon: Daemon) -> None:
         os.kill(daemon.pid, signal.SIGSTOP)
         os.kill(shim, signal.SIGKILL)
         os.kill(daemon.pid, signal.SIGCONT)
-        # A killed shim's run and whoever carries its run id are ended alike: the stray too.
+        # The killed shim's run is ended along with every process that has its run id, including the stray.
         daemon.wait_replica(job, lambda replica: replica["state"] == "ready" and replica["restarts"] == 1)
         assert stray.wait(60) == -signal.SIGTERM
         daemon.wait_in_order()

@@ -1,4 +1,4 @@
-"""Run by systemd: the unit file, and what the daemon tells whoever supervises it."""
+"""The systemd unit file, and the daemon's sd_notify messages."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_systemd_finds_nothing_wrong_with_the_unit(make_daemon: DaemonMaker, tmp
 
 
 class Supervisor:
-    """The other end of $NOTIFY_SOCKET."""
+    """The receiving end of $NOTIFY_SOCKET."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -1,4 +1,4 @@
-"""The program is replaced under running replicas, by a newer one and back: no pid, line or exit code changes (P8)."""
+"""Upgrading and downgrading the package under running replicas changes no pid, log line or exit code (P8)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def replace(path: Path, *pairs: tuple[str, str]) -> None:
 
 
 def make_next_version(tree: Path) -> None:
-    """A version that is higher, and says one thing more in everything that shims and daemons tell each other."""
+    """Turn the tree into a higher version that adds a field to every message between shims and daemons."""
     package = tree / "gpulayer"
     replace(package / "__init__.py", (r"^__version__ = .*", f'__version__ = "{NEXT_VERSION}"'))
     replace(
@@ -52,7 +52,7 @@ def make_next_version(tree: Path) -> None:
 
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """A wheel of this tree, and one of its next version."""
+    """Build wheels of this tree and of its next version."""
     built = {}
     for version in (gpulayer.__version__, NEXT_VERSION):
         tree = tmp_path_factory.mktemp("tree")
@@ -61,7 +61,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
             shutil.copy(ROOT / name, tree)
         if version == NEXT_VERSION:
             make_next_version(tree)
-        # --no-build-isolation: what builds it is installed; nothing is fetched.
+        # --no-build-isolation uses the installed build backend, so nothing is downloaded.
         pip("wheel", "--no-deps", "--no-build-isolation", "-w", str(tree / "dist"), str(tree))
         (built[version],) = (tree / "dist").glob("*.whl")
     return built
@@ -69,7 +69,8 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 @pytest.fixture
 def installation(tmp_path: Path, wheels: dict[str, Path]) -> tuple[Path, Callable[[str], None]]:
-    """A virtual environment's gpulayer, and what installs another version over it. Libraries are those of this one."""
+    """Provide a virtual environment's gpulayer, and a function that installs another version. Dependencies are
+    shared."""
     home = tmp_path / "venv"
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(home)], check=True)
     python = home / "bin" / "python"
