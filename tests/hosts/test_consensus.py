@@ -68,7 +68,7 @@ def test_who_leads_next_tells_that_the_daemon_of_the_one_before_is_gone(cluster:
         events = leader_of(cluster, by=other, but=led).call("GET", "/v1/events?limit=1000")
         return [event["text"] for event in events if event["kind"] == "node.unsupervised" and event["node"] == led.name]
 
-    [text] = cluster.wait_for(told, what="its end in the events")
+    [text] = cluster.wait_for(told, what="the old leader's death in the events")
     assert text.startswith(f"node {led.name} is unsupervised: "), text
     assert re.search(r"by n\d+:", text), "the reporter is given by name, not by id"
 

@@ -69,7 +69,7 @@ def rotate(cluster: Cluster) -> None:
     old = agreed_keys(cluster)[0]
     done = cluster[1].cli("cluster", "rotate-keys")
     assert done.returncode == 0, done.stderr
-    cluster.wait_for(lambda: agreed_keys(cluster)[0] != old, what="the new key seals")
+    cluster.wait_for(lambda: agreed_keys(cluster)[0] != old, what="the new key to become primary")
 
 
 def wait_until_it_has_the_keys(cluster: Cluster, node: Node) -> None:
@@ -103,7 +103,9 @@ def test_a_capture_holds_nothing_of_a_record_and_its_replay_changes_nothing(clus
     recording = tmp_path / "recording"
     recording.write_text("".join(f"{payload.hex()}\n" for payload in sent_to_first()))
     before, since = counted(first, "datagrams_replayed"), first.log_end()
-    assert thief.run(*python(REPLAY), first.address, str(recording)).strip() == "0", "it is not answered"
+    assert thief.run(*python(REPLAY), first.address, str(recording)).strip() == "0", (
+        "a replayed packet must get no reply"
+    )
     cluster.wait_for(lambda: counted(first, "datagrams_replayed") >= before + 5)
     assert [event for event in first.log_events("member.alive", since=since) if event["member"] == "n2"] == []
     assert first.states()["n2"] not in ("alive", "suspect")

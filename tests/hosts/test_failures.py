@@ -172,7 +172,7 @@ def test_two_halves_of_a_cut_cluster_are_one_again_by_themselves(cluster: Cluste
     time.sleep(CUT_SECONDS)
     for here, there in ((cluster[1], "n3"), (cluster[2], "n4"), (cluster[3], "n1"), (cluster[4], "n2")):
         cluster.wait_for(lambda here=here, there=there: here.states()[there] in ("suspect", "silent"))
-    assert all_alive(pids.values()), "nobody ends what runs for a cut"
+    assert all_alive(pids.values()), "a partition must not stop replicas"
     cluster.lan.heal()
     cluster.wait_for_one_view()
     assert all_alive(pids.values())
@@ -207,7 +207,7 @@ def test_a_node_that_was_cut_off_for_long_is_placed_on_again_and_keeps_what_it_r
     pid, begun = pid_of(node, job), len(node.attempts_of(job))
     cluster.lan.cut([node.host], [other.host for other in others(cluster, node)])
     cluster.wait_until_seen(node, "silent", by=others(cluster, node))
-    cluster.wait_for(lambda: cluster[2].endpoints(job) == [], what="it may be there, and nobody reaches it")
+    cluster.wait_for(lambda: cluster[2].endpoints(job) == [], what="the unreachable endpoint to be unlisted")
     wanted = cluster[1].submit(serve(), labels={"host": "n4"})
     time.sleep(CUT_SECONDS)
     assert cluster[1].job(wanted)["state"] == "waiting"
@@ -217,7 +217,7 @@ def test_a_node_that_was_cut_off_for_long_is_placed_on_again_and_keeps_what_it_r
     cluster.wait_for_one_view()
     cluster[1].wait_ready(wanted)
     assert pid_of(node, job) == pid
-    assert len(node.attempts_of(job)) == begun, "nothing of it was begun anew"
+    assert len(node.attempts_of(job)) == begun, "no new attempt may start"
     cluster.wait_for(lambda: [each["verified"] for each in cluster[2].endpoints(job)] == [True])
     cluster[1].cancel(wanted)
     cluster[1].wait_ended(wanted)

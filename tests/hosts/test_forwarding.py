@@ -104,7 +104,9 @@ def test_a_job_that_waits_is_at_no_node_given_the_endpoints_of_one_whose_name_go
     assert [once_led(partial(node.endpoints, "we")) for node in cluster.running()] == [[], [], []]
     cluster[1].cancel(waits)
     cluster[1].wait_ended(waits)
-    assert [len(once_led(partial(node.endpoints, "we"))) for node in cluster.running()] == [0, 0, 0], "it has ended"
+    assert [len(once_led(partial(node.endpoints, "we"))) for node in cluster.running()] == [0, 0, 0], (
+        "the job has ended"
+    )
 
 
 def test_whoever_waited_for_all_endpoints_is_given_all_at_every_node(cluster: Cluster) -> None:
@@ -258,7 +260,7 @@ def test_nothing_is_answered_to_who_shows_no_token_or_a_wrong_one(
             assert status == 401
             assert "web" not in body
         status, body = laptop.curl(f"http://{node.address}:{API_PORT}/v1/status")
-        assert status == 400, "plain words to the port of TLS"
+        assert status == 400, "plaintext on the TLS port"
         assert "https" in body
         assert node.name not in body
 

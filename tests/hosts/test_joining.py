@@ -142,7 +142,7 @@ def test_the_command_that_is_printed_on_a_node_makes_the_next_host_one(first: No
     host.wait_until_ready()
     two_see_each_other(first, host)
     seen = first.nodes()[host.name]
-    assert seen["address"] == host.address, "of the way to the seed, though it listens on all"
+    assert seen["address"] == host.address, "the route to the seed decides, despite the wildcard bind"
     assert seen["peer_address"] == f"{host.address}:{PEER_PORT}"
 
 
@@ -164,7 +164,7 @@ def test_who_comes_is_logged_by_name(first: Node, host: Node) -> None:
         assert {each["member"] for each in seen} == {there.name}
     host.stop()
     kept = json.loads((host.data_dir / "peers.json").read_text())["peers"]
-    assert [each["name"] for each in kept if each["id"] == first.id] == [first.name], "so it is called while it is away"
+    assert [each["name"] for each in kept if each["id"] == first.id] == [first.name], "the name must survive an outage"
 
 
 @pytest.mark.full
@@ -179,7 +179,7 @@ def test_of_two_addresses_that_on_the_way_to_the_seed_is_advertised(first: Node,
     host.up("--bind", "0.0.0.0")
     host.wait_until_ready()
     two_see_each_other(first, host)
-    assert first.nodes()[host.name]["address"] == host.address, "it became that of the default route"
+    assert first.nodes()[host.name]["address"] == host.address, "the address must not follow the default route"
 
 
 @pytest.mark.full
@@ -304,7 +304,7 @@ def test_a_token_that_is_used_up_lets_nobody_else_in(cluster: Cluster, first: No
     assert "gpulayer token create --join" in said
     assert late.name not in first.nodes()
     joins(late, first, *NO_VOTE)
-    assert late.name in first.nodes(), "with a token of its own it is let in, in the same directory"
+    assert late.name in first.nodes(), "a new token must admit the same data directory"
 
 
 def test_a_token_that_has_expired_lets_nobody_in(first: Node, host: Node) -> None:

@@ -66,7 +66,10 @@ def test_a_service_runs_elsewhere_when_its_host_is_off_and_only_what_was_there_m
     gone.host.power_off()
     cluster.wait_for(lambda: sorted(attempts(cluster, job)) == [1, 1, 2])
     cluster[1].wait_ready(job)
-    cluster.wait_for(lambda: all(dead not in listed(node, job) for node in cluster.running()), what="nobody is there")
+    cluster.wait_for(
+        lambda: all(dead not in listed(node, job) for node in cluster.running()),
+        what="the dead node's endpoint to be unlisted",
+    )
     cluster.wait_for(lambda: [each["verified"] for each in cluster[1].endpoints(job)] == [True] * 3)
     for node in cluster.running():
         if node.name in kept:
@@ -106,7 +109,7 @@ def test_nothing_moves_while_a_daemon_is_away_for_a_moment_or_its_host_stands_st
     killed.kill9()
     back_at = time.monotonic() + AWAY_SECONDS
     with paused.stopped():
-        assert stays_so(lambda: len(listed(first, job)) == 4, PAUSED_SECONDS), "who is doubted is listed"
+        assert stays_so(lambda: len(listed(first, job)) == 4, PAUSED_SECONDS), "a suspect node must stay listed"
         # The host's kernel still answers probes. The leader detects that and informs the other nodes.
         cluster.wait_for(lambda: {node.nodes()[paused.name]["state"] for node in (first, second)} == {"unsupervised"})
     cluster.wait_for(lambda: len(first.endpoints(job)) == 4)
@@ -163,7 +166,7 @@ def test_a_drained_service_is_ready_elsewhere_before_it_is_stopped(cluster: Clus
     assert is_alive(pid), "a batch runs to its end, or to the deadline"
     at_once = ("node", "drain", drained.name, "--deadline", "0s", "--wait")
     done = cluster.wait_for(lambda: (asking := asked.cli(*at_once)).returncode == 0 and asking)
-    assert not is_alive(pid), "it takes two seconds to stop, and that is waited for"
+    assert not is_alive(pid), "--wait must cover the two seconds that the stop takes"
     pin(done.stdout, drained.name)
     assert asked.job(slow)["state"] == "waiting"
     cluster.wait_for(lambda: all(node.nodes()[drained.name]["marks"] == ["drained"] for node in cluster.nodes))
@@ -252,11 +255,11 @@ def test_a_host_that_was_cut_off_keeps_its_copy_and_the_one_that_took_its_place_
     cluster.wait_for(lambda: once_led(lambda: asked.replica(job))["attempt"] == 2)
     asked.wait_ready(job)
     taken = next(node for node in cluster.nodes if node is not first and node.runs_of(job))
-    assert is_alive(pid), "nobody tells it to stop"
+    assert is_alive(pid), "the stop cannot reach the partitioned node"
 
     cluster.lan.heal()
     cluster.wait_for_one_view()
-    cluster.wait_for(lambda: taken.runs_of(job) == [], what="one copy is left")
+    cluster.wait_for(lambda: taken.runs_of(job) == [], what="the replacement to stop")
     assert first.runs_of(job)[0]["pid"] == pid
     cluster.wait_for(lambda: [each["node"] for each in asked.endpoints(job)] == [first.name])
     assert asked.job(job)["state"] == "running"

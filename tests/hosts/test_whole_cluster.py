@@ -73,7 +73,7 @@ def test_a_cluster_whose_daemons_were_all_killed_comes_back_in_another_order_wit
     for job in services.values():
         cluster[1].wait_ready(job)
     assert {name: pid_of(cluster[int(name[1:])], job) for name, job in services.items()} == pids
-    assert runs_on_hosts(cluster) == running, "nothing was begun and nothing ended"
+    assert runs_on_hosts(cluster) == running, "no run may start or end"
 
 
 @pytest.mark.full
@@ -192,6 +192,6 @@ def test_a_node_that_was_cut_off_ends_what_was_cancelled_meanwhile(cluster: Clus
     cluster.wait_until_seen(node, "silent", by=[cluster[1]])
     # The node is declared lost, along with the replica that it has to stop.
     assert cluster[1].wait_ended(job)["state"] == "cancelled"
-    assert is_alive(pid), "it was not told"
+    assert is_alive(pid), "the cancel cannot reach the partitioned node"
     cluster.lan.heal()
-    cluster.wait_for(lambda: not is_alive(pid), what="it is ended when its node is back")
+    cluster.wait_for(lambda: not is_alive(pid), what="the run to stop after the partition heals")

@@ -65,7 +65,7 @@ def test_a_killed_shim_is_found_or_already_put_right(daemon: Daemon) -> None:
     runs = daemon.runs_on_host()
     daemon.kill9()
     os.kill(shim, signal.SIGKILL)
-    assert daemon.runs_on_host() == runs, "nobody is there to end it yet"
+    assert daemon.runs_on_host() == runs, "no daemon is running to stop it"
     daemon.start()
     replica = daemon.wait_replica(job, lambda replica: replica["state"] == "ready" and replica["restarts"] == 1)
     assert replica["last_exit"]["ended_by"] == "supervisor_killed"
@@ -98,4 +98,4 @@ def test_a_supervisor_that_nobody_ordered_is_found_or_ended(daemon: Daemon) -> N
     daemon.start()
     daemon.wait_nothing_left()
     daemon.wait_in_order()
-    assert sandbox.exists(), "its log is kept for its time"
+    assert sandbox.exists(), "its log must be retained"

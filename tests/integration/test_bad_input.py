@@ -126,7 +126,7 @@ def test_a_wrong_body_is_refused_and_changes_nothing(daemon_of_all: Daemon, what
     else:
         error = json.loads(content)
         assert (answered, bool(error["code"] and error["message"] and error["hint"])) == (status, True), content
-        assert len(content) < 2000, "what was sent is not sent back"
+        assert len(content) < 2000, "the error must not echo the request"
     assert index_of(daemon_of_all) == before
     assert daemon_of_all.is_running
 
@@ -244,7 +244,7 @@ def test_a_daemon_with_a_wrong_configuration_does_not_start(make_daemon: DaemonM
     assert daemon.spawn().wait(60) == 2
     assert said in daemon.log_tail()
     assert "Traceback" not in daemon.log_tail()
-    assert not daemon.data_dir.exists(), "half a start"
+    assert not daemon.data_dir.exists(), "a refused start must leave nothing behind"
 
 
 def refused_start(daemon: Daemon, *words: str) -> str:

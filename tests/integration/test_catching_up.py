@@ -122,7 +122,7 @@ def test_a_removed_node_is_refused_also_by_one_that_was_restarted_since_and_can_
     leader.kill9()
     restarted.start()
     removed.start()
-    wait_for(lambda: "no member" in str(removed.call("GET", "/v1/status")["warnings"]), what=removed.log_tail)
+    wait_for(lambda: "no longer a member" in str(removed.call("GET", "/v1/status")["warnings"]), what=removed.log_tail)
     assert removed.name not in [each["name"] for each in restarted.call("GET", "/v1/nodes")]
     done = removed.cli("leave", "--stop-all")
     assert done.returncode == 0, done.stderr

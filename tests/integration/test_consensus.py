@@ -33,7 +33,7 @@ def test_when_the_leader_is_killed_the_next_command_works_and_nothing_is_lost(
     assert hosts.leader(other_than=led) is not led
     assert done | {service} <= jobs_of(other)
     assert is_alive(pid)
-    wait_for(lambda: f"node {hosts.leader().name} leads" in other.cli("events").stdout)
+    wait_for(lambda: f"node {hosts.leader().name} is the leader" in other.cli("events").stdout)
     led.start()
     wait_for(lambda: hosts.wait_for_members(voters=3)["leader"])
     wait_for_copy(led, done | {service})
@@ -158,6 +158,6 @@ def test_a_leader_that_stood_still_finds_another_and_does_nothing_of_its_own(clu
         job = add(other, "meanwhile")
     finally:
         os.kill(led.pid, signal.SIGCONT)
-    assert led.call("GET", f"/v1/jobs/{job}/spec")["name"] == "meanwhile", "its own copy, once that is current"
+    assert led.call("GET", f"/v1/jobs/{job}/spec")["name"] == "meanwhile", "served from its own log replica"
     assert job in jobs_of(led)
     assert add(led, "meanwhile") == job

@@ -233,5 +233,5 @@ def test_two_daemons_of_two_users_and_local_runs_never_share_more_gpu_than_there
         print(second.log_path.read_text()[-60000:])
     assert not [line for line in totals if int(line[0]) > 1000], shown
     assert not watcher.problems, f"{shown}: {watcher.problems[:5]}"
-    assert fought(), f"they did not fight: {shown}"
+    assert fought(), f"there was no contention: {shown}"
     wait_for(lambda: not [pid for pid in living() if str(arena).encode() in read(f"/proc/{pid}/cmdline")])

@@ -118,7 +118,7 @@ def test_a_disk_that_breaks_stops_the_log_and_no_replica(make_daemon: DaemonMake
     assert get(endpoint) == "hello"
     get(endpoint, "/exit/1")
     after = daemon.wait_replica(job, lambda replica: replica["restarts"] == 1 and replica["state"] == "ready")
-    assert get(after["endpoint"]) == "hello", "supervision goes on"
+    assert get(after["endpoint"]) == "hello", "supervision must continue"
     assert any("storage" in warning for warning in daemon.call("GET", "/v1/status")["warnings"])
     daemon.restart9()
     assert daemon.replica(job)["pid"] == after["pid"]

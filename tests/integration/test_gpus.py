@@ -174,9 +174,9 @@ def test_what_runs_on_a_gpu_that_fails_goes_elsewhere_or_ends_or_stays_as_it_was
 def test_a_gpu_that_fell_off_the_bus_is_not_forgotten_even_by_the_next_daemon(host: Daemon, nvml: FakeNvml) -> None:
     gone = nvml.gpus.pop(3)
     nvml.write()
-    wait_device(host, gone.uuid, "unhealthy", text="not report")
+    wait_device(host, gone.uuid, "unhealthy", text="no longer reported")
     host.restart9()
-    wait_device(host, gone.uuid, "unhealthy", text="not report")
+    wait_device(host, gone.uuid, "unhealthy", text="no longer reported")
     nvml.gpus.append(gone)
     nvml.write()
     wait_device(host, gone.uuid, "unhealthy", text="")
@@ -196,7 +196,7 @@ def test_a_gpu_that_fell_off_the_bus_of_a_node_without_the_log_is_not_forgotten_
 
     def is_missed() -> bool:
         found = host.call("GET", "/v1/nodes/n2")["devices"]
-        return any(each["uuid"] == gone.uuid and "not report" in (each["unhealthy"] or "") for each in found)
+        return any(each["uuid"] == gone.uuid and "no longer reported" in (each["unhealthy"] or "") for each in found)
 
     wait_for(is_missed, what=lambda: f"{host.call('GET', '/v1/nodes/n2')}")
 

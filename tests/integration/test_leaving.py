@@ -81,7 +81,7 @@ def test_what_is_made_of_the_directory_of_one_killed_while_it_left_outlasts_the_
     assert recovered.returncode == 5, recovered.stderr
     assert "has left its cluster" in recovered.stderr
     as_another = second.cli("cluster", "restore", backup, "--name", "n1")
-    assert as_another.returncode == 5, "it would not start: the directory stays that of n2"
+    assert as_another.returncode == 5, "the directory still belongs to n2"
     restored = second.cli("cluster", "restore", backup, "--name", "n2")
     assert restored.returncode == 0, restored.stderr
     assert job in jobs_of(second.start())

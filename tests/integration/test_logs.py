@@ -221,7 +221,9 @@ def test_a_full_disk_loses_log_lines_with_a_counted_gap_and_not_the_replica(
     wait_for(lambda: daemon.output(talks, "tail=1") != written)
     after = daemon.replica(talks)
     assert (after["pid"], after["restarts"]) == (pid, 0)
-    wait_for(lambda: daemon.request("POST", "/v1/jobs", {"command": ["true"]})[0] == 201, what="room again")
+    wait_for(
+        lambda: daemon.request("POST", "/v1/jobs", {"command": ["true"]})[0] == 201, what="a submit to succeed again"
+    )
 
 
 def fill(path: Path) -> None:

@@ -82,7 +82,7 @@ def test_versions_disk_and_volumes_are_matched_and_a_volume_is_found_by_its_name
     assert get(endpoint, "/env/GPULAYER_VOLUME_MODELS_A") == f"{tmp_path}/weights"
     (node,) = daemon.call("GET", "/v1/nodes")
     assert (node["disk_usable_mib"], node["disk_free_mib"]) == (10 * 1024, 4 * 1024)
-    assert node["volumes"] == {"models-a": f"{tmp_path}/weights"}, "what is not there is not offered"
+    assert node["volumes"] == {"models-a": f"{tmp_path}/weights"}, "a missing volume must not be offered"
     refused: dict[str, dict[str, object]] = {
         "12.4, >=12.6 needed": {"gpus": 1, "cuda": "12.6"},
         "4GiB of 10GiB disk free": {"disk_mib": 5 * 1024},

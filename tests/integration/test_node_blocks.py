@@ -41,7 +41,7 @@ def test_a_blocked_node_gets_nothing_new_until_its_time_is_over_whoever_leads(cl
     asked.client().block(barred.name, lasts_seconds=1)
     status = asked.wait_job(late, lambda job: all(each["state"] == "ready" for each in job["replicas"]))
     assert status["replicas"][waits["index"]]["node"] == barred.name
-    assert asked.job(there)["replicas"][index]["attempt"] == 1, "what ran there stayed"
+    assert asked.job(there)["replicas"][index]["attempt"] == 1, "running replicas must stay"
 
     def kinds() -> list[str]:
         return [event["kind"] for event in asked.call("GET", "/v1/events") if event["node"] == barred.name]
@@ -56,7 +56,7 @@ def test_a_blocked_node_gets_nothing_new_until_its_time_is_over_whoever_leads(cl
 def without_sandboxes(node: Daemon) -> Iterator[None]:
     """Make every start on the node fail, without the node reporting a problem."""
     sandboxes = node.data_dir / "sandboxes"
-    assert not sandboxes.exists(), "it is made with the first one"
+    assert not sandboxes.exists(), "the directory is created with the first sandbox"
     sandboxes.write_text("")
     try:
         yield

@@ -53,7 +53,7 @@ def test_a_second_daemon_on_the_same_port_fails_at_once_and_names_the_first(make
     assert str(first.pid) in said
     assert "--api-port" in said
     assert "Traceback" not in said
-    assert not (second.data_dir / "log.db").exists(), "half a start"
+    assert not (second.data_dir / "log.db").exists(), "a refused start must leave nothing behind"
     third = make_daemon()
     third.start()
     assert third.is_ready()

@@ -277,7 +277,7 @@ def test_a_copy_of_a_data_directory_that_is_gone_becomes_the_node_by_a_persons_w
         assert "gpulayer cluster recover" in daemon.log_tail()
         asked = daemon.cli("cluster", "recover")
         assert (asked.returncode, "ends at entry" in asked.stderr) == (2, True), asked.stderr
-        assert daemon.spawn().wait(20) == 5, "nothing was confirmed"
+        assert daemon.spawn().wait(20) == 5, "the recovery was not confirmed"
         assert daemon.cli_json("cluster", "recover", "--yes")["generation"] > 1
         daemon.start()
         assert job in jobs_of(daemon)
@@ -332,7 +332,7 @@ def test_a_cluster_that_is_between_two_leaders_loses_nothing_to_a_restored_node(
         assert lost.process is not None
         assert lost.process.wait(SECONDS_MAX) == 5
         with standing_still({asked.pid}):
-            assert lost.spawn().wait(SECONDS_MAX) == 5, "systemd would try until nobody objects"
+            assert lost.spawn().wait(SECONDS_MAX) == 5, "any other exit code would make systemd retry"
     assert late in jobs_of(asked)
     assert all(map(is_alive, pids))
     assert not [text for text in asked.call("GET", "/v1/status")["warnings"] if "has no vote" in text]

@@ -175,7 +175,7 @@ while True:
             sizes.append(sum(file.stat().st_size for file in logs.iterdir()))
         return int(get(endpoint)) > before + 60e6
 
-    wait_for(has_written_much, what="the replica is held up")
+    wait_for(has_written_much, what="the replica to keep writing")
     assert max(sizes) <= 3 * 2**21
     written = int(get(endpoint))
     newest = max(int(line.split()[1]) for line in daemon.output(job, "tail=5000") if line.startswith("mark "))

@@ -160,7 +160,7 @@ def test_restart_crash_and_stop_leave_the_replicas_and_leave_ends_them(seen: dic
     assert seen["alive_while_stopped"] == [True, True]
     assert seen["audit"] == 0
     assert seen["leave"] == 0
-    assert seen["after_leave"] == "inactive", "systemd brought it back"
+    assert seen["after_leave"] == "inactive", "systemd must not restart it"
     assert seen["alive_after_leave"] == [False, False]
 
 

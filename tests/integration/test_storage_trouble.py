@@ -18,6 +18,7 @@ from tests.integration.daemon import Daemon, is_alive, standing_still, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.programs import serve
 from tests.own_ports import free_port
+from tests.wording import pin
 
 QUARTER_MIB = 256 * 1024
 
@@ -31,7 +32,7 @@ def broken(make_daemon: DaemonMaker) -> Iterator[Daemon]:
     # The writes are its own vote, the first entry of its term, the job, and then the plan.
     daemon.start(env={"GPULAYER_FAILPOINTS": "log.before_commit=error:4"})
     assert daemon.request("POST", "/v1/jobs", {"command": ["true"], "name": "late", "cpus": 1})[0] == 201
-    wait_for(lambda: daemon.request("GET", "/readyz")[0] == 503, what="the plan was to break the disk")
+    wait_for(lambda: daemon.request("GET", "/readyz")[0] == 503, what="the plan's commit to fail")
     yield daemon
     daemon.restart9()
     assert daemon.wait_ended("late")["state"] == "succeeded"
@@ -40,8 +41,8 @@ def broken(make_daemon: DaemonMaker) -> Iterator[Daemon]:
 @pytest.mark.full
 def test_what_waits_behind_a_broken_disk_says_so(broken: Daemon) -> None:
     reason = broken.job("late")["replicas"][0]["reason"]
-    assert "storage failed" in reason["text"], reason
-    assert "storage failed" in str(broken.call("GET", "/v1/jobs/late/explain"))
+    pin(reason["text"])
+    assert "storage has failed" in str(broken.call("GET", "/v1/jobs/late/explain"))
     assert broken.call("GET", "/v1/status")["leader"] is None
 
 
@@ -78,9 +79,11 @@ def test_a_host_that_is_alone_goes_on_without_what_its_disk_has_lost_and_says_so
     assert "disk has lost" in daemon.cli("status").stdout
     assert "disk has lost" in daemon.cli("events").stdout
     assert daemon.request("GET", f"/v1/jobs/{late}")[0] == 404
-    wait_for(lambda: not is_alive(lost), what="nobody knows of it any more")
+    wait_for(lambda: not is_alive(lost), what="the run of the lost job to stop")
     assert daemon.replica(web)["pid"] == pid
-    assert daemon.wait_ended(daemon.batch(["true"]))["state"] == "succeeded", "its orders are newer than those lost"
+    assert daemon.wait_ended(daemon.batch(["true"]))["state"] == "succeeded", (
+        "new assignments must supersede the lost ones"
+    )
     daemon.restart9()
     assert "disk has lost" not in daemon.cli("status").stdout
 
@@ -202,7 +205,9 @@ def test_a_job_that_fills_the_disk_can_be_cancelled(small_disk: Path, make_daemo
     assert daemon.wait_ended(greedy)["state"] == "cancelled"
     for big in small_disk.glob("data/sandboxes/*/work/big"):
         big.unlink()
-    wait_for(lambda: daemon.request("POST", "/v1/jobs", {"command": ["true"]})[0] == 201, what="room again")
+    wait_for(
+        lambda: daemon.request("POST", "/v1/jobs", {"command": ["true"]})[0] == 201, what="a submit to succeed again"
+    )
 
 
 @pytest.mark.full

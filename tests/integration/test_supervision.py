@@ -212,7 +212,7 @@ def test_a_timeout_ends_the_replica_with_and_without_a_daemon(daemon: Daemon) ->
     alone = daemon.batch(sh("sleep 1000"), timeout_seconds=4)
     pid = daemon.wait_replica(alone, lambda replica: replica["pid"] is not None)["pid"]
     daemon.kill9()
-    wait_for(lambda: not is_alive(pid), what="the shim keeps the time")
+    wait_for(lambda: not is_alive(pid), what="the shim to enforce the timeout")
     daemon.start()
     assert daemon.wait_ended(alone)["replicas"][0]["reason"]["code"] == "timeout"
 

@@ -110,7 +110,7 @@ def test_a_timeout_also_ends_a_service_that_waits_for_its_next_start(daemon: Dae
     job = daemon.submit(sh("exit 1"), port=False, timeout_seconds=11)  # halfway between two starts
     ended = daemon.wait_ended(job)
     starts = [line["at_utc"] for line in daemon.log_lines(job) if line["kind"] == "run_started"]
-    assert ended["ended_at_utc"] - starts[-1] < 2 ** (len(starts) - 1), "it was not left until the next start"
+    assert ended["ended_at_utc"] - starts[-1] < 2 ** (len(starts) - 1), "the job must end before the next start is due"
     assert (ended["state"], ended["replicas"][0]["reason"]["code"]) == ("failed", "timeout")
     assert ended["replicas"][0]["last_exit"]["code"] == 1
 
