@@ -68,11 +68,6 @@ def utc(at_utc: float) -> str:
     return f"{whole}.{int(at_utc % 1 * 1000):03d}Z"
 
 
-def counted(count: int, one: str, several: str = "") -> str:
-    """Format a count: `1 replica`, `2 replicas`."""
-    return f"{count} {one if count == 1 else several or one + 's'}"
-
-
 def pairs(**fields: object) -> str:
     """Format fields as `state=ready node=n1`, omitting None."""
     return " ".join(f"{key}={clean(value)}" for key, value in fields.items() if value is not None)

@@ -42,10 +42,7 @@ class Loopback(Struct, frozen=True):
 class Trust(WithSecrets, frozen=True, kw_only=True):
     """A trusted certificate authority, and the token to send to servers that it has certified."""
 
-    secrets: ClassVar = (
-        "ca_pem",
-        "token",
-    )
+    secrets: ClassVar = ("ca_pem", "token")
 
     cluster: str
     """The cluster id; empty if it is unknown."""

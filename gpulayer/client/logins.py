@@ -24,10 +24,7 @@ URLS_MAX = 64
 
 
 class Login(WithSecrets, frozen=True, kw_only=True):
-    secrets: ClassVar = (
-        "ca_pem",
-        "token",
-    )
+    secrets: ClassVar = ("ca_pem", "token")
 
     cluster: str
     """The cluster id."""

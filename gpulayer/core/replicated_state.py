@@ -24,34 +24,10 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, Result
 from gpulayer.core.cluster.apply import apply
 from gpulayer.core.cluster.commands import Command, CommitPlan, LogEntry
 from gpulayer.core.cluster.feature_levels import rejection
+from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base, Entry
-from gpulayer.core.consensus.messages import (
-    Apply,
-    ConfigWanted,
-    ConsensusEvent,
-    Declined,
-    Install,
-    Persist,
-    Persisted,
-    Proposed,
-    ProposedTogether,
-    ReadReady,
-    ReadWanted,
-    Received,
-    Restarted,
-    RoleChanged,
-    Send,
-    SendSnapshot,
-    SnapshotArrived,
-    SnapshotMade,
-    SnapshotSent,
-    Taken,
-    TransferWanted,
-    Unreachable,
-    Vouched,
-)
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
@@ -89,19 +65,19 @@ class CommandsWanted(Struct, frozen=True, kw_only=True):
 
 
 AgreementEvent: TypeAlias = (
-    Received
-    | Persisted
+    raft.Received
+    | raft.Persisted
     | CommandWanted
     | CommandsWanted
-    | ReadWanted
-    | ConfigWanted
-    | TransferWanted
-    | SnapshotMade
-    | SnapshotSent
+    | raft.ReadWanted
+    | raft.ConfigWanted
+    | raft.TransferWanted
+    | raft.SnapshotMade
+    | raft.SnapshotSent
     | StateArrived
-    | Unreachable
-    | Restarted
-    | Vouched
+    | raft.Unreachable
+    | raft.Restarted
+    | raft.Vouched
     | Tick
 )
 
@@ -143,7 +119,9 @@ class Advanced(Struct, frozen=True, kw_only=True):
     plan: PlanMade | None = None
 
 
-AgreementEffect: TypeAlias = Persist | Install | Send | SendSnapshot | RoleChanged | Advanced | Decided | NotDecided
+AgreementEffect: TypeAlias = (
+    raft.Persist | raft.Install | raft.Send | raft.SendSnapshot | raft.RoleChanged | Advanced | Decided | NotDecided
+)
 
 
 class _Pending(Struct, frozen=True):
@@ -231,7 +209,7 @@ class Agreement:
                 NotDecided(id=wanted.id, code="not_leader", text=text, leader=consensus.leader) for wanted in commands
             ]
             return
-        tip, proposed, unconfirmed = self._look_ahead(), list[Proposed](), list[_Pending]()
+        tip, proposed, unconfirmed = self._look_ahead(), list[raft.Proposed](), list[_Pending]()
         for wanted in commands:
             if len(self._pending) + len(self._unconfirmed) >= PENDING_MAX:
                 text = f"{PENDING_MAX} commands are already waiting for a quorum"
@@ -260,13 +238,13 @@ class Agreement:
             self._tip = tip = applied.state
             self._tip_events += applied.events
             self._pending.append(_Pending(entry.index, entry.term, wanted.id, applied.result))
-            proposed.append(Proposed(id=wanted.id, term=entry.term, payload=payload))
+            proposed.append(raft.Proposed(id=wanted.id, term=entry.term, payload=payload))
         if proposed:
-            self._follow(ProposedTogether(proposed=tuple(proposed)), now)
+            self._follow(raft.ProposedTogether(proposed=tuple(proposed)), now)
         for pending in unconfirmed:
             # A deposed leader's rejection may be stale.
             self._unconfirmed[pending.id] = pending
-            self._follow(ReadWanted(id=pending.id), now)
+            self._follow(raft.ReadWanted(id=pending.id), now)
 
     def look_ahead(self, entries_max: int) -> bool:
         """Apply up to `entries_max` entries to the tip, and return whether more remain. For long logs at startup."""
@@ -300,20 +278,20 @@ class Agreement:
 
     # --- consensus ------------------------------------------------------------------------------------------------
 
-    def _follow(self, event: ConsensusEvent, now: Instant) -> None:
+    def _follow(self, event: raft.ConsensusEvent, now: Instant) -> None:
         for effect in self.consensus.step(event, now):
             match effect:
-                case Apply(entries=entries):
+                case raft.Apply(entries=entries):
                     self._apply(entries)
                     self._read_on()
-                case Taken():
-                    if isinstance(event, ConfigWanted):
+                case raft.Taken():
+                    if isinstance(event, raft.ConfigWanted):
                         self._pending.append(_Pending(effect.index, effect.term, effect.id, Accepted()))
-                case Declined():
+                case raft.Declined():
                     self._declined(effect)
-                case ReadReady(id=id, index=index):
+                case raft.ReadReady(id=id, index=index):
                     self._ready(id, index)
-                case Persist() | Install() | Send() | SendSnapshot() | RoleChanged():
+                case raft.Persist() | raft.Install() | raft.Send() | raft.SendSnapshot() | raft.RoleChanged():
                     self._effects.append(effect)
                 case _:
                     assert_never(effect)
@@ -370,7 +348,7 @@ class Agreement:
             state = self._applied(state, entry).state
         return state
 
-    def _declined(self, declined: Declined) -> None:
+    def _declined(self, declined: raft.Declined) -> None:
         self._unconfirmed.pop(declined.id, None)
         if any(pending.id == declined.id for pending in self._pending):
             # The tip includes a command that was not appended, and so do the commands after it.
@@ -403,7 +381,7 @@ class Agreement:
     def _arrived(self, arrived: StateArrived, now: Instant) -> None:
         commit = self.consensus.commit
         base = base_of(arrived.state)
-        event = SnapshotArrived(
+        event = raft.SnapshotArrived(
             source=arrived.source, term=arrived.term, session=arrived.session, base=base, handle=arrived.handle
         )
         self._follow(event, now)

@@ -193,3 +193,8 @@ def parse_count(value: str | int, what: str, *, least: int = 0, most: int = 1_00
             field=what,
         )
     return number
+
+
+def counted(count: int, one: str, several: str = "") -> str:
+    """Format a count: `1 replica`, `2 replicas`."""
+    return f"{count} {one if count == 1 else several or one + 's'}"

@@ -10,7 +10,7 @@ from gpulayer.core.cluster.commands import Command, CommitPlan, MarkLost
 from gpulayer.core.leader.node_loss import BRAKE_NODES, BRAKE_PERCENT, BRAKE_WINDOW, BRAKED_INTERVAL, SILENT_ROUNDS
 from gpulayer.core.leader.plan_check import can_be_checked, difference
 from gpulayer.core.leader.voter_selection import ChangeVoters
-from gpulayer.core.orders.changes import orders_of
+from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.core.orders.subscriber import CURRENT_SECONDS, PAUSE_SECONDS_MAX
 from gpulayer.core.placement.plan import PLACEMENTS_MAX, Planner, plan
@@ -82,7 +82,7 @@ class Across:
         before = self._followed.get(obeying.node, stamp)
         assert stamp >= before, f"{obeying.process} follows orders of {stamp}, after those of {before}"
         self._followed[obeying.node] = stamp
-        agreed = {order.assignment.id: order for order in orders_of(self._state_at(stamp), obeying.node)}
+        agreed = all_orders(self._state_at(stamp)).get(obeying.node, {})
         own = {order.assignment.id: order for order in orders}
         self._told_to_stop |= {attempt for attempt, order in own.items() if order.assignment.withdrawn is not None}
         assert own == agreed, f"{obeying.process} follows what was not agreed at {stamp}"

@@ -39,8 +39,8 @@ from hypercorn.utils import parse_socket_addr
 from msgspec import Struct
 from starlette.types import ASGIApp
 
-from gpulayer.model.errors import GpulayerError, Refused, StorageFailed
-from gpulayer.runtime.checks.listening_port import listening, owner_of
+from gpulayer.model.errors import StorageFailed
+from gpulayer.runtime.net.tcp_listener import listen_tcp
 
 log = structlog.get_logger()
 
@@ -102,7 +102,7 @@ def bind_sockets(*, unix_path: Path, host: str, port: int | None) -> Iterator[Bo
     If the port is in use, the error names its owner. An existing socket file is treated as stale, because the caller
     holds the data directory's lock.
     """
-    tcp = None if port is None else _bind_tcp(host, port)
+    tcp = None if port is None else listen_tcp(host, port, BACKLOG, flag="--api-port")
     try:
         unix = _bind_unix(unix_path)
         try:
@@ -116,49 +116,6 @@ def bind_sockets(*, unix_path: Path, host: str, port: int | None) -> Iterator[Bo
     finally:
         if tcp is not None:
             tcp.close()
-
-
-def _bind_tcp(host: str, port: int) -> socket.socket:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    bound = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-    try:
-        # Allows binding over TIME_WAIT connections of an earlier daemon, but not over another listener.
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        bound.bind((host, port))
-        bound.listen(BACKLOG)
-    except OSError as error:
-        bound.close()
-        if error.errno != errno.EADDRINUSE:
-            raise GpulayerError(
-                f"cannot listen on {host} port {port}: {os.strerror(error.errno or 0)}",
-                hint=_hint_for(error),
-                code="port_taken",
-            ) from error
-        raise Refused(
-            f"port {port} on {host} is in use{_by_whom(port)}",
-            hint="stop that program, or choose another port with --api-port",
-            code="port_taken",
-        ) from error
-    return bound
-
-
-def _hint_for(error: OSError) -> str:
-    if error.errno == errno.EADDRNOTAVAIL:
-        return "pass --bind one of this host's addresses (see ip address), or 0.0.0.0 for all of them"
-    return "choose another port with --api-port"
-
-
-def _by_whom(port: int) -> str:
-    """Describe the owner of a port as far as permissions allow."""
-    try:
-        found = [each for each in listening() if each.port == port]
-        pids = owner_of(found[0].inode) if found else []
-        if not pids:
-            return f" by a process of uid {found[0].uid}" if found else ""
-        name = Path(f"/proc/{pids[0]}/comm").read_text().strip()
-        return f" by pid {pids[0]} ({name})"
-    except OSError:
-        return ""
 
 
 def _bind_unix(path: Path) -> socket.socket:

@@ -15,11 +15,10 @@ from starlette.types import Receive, Scope, Send
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.cancellation import cancel_with_request
 from gpulayer.api.http.problems import NotAuthenticated
-from gpulayer.core.cluster.applied import counted
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import NodeSeen, Table
-from gpulayer.model.units import format_duration
+from gpulayer.model.units import counted, format_duration
 from gpulayer.wire.api.errors import error_from_json
 from gpulayer.wire.peer.messages import RequestHead
 

@@ -18,13 +18,13 @@ from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.core.cluster.applied import counted
 from gpulayer.core.cluster.commands import RemoveNode, StopJob
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import NotFound, Refused, Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Reason
+from gpulayer.model.units import counted
 from gpulayer.wire.api.fields import Json, dump
 from gpulayer.wire.api.schema import doc
 from gpulayer.wire.peer.messages import RequestHead

@@ -9,7 +9,6 @@ from starlette.requests import Request
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, node_of, view_of
-from gpulayer.core.cluster.applied import counted
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
 from gpulayer.core.leader.node_loss import given_up, outcomes_said
 from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_replica
@@ -18,7 +17,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SECONDS_MAX
 from gpulayer.model.node_view import NodeSeen, Table
 from gpulayer.model.replica import Reason
-from gpulayer.model.units import DURATION_MAX
+from gpulayer.model.units import DURATION_MAX, counted
 from gpulayer.wire.api.jobs import Named, ReasonJson, reason_to_json
 from gpulayer.wire.api.node_types import Block, Marks
 from gpulayer.wire.api.nodes import blocks_to_json

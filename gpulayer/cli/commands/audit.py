@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import clean, counted, note, say, say_json
+from gpulayer.cli.render import clean, note, say, say_json
+from gpulayer.model.units import counted
 
 
 def audit(*, json: Json = False, connection: Connection = LOCAL) -> int:

@@ -8,27 +8,13 @@ import time
 
 from gpulayer.cli.commands.jobs import check_replica, job_handle
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.options import (
-    Detach,
-    JobName,
-    JobOrReplica,
-    Json,
-    Wait,
-    job_and_replica,
-    whole_job,
-)
-from gpulayer.cli.render import (
-    clean,
-    counted,
-    note,
-    reason_sentence,
-    say_json,
-)
+from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
+from gpulayer.cli.render import clean, note, reason_sentence, say_json
 from gpulayer.client.calls import Document
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import UntilEnded, ended
 from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, WaitTimeout
-from gpulayer.model.units import format_duration, parse_duration
+from gpulayer.model.units import counted, format_duration, parse_duration
 
 _NUMBER = re.compile(r"[+-]?[0-9]{1,9}")
 
@@ -213,12 +199,7 @@ def follow_change(
         raise left_running(job, before, revision) from None
 
 
-def job_cancel(
-    *job: str,
-    wait: str | None = None,
-    json: Json = False,
-    connection: Connection = LOCAL,
-) -> None:
+def job_cancel(*job: str, wait: str | None = None, json: Json = False, connection: Connection = LOCAL) -> None:
     """Stop all replicas of one or more jobs permanently.
 
     --json prints one object, or an array for several jobs.

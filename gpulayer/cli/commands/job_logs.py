@@ -9,21 +9,8 @@ from msgspec.structs import asdict, replace
 
 from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.options import (
-    Follow,
-    JobOrReplica,
-    JsonLines,
-    job_and_replica,
-    parse_time,
-)
-from gpulayer.cli.render import (
-    log_text,
-    note,
-    say,
-    say_json,
-    say_now,
-    utc,
-)
+from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
+from gpulayer.cli.render import log_text, note, say, say_json, say_now, utc
 from gpulayer.client.calls import Document
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job

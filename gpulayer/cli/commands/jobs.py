@@ -10,15 +10,7 @@ from typing import Any, Literal
 
 from gpulayer.cli.commands.status import say_events
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.options import (
-    Follow,
-    JobName,
-    JobOrReplica,
-    Json,
-    JsonLines,
-    job_and_replica,
-    whole_job,
-)
+from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, whole_job
 from gpulayer.cli.render import (
     Row,
     ago,
@@ -292,13 +284,7 @@ def _say_explanation(replica: Mapping[str, Any], told: Mapping[str, Any] | None,
 
 
 def job_endpoints(
-    job: JobName,
-    /,
-    *,
-    watch: bool = False,
-    wait: str | None = None,
-    json: Json = False,
-    connection: Connection = LOCAL,
+    job: JobName, /, *, watch: bool = False, wait: str | None = None, json: Json = False, connection: Connection = LOCAL
 ) -> None:
     """Print host:port of each ready replica.
 

@@ -9,12 +9,13 @@ from collections import Counter
 from pathlib import Path
 
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.render import counted, note
+from gpulayer.cli.render import note
 from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.discovery import find_address
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.locations import LEFT_NAME
+from gpulayer.model.units import counted
 
 # The daemon has responded by then, and only has to close its files.
 GONE_SECONDS_MAX = 10.0

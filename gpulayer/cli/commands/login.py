@@ -195,8 +195,7 @@ def _tried(address: Secure, trust: Trust) -> Login:
         raise InvalidRequest("the token is empty", hint="gpulayer token create on a node issues one")
     if trust.token.startswith("gpj_"):
         raise InvalidRequest(
-            "this is a join token, not an API token",
-            hint="gpulayer token create --role submit on a node issues one",
+            "this is a join token, not an API token", hint="gpulayer token create --role submit on a node issues one"
         )
     transport = Transport(Secure(address.endpoints, (trust,)), None)
     status = transport.call(cluster_calls.status(transport))

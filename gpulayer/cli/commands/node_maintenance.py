@@ -11,12 +11,12 @@ from cyclopts import Parameter
 from gpulayer.cli.commands.recovery import confirm
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json, NodeName
-from gpulayer.cli.render import clean, counted, note, reason_sentence, say, say_json
+from gpulayer.cli.render import clean, note, reason_sentence, say, say_json
 from gpulayer.client.stream import OUTAGE_REPORTED_AFTER_SECONDS, RECONNECT_SECONDS_MAX
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.node import BLOCK_SECONDS_MAX
-from gpulayer.model.units import format_duration, format_moment, parse_duration
+from gpulayer.model.units import counted, format_duration, format_moment, parse_duration
 
 POLL_SECONDS = 0.5
 

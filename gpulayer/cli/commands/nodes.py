@@ -11,7 +11,6 @@ from gpulayer.cli.options import Json, NodeName
 from gpulayer.cli.render import (
     Row,
     clean,
-    counted,
     fitted_table,
     gpus_of,
     pairs,
@@ -21,7 +20,7 @@ from gpulayer.cli.render import (
     say_wrapped,
     short_names,
 )
-from gpulayer.model.units import format_duration, format_size
+from gpulayer.model.units import counted, format_duration, format_size
 
 NODE_HEADERS = ("NODE", "STATE", "ADDRESS", "CPUS FREE", "MEMORY FREE", "GPUS FREE")
 

@@ -14,8 +14,9 @@ from cyclopts import Parameter
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import clean, counted, note, say_json, utc
+from gpulayer.cli.render import clean, note, say_json, utc
 from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
+from gpulayer.model.units import counted
 
 
 def cluster_recover(*, yes: bool = False, json: Json = False, connection: Connection = LOCAL) -> None:

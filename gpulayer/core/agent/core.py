@@ -23,35 +23,8 @@ from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
 from gpulayer.core.replica import lifecycle
+from gpulayer.core.replica import messages as msg
 from gpulayer.core.replica.lifecycle import Lifecycle
-from gpulayer.core.replica.messages import (
-    AgentEffect,
-    AgentEvent,
-    Announce,
-    AttemptEffect,
-    AttemptEvent,
-    AttemptsFound,
-    Discard,
-    FoundAttempt,
-    FoundRun,
-    Order,
-    OrderAmended,
-    OrdersChanged,
-    Owed,
-    ReplicaEffect,
-    ReplicaEvent,
-    Report,
-    ReportAccepted,
-    ReportRefused,
-    ReportReleased,
-    RestartRequested,
-    RunExited,
-    ShimDied,
-    StopRun,
-    TreeGone,
-    Unkillable,
-    Withdrawn,
-)
 from gpulayer.core.replica.reasons import unkillable
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.replica import Exit, Reason, ReplicaStatus
@@ -76,7 +49,7 @@ _NOT_CURRENT = Reason(code="no_current_orders", text="found at daemon startup; w
 class _Attempt:
     """One tracked attempt. `is_ordered` means that it is still assigned to this node."""
 
-    order: Order
+    order: msg.Order
     life: Lifecycle
     is_ordered: bool = True
     reported: Instant | None = None
@@ -94,19 +67,19 @@ class _Leftover(Struct, frozen=True, kw_only=True):
 class _Found(Struct, frozen=True, kw_only=True):
     """An attempt found at startup that has not been reconciled yet, updated with its events since then."""
 
-    attempt: FoundAttempt
+    attempt: msg.FoundAttempt
     at: Instant
 
-    def after(self, event: ReplicaEvent) -> _Found:
+    def after(self, event: msg.ReplicaEvent) -> _Found:
         last = self.attempt.last
         if last is None:
             return self
         match event:
-            case RunExited(exit=exit) if exit.run == last.run:
+            case msg.RunExited(exit=exit) if exit.run == last.run:
                 return self._with(replace(last, alive=False, exit=exit))
-            case TreeGone(run=run) if run == last.run:
+            case msg.TreeGone(run=run) if run == last.run:
                 return self._with(replace(last, alive=False, gone=True))
-            case ShimDied(run=run, at_utc=at_utc) if run == last.run:
+            case msg.ShimDied(run=run, at_utc=at_utc) if run == last.run:
                 # The shell is killing the remaining processes, so the exit status is unknown.
                 uptime = max(0.0, at_utc - last.started_at_utc)
                 exit = Exit(run=run, ended_by="supervisor_killed", ended_at_utc=at_utc, uptime_seconds=uptime)
@@ -115,7 +88,7 @@ class _Found(Struct, frozen=True, kw_only=True):
             case _:
                 return self
 
-    def at_now(self, now: Instant) -> FoundAttempt:
+    def at_now(self, now: Instant) -> msg.FoundAttempt:
         last, first, waited = self.attempt.last, self.attempt.first_started_seconds_ago, now - self.at
         return replace(
             self.attempt,
@@ -123,7 +96,7 @@ class _Found(Struct, frozen=True, kw_only=True):
             last=replace(last, started_seconds_ago=last.started_seconds_ago + waited) if last is not None else None,
         )
 
-    def _with(self, last: FoundRun) -> _Found:
+    def _with(self, last: msg.FoundRun) -> _Found:
         return replace(self, attempt=replace(self.attempt, last=last))
 
 
@@ -133,7 +106,7 @@ class Agent:
 
     node: NodeId
     advertise: str
-    _orders: Mapping[AttemptId, Order] | None = field(default=None, init=False)
+    _orders: Mapping[AttemptId, msg.Order] | None = field(default=None, init=False)
     _is_current: bool = field(default=False, init=False)
     _found: dict[AttemptId, _Found] | None = field(default=None, init=False)
     _attempts: dict[AttemptId, _Attempt] = field(default_factory=dict, init=False)
@@ -150,18 +123,18 @@ class Agent:
         """When the next Tick is due."""
         return min((self._deadline_of(attempt) for attempt in self._attempts.values()), default=NEVER)
 
-    def step(self, event: AgentEvent, now: Instant) -> list[AgentEffect]:
+    def step(self, event: msg.AgentEvent, now: Instant) -> list[msg.AgentEffect]:
         match event:
-            case OrdersChanged(orders=orders, is_current=is_current):
+            case msg.OrdersChanged(orders=orders, is_current=is_current):
                 self._orders = {o.assignment.id: o for o in orders if o.assignment.node == self.node}
                 self._is_current = is_current
                 return self._follow_orders(now)
-            case AttemptsFound(found=found):
+            case msg.AttemptsFound(found=found):
                 if self._found is not None:
                     return []  # only the first one counts
                 self._found = {each.attempt: _Found(attempt=each, at=now) for each in found}
                 return self._follow_orders(now)
-            case AttemptEvent(attempt=attempt_id, event=replica_event):
+            case msg.AttemptEvent(attempt=attempt_id, event=replica_event):
                 return self._attempt_event(attempt_id, replica_event, now)
             case Tick():
                 return self._tick(now)
@@ -217,12 +190,12 @@ class Agent:
 
     # --- orders -------------------------------------------------------------------------------------------------
 
-    def _follow_orders(self, now: Instant) -> list[AgentEffect]:
+    def _follow_orders(self, now: Instant) -> list[msg.AgentEffect]:
         if self._orders is None or self._found is None:
             return []
         if not self._is_current:
             return self._adopt_running(self._orders, self._found, now)
-        effects: list[AgentEffect] = []
+        effects: list[msg.AgentEffect] = []
         for attempt_id in sorted(self._attempts.keys() - self._orders.keys()):
             effects += self._unordered(attempt_id, now)
         for attempt_id in sorted(self._found.keys() - self._orders.keys()):
@@ -243,10 +216,10 @@ class Agent:
         return effects
 
     def _adopt_running(
-        self, orders: Mapping[AttemptId, Order], found: dict[AttemptId, _Found], now: Instant
-    ) -> list[AgentEffect]:
+        self, orders: Mapping[AttemptId, msg.Order], found: dict[AttemptId, _Found], now: Instant
+    ) -> list[msg.AgentEffect]:
         """Adopt running attempts from stale assignments, without starting or stopping anything."""
-        effects: list[AgentEffect] = []
+        effects: list[msg.AgentEffect] = []
         for attempt_id in sorted(found.keys() & orders.keys()):
             here, order = found[attempt_id].at_now(now), orders[attempt_id]
             is_wanted = order.assignment.withdrawn is None and not order.outcome_known
@@ -261,53 +234,53 @@ class Agent:
             effects += self._enter(order, lifecycle.adopt(order, here, now, advertise=self.advertise), now)
         return effects
 
-    def _refuse(self, order: Order, now: Instant) -> list[AgentEffect]:
+    def _refuse(self, order: msg.Order, now: Instant) -> list[msg.AgentEffect]:
         """Fail an attempt that already ran here and whose outcome was not kept. A batch must not run twice (P4)."""
         reason = Reason(code="interrupted", text="already stopped on this node while its assignment was unknown")
         self._closed.pop(order.assignment.id, None)
         return self._enter(order, lifecycle.refuse(order, reason, now, advertise=self.advertise), now)
 
-    def _ordered_again(self, attempt: _Attempt, order: Order, now: Instant) -> list[AgentEffect]:
+    def _ordered_again(self, attempt: _Attempt, order: msg.Order, now: Instant) -> list[msg.AgentEffect]:
         """Apply an update to an existing assignment. The lifecycle ignores repeated requests."""
         attempt.order, attempt.is_ordered = order, True
-        effects: list[AgentEffect] = []
+        effects: list[msg.AgentEffect] = []
         assignment = order.assignment
         effects += self._accepted(attempt, now)
         if assignment.withdrawn is not None:
-            effects += self._deliver(attempt, Withdrawn(reason=assignment.withdrawn), now)
+            effects += self._deliver(attempt, msg.Withdrawn(reason=assignment.withdrawn), now)
         elif order.outcome_known:
             # The outcome is usually this node's own report. If not, whatever is still running must stop.
-            effects += self._deliver(attempt, Withdrawn(reason=_END_KNOWN), now)
+            effects += self._deliver(attempt, msg.Withdrawn(reason=_END_KNOWN), now)
         else:
-            effects += self._deliver(attempt, RestartRequested(serial=assignment.restart_serial), now)
+            effects += self._deliver(attempt, msg.RestartRequested(serial=assignment.restart_serial), now)
             if order != attempt.life.order:
-                effects += self._deliver(attempt, OrderAmended(order=order), now)
+                effects += self._deliver(attempt, msg.OrderAmended(order=order), now)
         return effects
 
-    def _accepted(self, attempt: _Attempt, now: Instant) -> list[AgentEffect]:
+    def _accepted(self, attempt: _Attempt, now: Instant) -> list[msg.AgentEffect]:
         """Report that a recalled assignment has already started, if that report is due."""
         owed = self._owed(attempt)
-        is_news = isinstance(owed, ReportAccepted) and self._report_due(attempt) <= now
+        is_news = isinstance(owed, msg.ReportAccepted) and self._report_due(attempt) <= now
         return self._emit(attempt, [owed], now) if owed is not None and is_news else []
 
-    def _unordered(self, attempt_id: AttemptId, now: Instant) -> list[AgentEffect]:
+    def _unordered(self, attempt_id: AttemptId, now: Instant) -> list[msg.AgentEffect]:
         """Handle a removed assignment: its release was committed, or the node was declared lost."""
         attempt = self._attempts[attempt_id]
         attempt.is_ordered = False
         if lifecycle.is_over(attempt.life):
             self._close(attempt_id, attempt.life.history)
             return []
-        return self._deliver(attempt, Withdrawn(reason=_NO_ORDER), now)
+        return self._deliver(attempt, msg.Withdrawn(reason=_NO_ORDER), now)
 
     # --- attempts -----------------------------------------------------------------------------------------------
 
-    def _enter(self, order: Order, stepped: lifecycle.Step, now: Instant) -> list[AgentEffect]:
+    def _enter(self, order: msg.Order, stepped: lifecycle.Step, now: Instant) -> list[msg.AgentEffect]:
         life, effects = stepped
         attempt = _Attempt(order=order, life=life)
         self._attempts[order.assignment.id] = attempt
         return [*self._emit(attempt, effects, now), *self._accepted(attempt, now)]
 
-    def _attempt_event(self, attempt_id: AttemptId, event: ReplicaEvent, now: Instant) -> list[AgentEffect]:
+    def _attempt_event(self, attempt_id: AttemptId, event: msg.ReplicaEvent, now: Instant) -> list[msg.AgentEffect]:
         attempt = self._attempts.get(attempt_id)
         if attempt is not None:
             return self._deliver(attempt, event, now)
@@ -318,28 +291,30 @@ class Agent:
             self._found[attempt_id] = self._found[attempt_id].after(event)
         return []
 
-    def _deliver(self, attempt: _Attempt, event: ReplicaEvent, now: Instant) -> list[AgentEffect]:
+    def _deliver(self, attempt: _Attempt, event: msg.ReplicaEvent, now: Instant) -> list[msg.AgentEffect]:
         attempt.life, effects = lifecycle.step(attempt.life, event, now)
         told = self._emit(attempt, effects, now)
         if not attempt.is_ordered and lifecycle.is_over(attempt.life):
             self._close(attempt.life.order.assignment.id, attempt.life.history)
         return told
 
-    def _emit(self, attempt: _Attempt, effects: Iterable[ReplicaEffect], now: Instant) -> list[AgentEffect]:
+    def _emit(self, attempt: _Attempt, effects: Iterable[msg.ReplicaEffect], now: Instant) -> list[msg.AgentEffect]:
         attempt_id = attempt.life.order.assignment.id
-        told: list[AgentEffect] = []
+        told: list[msg.AgentEffect] = []
         for effect in effects:
-            if isinstance(effect, Report | ReportReleased | ReportRefused | ReportAccepted):
+            if isinstance(effect, msg.Report | msg.ReportReleased | msg.ReportRefused | msg.ReportAccepted):
                 if not attempt.is_ordered:
                     continue  # no assignment is left to report on
                 attempt.reported = now
             told.append(
-                AttemptEffect(attempt=attempt_id, order=attempt.order if attempt.is_ordered else None, effect=effect)
+                msg.AttemptEffect(
+                    attempt=attempt_id, order=attempt.order if attempt.is_ordered else None, effect=effect
+                )
             )
         return told
 
-    def _tick(self, now: Instant) -> list[AgentEffect]:
-        effects: list[AgentEffect] = []
+    def _tick(self, now: Instant) -> list[msg.AgentEffect]:
+        effects: list[msg.AgentEffect] = []
         for _, attempt in sorted(self._attempts.items()):
             if lifecycle.deadline(attempt.life) <= now:
                 effects += self._deliver(attempt, Tick(), now)
@@ -352,7 +327,7 @@ class Agent:
         own = lifecycle.deadline(attempt.life)
         return min(own, self._report_due(attempt)) if self._owed(attempt) is not None else own
 
-    def _owed(self, attempt: _Attempt) -> Owed | None:
+    def _owed(self, attempt: _Attempt) -> msg.Owed | None:
         if not attempt.is_ordered:
             return None
         assignment = attempt.order.assignment
@@ -372,48 +347,54 @@ class Agent:
 
     # --- leftovers ----------------------------------------------------------------------------------------------
 
-    def _end_leftover(self, found: FoundAttempt) -> list[AgentEffect]:
+    def _end_leftover(self, found: msg.FoundAttempt) -> list[msg.AgentEffect]:
         last = found.last
         if last is None or last.gone:
             if last is not None:
                 self._close(found.attempt, ())
-            return [_unordered_effect(found.attempt, Discard())]
+            return [_unordered_effect(found.attempt, msg.Discard())]
         self._leftovers[found.attempt] = _Leftover(run=last.run, pid=last.pid if last.alive else None)
-        announce = Announce(
+        announce = msg.Announce(
             kind="replica.stopping",
             text=f"stopping run {last.run}: {_NO_ORDER.text}",
             data=(("run", str(last.run)), ("reason", _NO_ORDER.code)),
         )
-        effects: list[ReplicaEffect] = [announce]
+        effects: list[msg.ReplicaEffect] = [announce]
         if not found.shim_alive:
-            effects.append(StopRun(run=last.run, signal="KILL", grace_seconds=0.0, why="supervisor_killed"))
+            effects.append(msg.StopRun(run=last.run, signal="KILL", grace_seconds=0.0, why="supervisor_killed"))
         elif last.alive and not last.stopping:
-            stop = StopRun(
+            stop = msg.StopRun(
                 run=last.run, signal=LEFTOVER_SIGNAL, grace_seconds=LEFTOVER_GRACE_SECONDS, why=_NO_ORDER.code
             )
             effects.append(stop)
         return [_unordered_effect(found.attempt, effect) for effect in effects]
 
     def _leftover_event(
-        self, attempt_id: AttemptId, leftover: _Leftover, event: ReplicaEvent, now: Instant
-    ) -> list[AgentEffect]:
+        self, attempt_id: AttemptId, leftover: _Leftover, event: msg.ReplicaEvent, now: Instant
+    ) -> list[msg.AgentEffect]:
         match event:
-            case TreeGone(run=run) if run == leftover.run:
-                ended = Announce(kind="replica.ended", text="the unassigned run has stopped", data=(("run", str(run)),))
+            case msg.TreeGone(run=run) if run == leftover.run:
+                ended = msg.Announce(
+                    kind="replica.ended", text="the unassigned run has stopped", data=(("run", str(run)),)
+                )
                 self._close(attempt_id, ())
-                effects: list[AgentEffect] = [_unordered_effect(attempt_id, effect) for effect in (ended, Discard())]
+                effects: list[msg.AgentEffect] = [
+                    _unordered_effect(attempt_id, effect) for effect in (ended, msg.Discard())
+                ]
                 order = self._orders.get(attempt_id) if self._orders is not None else None
                 return effects if order is None else effects + self._refuse(order, now)
-            case Unkillable(run=run, pids=pids) if run == leftover.run and pids != leftover.pids_unkillable:
+            case msg.Unkillable(run=run, pids=pids) if run == leftover.run and pids != leftover.pids_unkillable:
                 self._leftovers[attempt_id] = replace(leftover, pids_unkillable=pids)
-                return [_unordered_effect(attempt_id, Announce(kind="replica.unkillable", text=unkillable(pids).text))]
+                return [
+                    _unordered_effect(attempt_id, msg.Announce(kind="replica.unkillable", text=unkillable(pids).text))
+                ]
             case _:
                 return []
 
 
-def _is_worth_telling(last: FoundRun | None) -> bool:
+def _is_worth_telling(last: msg.FoundRun | None) -> bool:
     return last is not None and (last.alive or (last.exit is not None and last.exit.ended_by == "itself"))
 
 
-def _unordered_effect(attempt: AttemptId, effect: ReplicaEffect) -> AttemptEffect:
-    return AttemptEffect(attempt=attempt, order=None, effect=effect)
+def _unordered_effect(attempt: AttemptId, effect: msg.ReplicaEffect) -> msg.AttemptEffect:
+    return msg.AttemptEffect(attempt=attempt, order=None, effect=effect)

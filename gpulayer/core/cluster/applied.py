@@ -100,7 +100,3 @@ def free_name(taken: Collection[str], wanted: str) -> str:
         suffix = f"-{number}"
         name = wanted[: NAME_LENGTH_MAX - len(suffix)] + suffix
     return name
-
-
-def counted(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -17,6 +17,7 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster import (
     credentials,
     eviction,
@@ -29,62 +30,7 @@ from gpulayer.core.cluster import (
     scaling,
     updates,
 )
-from gpulayer.core.cluster.applied import (
-    Accepted,
-    Applied,
-    Rejected,
-    counted,
-    event_of,
-    free_name,
-    name_in_use,
-    rejected,
-)
-from gpulayer.core.cluster.commands import (
-    AdmitNode,
-    BlockNode,
-    Command,
-    CommitPlan,
-    CordonNode,
-    CountFailedStart,
-    CreateCluster,
-    CreateJoinToken,
-    CreateToken,
-    DeviceFailed,
-    DrainNode,
-    EndBlocks,
-    EndRollout,
-    ForgetJobs,
-    FoundTrust,
-    InstallKey,
-    JoinNode,
-    KeepCopy,
-    LogEntry,
-    MarkLost,
-    MoveReplica,
-    PermitRestart,
-    Placement,
-    RaiseFeatureLevel,
-    Reconcile,
-    RemoveNode,
-    ReplaceReplicas,
-    ReplicaAccepted,
-    ReplicaEnded,
-    ReplicaRefused,
-    ReplicaReleased,
-    RestartReplicas,
-    RetireKey,
-    RevokeToken,
-    ScaleJob,
-    StopDrained,
-    StopJob,
-    StopReplica,
-    SubmitJob,
-    UnblockNode,
-    UncordonNode,
-    UpdateJob,
-    UseKey,
-    WithdrawUnaccepted,
-)
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
 from gpulayer.core.cluster.termination import (
     begun_anew,
     by_policy,
@@ -107,7 +53,7 @@ from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, ReplicaId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Accelerator, Node, excluded_by
 from gpulayer.model.replica import Assignment, Outcome, Reason
-from gpulayer.model.units import MILLI, format_duration, format_gpus
+from gpulayer.model.units import MILLI, counted, format_duration, format_gpus
 
 # Event.seq is index * 1000 + k, so one number orders the feed.
 EVENTS_PER_ENTRY_MAX = 1000
@@ -115,7 +61,7 @@ EVENTS_PER_ENTRY_MAX = 1000
 __all__ = ["Accepted", "Applied", "Rejected", "apply", "check", "obstacle_to_restart"]
 
 
-def apply(state: ClusterState, entry: LogEntry) -> Applied:
+def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     """Return the result of `entry`. Never raises for a decodable command. Entries must arrive in order, once each."""
     assert entry.index == state.index + 1, f"entry {entry.index} applied to a state at {state.index}"
     # Cluster time is monotonic, even if a new leader's clock is behind.
@@ -125,89 +71,89 @@ def apply(state: ClusterState, entry: LogEntry) -> Applied:
     return replace(applied, events=_numbered(applied.events, entry.index))
 
 
-def _applied(state: ClusterState, command: Command) -> Applied:
+def _applied(state: ClusterState, command: cmd.Command) -> Applied:
     match command:
-        case CreateCluster():
+        case cmd.CreateCluster():
             return registry.create_cluster(state, command)
-        case RaiseFeatureLevel():
+        case cmd.RaiseFeatureLevel():
             return feature_levels.raise_level(state, command)
-        case AdmitNode():
+        case cmd.AdmitNode():
             return registry.admit_node(state, command)
-        case JoinNode():
+        case cmd.JoinNode():
             return registry.join_node(state, command)
-        case RemoveNode():
+        case cmd.RemoveNode():
             return registry.remove_node(state, command)
-        case FoundTrust():
+        case cmd.FoundTrust():
             return credentials.found_trust(state, command)
-        case InstallKey():
+        case cmd.InstallKey():
             return credentials.install_key(state, command)
-        case UseKey():
+        case cmd.UseKey():
             return credentials.use_key(state, command)
-        case RetireKey():
+        case cmd.RetireKey():
             return credentials.retire_key(state, command)
-        case SubmitJob():
+        case cmd.SubmitJob():
             return _submit_job(state, command)
-        case StopJob():
+        case cmd.StopJob():
             return _stop_job(state, command)
-        case RestartReplicas():
+        case cmd.RestartReplicas():
             return _restart_replicas(state, command)
-        case ScaleJob():
+        case cmd.ScaleJob():
             return scaling.scale_job(state, command)
-        case StopReplica():
+        case cmd.StopReplica():
             return scaling.stop_replica(state, command)
-        case UpdateJob():
+        case cmd.UpdateJob():
             return updates.update_job(state, command)
-        case ReplaceReplicas():
+        case cmd.ReplaceReplicas():
             return updates.replace_replicas(state, command)
-        case EndRollout():
+        case cmd.EndRollout():
             return updates.end_rollout(state, command)
-        case PermitRestart():
+        case cmd.PermitRestart():
             return relocation.permit_restart(state, command)
-        case MoveReplica():
+        case cmd.MoveReplica():
             return relocation.move_replica(state, command)
-        case CommitPlan():
+        case cmd.CommitPlan():
             return _commit_plan(state, command)
-        case ReplicaEnded():
+        case cmd.ReplicaEnded():
             return _replica_ended(state, command)
-        case ReplicaReleased():
+        case cmd.ReplicaReleased():
             return _replica_released(state, command)
-        case ReplicaRefused():
+        case cmd.ReplicaRefused():
             return _replica_refused(state, command)
-        case WithdrawUnaccepted():
+        case cmd.WithdrawUnaccepted():
             return _withdraw_unaccepted(state, command)
-        case ReplicaAccepted():
+        case cmd.ReplicaAccepted():
             return _replica_accepted(state, command)
-        case MarkLost():
+        case cmd.MarkLost():
             return lost_nodes.mark_lost(state, command)
-        case Reconcile():
+        case cmd.Reconcile():
             return lost_nodes.reconcile(state, command)
-        case KeepCopy():
+        case cmd.KeepCopy():
             return lost_nodes.keep_copy(state, command)
-        case CordonNode():
+        case cmd.CordonNode():
             return maintenance.cordon(state, command)
-        case DrainNode():
+        case cmd.DrainNode():
             return maintenance.drain(state, command)
-        case StopDrained():
+        case cmd.StopDrained():
             return maintenance.stop_drained(state, command)
-        case UncordonNode():
+        case cmd.UncordonNode():
             return maintenance.uncordon(state, command)
-        case BlockNode():
+        case cmd.BlockNode():
             return node_blocks.block(state, command)
-        case UnblockNode():
+        case cmd.UnblockNode():
             return node_blocks.unblock(state, command)
-        case EndBlocks():
+        case cmd.EndBlocks():
             return node_blocks.end_blocks(state)
-        case DeviceFailed():
+        case cmd.DeviceFailed():
             return eviction.device_failed(state, command)
-        case CountFailedStart():
+        case cmd.CountFailedStart():
             return node_blocks.count_failed_start(state, command)
-        case ForgetJobs():
+        case cmd.ForgetJobs():
             return _forget_jobs(state, command)
-        case CreateToken():
+        case cmd.CreateToken():
             return credentials.create_token(state, command)
-        case CreateJoinToken():
+        case cmd.CreateJoinToken():
             return credentials.create_join_token(state, command)
-        case RevokeToken():
+        case cmd.RevokeToken():
             return credentials.revoke_token(state, command)
         case _:
             assert_never(command)
@@ -216,7 +162,7 @@ def _applied(state: ClusterState, command: Command) -> Applied:
 # --- jobs ---------------------------------------------------------------------------------------------------------
 
 
-def _submit_job(state: ClusterState, command: SubmitJob) -> Applied:
+def _submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
     key = command.idempotency_key
     answer = state.answers.get(key) if key else None
     if answer is not None:
@@ -257,7 +203,7 @@ def _submit_job(state: ClusterState, command: SubmitJob) -> Applied:
     return Applied(state=submitted, result=Accepted(job=job.id, name=name), events=(event,))
 
 
-def _replayed(state: ClusterState, command: SubmitJob, answer: KeyedAnswer) -> Applied:
+def _replayed(state: ClusterState, command: cmd.SubmitJob, answer: KeyedAnswer) -> Applied:
     if answer.request_digest != command.request_digest:
         return rejected(
             state,
@@ -271,7 +217,7 @@ def _replayed(state: ClusterState, command: SubmitJob, answer: KeyedAnswer) -> A
     return Applied(state=state, result=Accepted(job=answer.job, name=name, replayed=True))
 
 
-def _stop_job(state: ClusterState, command: StopJob) -> Applied:
+def _stop_job(state: ClusterState, command: cmd.StopJob) -> Applied:
     job = state.jobs.get(command.job)
     if job is None:
         return _no_such_job(state, command.job)
@@ -297,7 +243,7 @@ def _stop_job(state: ClusterState, command: StopJob) -> Applied:
     return finish(state, told, events)
 
 
-def _restart_replicas(state: ClusterState, command: RestartReplicas) -> Applied:
+def _restart_replicas(state: ClusterState, command: cmd.RestartReplicas) -> Applied:
     job = state.jobs.get(command.job)
     if job is None:
         return _no_such_job(state, command.job)
@@ -388,7 +334,7 @@ def _held(state: ClusterState) -> _Held:
     return held
 
 
-def _commit_plan(state: ClusterState, command: CommitPlan) -> Applied:
+def _commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
     if not 0 <= command.based_on < state.index:
         return rejected(
             state, "invalid_request", f"the plan is based on index {command.based_on}, but the log is at {state.index}"
@@ -434,7 +380,7 @@ def _commit_plan(state: ClusterState, command: CommitPlan) -> Applied:
 
 
 def _still_holds(
-    placement: Placement, job: Job, replicas: list[Replica], node: Node, held: _Held, waiting: frozenset[int]
+    placement: cmd.Placement, job: Job, replicas: list[Replica], node: Node, held: _Held, waiting: frozenset[int]
 ) -> bool:
     """Return whether a placement is still safe (P3, P4) in the current state.
 
@@ -459,7 +405,7 @@ def _still_holds(
     return _devices_hold(placement, needs, node, held)
 
 
-def _devices_hold(placement: Placement, needs: Requirements, node: Node, held: _Held) -> bool:
+def _devices_hold(placement: cmd.Placement, needs: Requirements, node: Node, held: _Held) -> bool:
     wanted = [MILLI] * (needs.gpus_milli // MILLI) if needs.gpus_milli >= MILLI else [needs.gpus_milli]
     if [share.milli for share in placement.devices] != ([] if needs.gpus_milli == 0 else wanted):
         return False
@@ -476,7 +422,7 @@ def _devices_hold(placement: Placement, needs: Requirements, node: Node, held: _
     return True
 
 
-def _assignment(placement: Placement, job: Job, replica: Replica) -> Assignment:
+def _assignment(placement: cmd.Placement, job: Job, replica: Replica) -> Assignment:
     return Assignment(
         replica=ReplicaId(job.id, placement.replica),
         attempt=placement.attempt,
@@ -511,7 +457,7 @@ def _assigned_event(state: ClusterState, job: Job, assignment: Assignment, node:
 # --- replica reports ----------------------------------------------------------------------------------------------
 
 
-def _replica_ended(state: ClusterState, command: ReplicaEnded) -> Applied:
+def _replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
     found = _find(state, command.job, command.replica)
     if isinstance(found, Rejected):
         return Applied(state=state, result=found)
@@ -560,7 +506,7 @@ def _replica_ended(state: ClusterState, command: ReplicaEnded) -> Applied:
     return _counted_against_node(finish(state, job, events + stopping_events), job, assignment, command)
 
 
-def _counted_against_node(applied: Applied, job: Job, assignment: Assignment, command: ReplicaEnded) -> Applied:
+def _counted_against_node(applied: Applied, job: Job, assignment: Assignment, command: cmd.ReplicaEnded) -> Applied:
     if not command.start_failed:
         return applied
     state, blocked_events = node_blocks.counted_against(applied.state, job, assignment, command.outcome.reason.code)
@@ -574,7 +520,7 @@ def _is_outcome_of_the_replica(job: Job, replica: Replica, outcome: Outcome) -> 
 
 
 def _other_copy_ended(
-    state: ClusterState, job: Job, replica: Replica, copy: Assignment, command: ReplicaEnded
+    state: ClusterState, job: Job, replica: Replica, copy: Assignment, command: cmd.ReplicaEnded
 ) -> Applied:
     """Release a secondary instance. The replica continues."""
     if copy.withdrawn is None and job.spec.kind == "batch":
@@ -590,7 +536,7 @@ def _other_copy_ended(
     return finish(state, with_replica(job, with_copy(replica, stopped(copy, command.outcome.reason))), ())
 
 
-def _ended_again(state: ClusterState, job: Job, replica: Replica, command: ReplicaEnded) -> Applied:
+def _ended_again(state: ClusterState, job: Job, replica: Replica, command: cmd.ReplicaEnded) -> Applied:
     """Handle a repeated report. The first outcome stands, but a release must be applied, or the devices would leak."""
     accepted = Applied(state=state, result=Accepted(job=job.id, name=job.name))
     if command.attempt != replica.current_attempt:
@@ -605,7 +551,7 @@ def _ended_again(state: ClusterState, job: Job, replica: Replica, command: Repli
     )
 
 
-def _replica_released(state: ClusterState, command: ReplicaReleased) -> Applied:
+def _replica_released(state: ClusterState, command: cmd.ReplicaReleased) -> Applied:
     found = _find(state, command.job, command.replica)
     if isinstance(found, Rejected):
         return Applied(state=state, result=found)
@@ -622,7 +568,7 @@ def _replica_released(state: ClusterState, command: ReplicaReleased) -> Applied:
     return _release(state, job, replica, replica.assignment)
 
 
-def _replica_refused(state: ClusterState, command: ReplicaRefused) -> Applied:
+def _replica_refused(state: ClusterState, command: cmd.ReplicaRefused) -> Applied:
     """Requeue the replica, and store the node's view of its devices for the next plan."""
     found = _find(state, command.job, command.replica)
     if isinstance(found, Rejected):
@@ -655,7 +601,7 @@ def _replica_refused(state: ClusterState, command: ReplicaRefused) -> Applied:
     return finish(state, with_replica(job, freed), events)
 
 
-def _withdraw_unaccepted(state: ClusterState, command: WithdrawUnaccepted) -> Applied:
+def _withdraw_unaccepted(state: ClusterState, command: cmd.WithdrawUnaccepted) -> Applied:
     """Recall an assignment. It holds its capacity until the node reports whether it had started."""
     found = _unfinished(state, command.job, command.replica, command.attempt)
     if isinstance(found, Applied):
@@ -678,7 +624,7 @@ def _withdraw_unaccepted(state: ClusterState, command: WithdrawUnaccepted) -> Ap
     return finish(state, with_replica(job, recalled), (event,))
 
 
-def _replica_accepted(state: ClusterState, command: ReplicaAccepted) -> Applied:
+def _replica_accepted(state: ClusterState, command: cmd.ReplicaAccepted) -> Applied:
     found = _unfinished(state, command.job, command.replica, command.attempt)
     if isinstance(found, Applied):
         return found
@@ -740,7 +686,7 @@ def _release(state: ClusterState, job: Job, replica: Replica, assignment: Assign
     return finish(state, freed, (released_event(state, job, assignment),))
 
 
-def _forget_jobs(state: ClusterState, command: ForgetJobs) -> Applied:
+def _forget_jobs(state: ClusterState, command: cmd.ForgetJobs) -> Applied:
     """Garbage-collect the named items that have ended or expired. A live job is never removed (P1)."""
     gone = {id for id in command.jobs if id in state.jobs and not state.jobs[id].is_live}
     answers = {key for key in command.answers if key in state.answers}

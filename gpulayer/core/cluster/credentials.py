@@ -10,7 +10,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Accepted, Applied, counted, event_of, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import (
     CreateJoinToken,
     CreateToken,
@@ -23,7 +23,7 @@ from gpulayer.core.cluster.commands import (
 from gpulayer.model.cluster import ROLES, ClusterState, Token
 from gpulayer.model.ids import TokenId
 from gpulayer.model.trust import JOIN_SECONDS_MAX, JOIN_USES_MAX, GossipKey, JoinToken, KeyRing, Rotation
-from gpulayer.model.units import format_duration
+from gpulayer.model.units import counted, format_duration
 
 KEY_BYTES = 32
 

@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Accepted, Applied, counted, event_of, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepCopy, MarkLost, Reconcile
 from gpulayer.core.cluster.eviction import is_leaving
 from gpulayer.core.cluster.termination import (
@@ -28,6 +28,7 @@ from gpulayer.model.event import Event
 from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, Outcome, Reason
+from gpulayer.model.units import counted
 
 # Only a replica's most recent lost instances are remembered.
 LOST_COPIES_MAX = 10

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Accepted, Applied, counted, event_of, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import CordonNode, DrainNode, StopDrained, UncordonNode
 from gpulayer.core.cluster.eviction import with_leaving
 from gpulayer.core.cluster.termination import stopped_there, with_copies_on
@@ -20,7 +20,7 @@ from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, Reason
-from gpulayer.model.units import format_duration
+from gpulayer.model.units import counted, format_duration
 
 CORDONED, DRAINING = "cordoned", "draining"
 

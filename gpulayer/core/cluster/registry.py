@@ -8,14 +8,14 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, counted, event_of, free_name, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, rejected
 from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, JoinNode, RemoveNode
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, TokenId
 from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.trust import JoinToken
-from gpulayer.model.units import format_duration, format_gpus, format_size
+from gpulayer.model.units import counted, format_duration, format_gpus, format_size
 
 _NEW_TOKEN = "create a new token with gpulayer token create --join (add --node NAME for an existing node)"
 # The most device changes listed in one event.

@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, counted, event_of, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import ScaleJob, StopReplica
 from gpulayer.core.cluster.termination import (
     describe_outcome,
@@ -26,6 +26,7 @@ from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId
 from gpulayer.model.job import REPLICAS_MAX, TOGETHER_MAX
 from gpulayer.model.replica import Outcome, Reason
+from gpulayer.model.units import counted
 
 
 def scale_job(state: ClusterState, command: ScaleJob) -> Applied:

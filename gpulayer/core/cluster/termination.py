@@ -9,11 +9,12 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Accepted, Applied, counted, event_of
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import Assignment, Outcome, Reason
+from gpulayer.model.units import counted
 
 
 def with_primary(replica: Replica, copy: Assignment) -> Replica:

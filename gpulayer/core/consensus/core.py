@@ -13,48 +13,12 @@ from random import Random
 from typing import assert_never
 
 from gpulayer.core.base import Tick
+from gpulayer.core.consensus import messages as msg
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.durable import Durable
 from gpulayer.core.consensus.election import Ballot, ElectionTimer, KnownLeader
 from gpulayer.core.consensus.leadership import LeaderState
 from gpulayer.core.consensus.log import Entry, Log
-from gpulayer.core.consensus.messages import (
-    Append,
-    Appended,
-    Apply,
-    ConfigWanted,
-    ConsensusEffect,
-    ConsensusEvent,
-    Declined,
-    Install,
-    Message,
-    Persist,
-    Persisted,
-    PreVoteAnswered,
-    PreVoteAsked,
-    Proposed,
-    ProposedTogether,
-    ReadAnswered,
-    ReadAsked,
-    ReadReady,
-    ReadWanted,
-    Received,
-    Removed,
-    Restarted,
-    Role,
-    RoleChanged,
-    Send,
-    SnapshotArrived,
-    SnapshotMade,
-    SnapshotSent,
-    Taken,
-    TimeoutNow,
-    TransferWanted,
-    Unreachable,
-    VoteAnswered,
-    VoteAsked,
-    Vouched,
-)
 from gpulayer.core.consensus.progress import Progress
 from gpulayer.core.consensus.reads import READS_MAX, Read
 from gpulayer.core.consensus.settings import Profile
@@ -81,7 +45,7 @@ class Consensus:
         self.log = log
         self.term = term
         self.voted_for = voted_for
-        self.role: Role = "follower"
+        self.role: msg.Role = "follower"
         self.commit = log.base.index
         """The commit index. Entries up to it have been emitted for applying."""
         self._profile = profile
@@ -102,8 +66,8 @@ class Consensus:
         """The log matches the current session's leader up to this index."""
         self._read_ids: dict[int, Instant] = {}
         """When each pending read was forwarded to the leader."""
-        self._effects: list[ConsensusEffect] = []
-        self._promises: list[Send] = []
+        self._effects: list[msg.ConsensusEffect] = []
+        self._promises: list[msg.Send] = []
         """Messages to send once all earlier writes are durable."""
         self._is_dirty = False
         self._truncate_from: int | None = None
@@ -160,43 +124,43 @@ class Consensus:
 
     # --- events ---------------------------------------------------------------------------------------------------
 
-    def step(self, event: ConsensusEvent, now: Instant) -> list[ConsensusEffect]:
+    def step(self, event: msg.ConsensusEvent, now: Instant) -> list[msg.ConsensusEffect]:
         """Handle an event and return the effects to perform, in order. `now` must never decrease."""
         assert now >= self._now, (now, self._now)
         self._now = now
         if now > self._due + self._profile.late_wake:
             self._paused()
         match event:
-            case Received(source=source, message=message):
+            case msg.Received(source=source, message=message):
                 if source != self.own:
                     self._on_message(source, message)
-            case Persisted(seq=seq):
+            case msg.Persisted(seq=seq):
                 self._persisted(seq)
-            case Proposed():
+            case msg.Proposed():
                 self._propose(event)
-            case ProposedTogether(proposed=proposed):
+            case msg.ProposedTogether(proposed=proposed):
                 for each in proposed:
                     self._propose(each)
-            case ReadWanted(id=id):
+            case msg.ReadWanted(id=id):
                 self._want_read(id)
-            case ConfigWanted():
+            case msg.ConfigWanted():
                 self._want_config(event)
-            case TransferWanted():
+            case msg.TransferWanted():
                 self._want_transfer(event)
-            case SnapshotMade(index=index):
+            case msg.SnapshotMade(index=index):
                 if index > self.log.base.index:
                     self.log.compact(index, self._profile.trailing)
-            case SnapshotSent():
+            case msg.SnapshotSent():
                 if self._leading is not None:
                     self._leading.snapshot_sent(event)
-            case SnapshotArrived():
+            case msg.SnapshotArrived():
                 self._install(event)
-            case Unreachable():
+            case msg.Unreachable():
                 self._unreachable(event)
-            case Restarted(node=node):
+            case msg.Restarted(node=node):
                 if self._leading is not None:
                     self._leading.restarted(node)
-            case Vouched():
+            case msg.Vouched():
                 self._is_vouched = True
             case Tick():
                 self._tick()
@@ -247,31 +211,31 @@ class Consensus:
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def _on_message(self, source: NodeId, message: Message) -> None:
+    def _on_message(self, source: NodeId, message: msg.Message) -> None:
         match message:
-            case PreVoteAsked():
+            case msg.PreVoteAsked():
                 self._on_pre_vote_asked(source, message)
-            case PreVoteAnswered():
+            case msg.PreVoteAnswered():
                 self._on_pre_vote_answered(source, message)
-            case VoteAsked():
+            case msg.VoteAsked():
                 self._on_vote_asked(source, message)
-            case VoteAnswered():
+            case msg.VoteAnswered():
                 self._on_vote_answered(source, message)
-            case Append():
+            case msg.Append():
                 self._on_append(source, message)
-            case Appended():
+            case msg.Appended():
                 self._on_appended(source, message)
-            case TimeoutNow():
+            case msg.TimeoutNow():
                 if message.term == self.term and source == self._known_leader.leader and self._is_electable:
                     self._campaign(self.term + 1, is_transfer=True)
-            case ReadAsked(id=id):
+            case msg.ReadAsked(id=id):
                 if self._leading is not None and len(self._leading.reads) < READS_MAX:
                     self._leading.reads.ask(Read(id, source))
                 else:
-                    self._send(source, ReadAnswered(term=self.term, id=id, index=None))
-            case ReadAnswered():
+                    self._send(source, msg.ReadAnswered(term=self.term, id=id, index=None))
+            case msg.ReadAnswered():
                 self._on_read_answered(message)
-            case Removed(config_index=index):
+            case msg.Removed(config_index=index):
                 if index > self.log.config_index and self._leading is None:
                     self._removed_at = max(self._removed_at, index)
                     if self.role != "follower":
@@ -294,7 +258,7 @@ class Consensus:
         self._known_leader.forget()
         self._give_up_reads(self._now, "no heartbeat from a leader")
         self._become("precandidate", "no heartbeat from a leader")
-        asked = PreVoteAsked(
+        asked = msg.PreVoteAsked(
             term=self.term, ballot=self._ballot.number, last_index=self.log.last, last_term=self.log.last_term
         )
         self._send_electors(asked)
@@ -308,13 +272,13 @@ class Consensus:
         self._ballot = Ballot(number, is_transfer=is_transfer)
         self._known_leader.forget()
         self._become("candidate", "won the pre-vote" if not is_transfer else "leadership transfer")
-        asked = VoteAsked(
+        asked = msg.VoteAsked(
             term=self.term, last_index=self.log.last, last_term=self.log.last_term, is_transfer=is_transfer
         )
         for node in sorted(self.config.electors - {self.own}):
-            self._promises.append(Send(to=node, message=asked))
+            self._promises.append(msg.Send(to=node, message=asked))
 
-    def _on_pre_vote_asked(self, source: NodeId, asked: PreVoteAsked) -> None:
+    def _on_pre_vote_asked(self, source: NodeId, asked: msg.PreVoteAsked) -> None:
         if self._reject_if_removed(source, asked.last_term, asked.last_index):
             return
         granted = (
@@ -324,9 +288,9 @@ class Consensus:
             and not self._is_quiet
             and not self._has_leader_other_than(source)
         )
-        self._send(source, PreVoteAnswered(term=self.term, ballot=asked.ballot, granted=granted))
+        self._send(source, msg.PreVoteAnswered(term=self.term, ballot=asked.ballot, granted=granted))
 
-    def _on_pre_vote_answered(self, source: NodeId, answer: PreVoteAnswered) -> None:
+    def _on_pre_vote_answered(self, source: NodeId, answer: msg.PreVoteAnswered) -> None:
         if self.role != "precandidate" or self._ballot is None or answer.ballot != self._ballot.number:
             return
         if answer.granted:
@@ -338,7 +302,7 @@ class Consensus:
             if answer.term >= self._ballot.number:
                 self._timer.soon(self._now)
 
-    def _on_vote_asked(self, source: NodeId, asked: VoteAsked) -> None:
+    def _on_vote_asked(self, source: NodeId, asked: msg.VoteAsked) -> None:
         if self._reject_if_removed(source, asked.last_term, asked.last_index):
             return
         if asked.term > self.term:
@@ -359,9 +323,9 @@ class Consensus:
                 self._become("follower", f"voted for {source}")
             self.voted_for, self._is_dirty = source, True
             self._timer.restart(self._now)
-        self._promise(source, VoteAnswered(term=self.term, granted=granted))
+        self._promise(source, msg.VoteAnswered(term=self.term, granted=granted))
 
-    def _on_vote_answered(self, source: NodeId, answer: VoteAnswered) -> None:
+    def _on_vote_answered(self, source: NodeId, answer: msg.VoteAnswered) -> None:
         if answer.term > self.term:
             self._follow(answer.term, None, f"{source} has a higher term")
         elif self.role == "candidate" and self._ballot is not None and answer.term == self.term and answer.granted:
@@ -390,10 +354,10 @@ class Consensus:
             return False
         if (last_term, last_index) > (self.log.last_term, self.log.last):
             return False
-        self._send(source, Removed(term=self.term, config_index=self.log.config_index))
+        self._send(source, msg.Removed(term=self.term, config_index=self.log.config_index))
         return True
 
-    def _unreachable(self, event: Unreachable) -> None:
+    def _unreachable(self, event: msg.Unreachable) -> None:
         if event.node != self._known_leader.leader or self._leading is not None:
             return
         self._known_leader.refused()
@@ -437,12 +401,12 @@ class Consensus:
         assert self._leading is not None
         best = self._leading.best_successor(self._now)
         if best is not None:
-            self._send(best, TimeoutNow(term=self.term))
+            self._send(best, msg.TimeoutNow(term=self.term))
         self._follow(self.term, None, why)
 
-    def _become(self, role: Role, why: str) -> None:
+    def _become(self, role: msg.Role, why: str) -> None:
         self.role = role
-        self._effects.append(RoleChanged(role=role, term=self.term, leader=self.leader, why=why))
+        self._effects.append(msg.RoleChanged(role=role, term=self.term, leader=self.leader, why=why))
 
     def _update_timer(self) -> None:
         if self._leading is not None or not self._is_electable:
@@ -454,10 +418,10 @@ class Consensus:
 
     # --- following ------------------------------------------------------------------------------------------------
 
-    def _on_append(self, source: NodeId, told: Append) -> None:
+    def _on_append(self, source: NodeId, told: msg.Append) -> None:
         if told.term < self.term:
             # The rejection carries the higher term, which makes the stale leader step down.
-            refused = Appended(term=self.term, session=told.session, round=told.round, rejected=told.prev_index)
+            refused = msg.Appended(term=self.term, session=told.session, round=told.round, rejected=told.prev_index)
             self._promise(source, refused)
             return
         assert told.term > self.term or self._leading is None, f"two leaders in term {told.term}"
@@ -484,7 +448,7 @@ class Consensus:
         if self._known_leader.holds(self._now):
             self._timer.restart(self._now)
 
-    def _take(self, told: Append) -> None:
+    def _take(self, told: msg.Append) -> None:
         upto = told.prev_index + len(told.entries)
         for entry in told.entries:
             if entry.index <= self.commit or self.log.term_at(entry.index) == entry.term:
@@ -494,12 +458,12 @@ class Consensus:
             self._append(entry)
         self._match = max(self._match, upto)
 
-    def _refuse_append(self, source: NodeId, told: Append) -> None:
+    def _refuse_append(self, source: NodeId, told: msg.Append) -> None:
         """Reject an append, with a hint: the last local entry whose term is at most the leader's `prev_term`."""
         index = min(told.prev_index - 1, self.log.last)
         while index > self.commit and (self.log.term_at(index) or 0) > told.prev_term:
             index -= 1
-        answer = Appended(
+        answer = msg.Appended(
             term=self.term,
             session=self._session,
             round=self._round,
@@ -516,10 +480,12 @@ class Consensus:
         if leader is None or self._session == 0:
             return
         durable = min(self._match, self._durable.upto)
-        answer = Appended(term=self.term, session=self._session, round=self._round, match=self._match, durable=durable)
+        answer = msg.Appended(
+            term=self.term, session=self._session, round=self._round, match=self._match, durable=durable
+        )
         self._answer(leader, answer)
 
-    def _answer(self, leader: NodeId, answer: Appended) -> None:
+    def _answer(self, leader: NodeId, answer: msg.Appended) -> None:
         if self._is_quiet:
             return
         if self._durable.term == self.term and not self._is_dirty:
@@ -527,7 +493,7 @@ class Consensus:
         else:
             self._promise(leader, answer)
 
-    def _install(self, arrived: SnapshotArrived) -> None:
+    def _install(self, arrived: msg.SnapshotArrived) -> None:
         if arrived.term < self.term or self._leading is not None:
             return
         self._on_leader(arrived.source, arrived.term, arrived.session, 0.0)
@@ -537,7 +503,7 @@ class Consensus:
             if not self.log.install(base):
                 self._durable.truncated(self.commit + 1)
             self.commit = base.index
-            self._effects.append(Install(seq=self._durable.next_seq, base=base, handle=arrived.handle))
+            self._effects.append(msg.Install(seq=self._durable.next_seq, base=base, handle=arrived.handle))
             self._durable.begun(self.term, self.log.last, self._now)
         self._match = max(self._match, base.index)
 
@@ -565,14 +531,14 @@ class Consensus:
                 self._leading.feed(self._now, is_settled=self.is_settled)
             self._effects += self._leading.ready_reads()
 
-    def _on_appended(self, source: NodeId, answer: Appended) -> None:
+    def _on_appended(self, source: NodeId, answer: msg.Appended) -> None:
         if answer.term > self.term:
             if source in self.config.members:
                 self._follow(answer.term, None, f"{source} has a higher term")
         elif self._leading is not None and answer.term == self.term:
             self._leading.heard(source, answer, self._now)
 
-    def _propose(self, proposed: Proposed) -> None:
+    def _propose(self, proposed: msg.Proposed) -> None:
         leading = self._leading
         if leading is None or proposed.term != self.term:
             self._decline(proposed.id, "not_leader", "this node is not the leader")
@@ -583,9 +549,9 @@ class Consensus:
         else:
             entry = Entry(index=self.log.last + 1, term=self.term, kind="command", payload=proposed.payload)
             self._append(entry)
-            self._effects.append(Taken(id=proposed.id, index=entry.index, term=entry.term))
+            self._effects.append(msg.Taken(id=proposed.id, index=entry.index, term=entry.term))
 
-    def _want_config(self, wanted: ConfigWanted) -> None:
+    def _want_config(self, wanted: msg.ConfigWanted) -> None:
         if self._leading is None:
             self._decline(wanted.id, "not_leader", "this node is not the leader")
             return
@@ -599,14 +565,14 @@ class Consensus:
         else:
             config = Config(voters=wanted.voters, outgoing=old.voters, learners=wanted.learners)
         self._append_config(config)
-        self._effects.append(Taken(id=wanted.id, index=self.log.last, term=self.term))
+        self._effects.append(msg.Taken(id=wanted.id, index=self.log.last, term=self.term))
 
     def _append_config(self, config: Config) -> None:
         assert self._leading is not None
         self._append(Entry(index=self.log.last + 1, term=self.term, kind="config", config=config))
         self._leading.config_changed(self._now)
 
-    def _want_transfer(self, wanted: TransferWanted) -> None:
+    def _want_transfer(self, wanted: msg.TransferWanted) -> None:
         if self._leading is None:
             self._decline(wanted.id, "not_leader", "this node is not the leader")
         elif why_not := self._leading.begin_transfer(wanted, self._now):
@@ -623,7 +589,7 @@ class Consensus:
             self._read_ids[id] = self._now
             while len(self._read_ids) > READS_MAX:
                 del self._read_ids[next(iter(self._read_ids))]
-            self._send(self._known_leader.leader, ReadAsked(term=self.term, id=id))
+            self._send(self._known_leader.leader, msg.ReadAsked(term=self.term, id=id))
 
     def _give_up_reads(self, asked_before: Instant, why: str) -> None:
         """Fail forwarded reads whose response may be lost. They are cheap to retry."""
@@ -631,17 +597,17 @@ class Consensus:
             del self._read_ids[id]
             self._decline(id, "not_leader", why)
 
-    def _on_read_answered(self, answer: ReadAnswered) -> None:
+    def _on_read_answered(self, answer: msg.ReadAnswered) -> None:
         if self._read_ids.pop(answer.id, None) is None:
             return
         if answer.index is None:
             self._decline(answer.id, "not_leader", "the contacted node is no longer the leader")
         else:
-            self._effects.append(ReadReady(id=answer.id, index=answer.index))
+            self._effects.append(msg.ReadReady(id=answer.id, index=answer.index))
 
     def _decline(self, id: int, code: str, text: str) -> None:
         leader = self.leader if self._leading is None else None
-        self._effects.append(Declined(id=id, code=code, text=text, leader=leader))  # type: ignore[arg-type]
+        self._effects.append(msg.Declined(id=id, code=code, text=text, leader=leader))  # type: ignore[arg-type]
 
     # --- log and disk ---------------------------------------------------------------------------------------------
 
@@ -663,14 +629,14 @@ class Consensus:
         if index > self.commit:
             entries = self.log.slice(self.commit + 1, index)
             self.commit = index
-            self._effects.append(Apply(entries=entries))
+            self._effects.append(msg.Apply(entries=entries))
             if self._leading is not None:
                 self._leading.committed(entries)
 
     def _write(self) -> None:
         """Emit this step's writes as one Persist, and hold the messages that depend on it."""
         if self._is_dirty or self._truncate_from is not None or self._new:
-            persist = Persist(
+            persist = msg.Persist(
                 seq=self._durable.next_seq,
                 term=self.term,
                 voted_for=self.voted_for,
@@ -695,18 +661,18 @@ class Consensus:
         elif self._leading is None and (self._durable.term, self._durable.upto) != before:
             self._answer_leader()
 
-    def _do(self, effect: ConsensusEffect) -> None:
+    def _do(self, effect: msg.ConsensusEffect) -> None:
         self._effects.append(effect)
 
-    def _send(self, to: NodeId, message: Message) -> None:
-        self._do(Send(to=to, message=message))
+    def _send(self, to: NodeId, message: msg.Message) -> None:
+        self._do(msg.Send(to=to, message=message))
 
-    def _send_electors(self, message: Message) -> None:
+    def _send_electors(self, message: msg.Message) -> None:
         for node in sorted(self.config.electors - {self.own}):
             self._send(node, message)
 
-    def _promise(self, to: NodeId, message: Message) -> None:
-        self._promises.append(Send(to=to, message=message))
+    def _promise(self, to: NodeId, message: msg.Message) -> None:
+        self._promises.append(msg.Send(to=to, message=message))
 
     def check(self) -> None:
         """Assert the invariants that hold between steps."""

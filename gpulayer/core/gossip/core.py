@@ -19,6 +19,7 @@ from random import Random
 from typing import assert_never
 
 from gpulayer.core.base import Tick
+from gpulayer.core.gossip import messages as msg
 from gpulayer.core.gossip.broadcast import RumourQueue
 from gpulayer.core.gossip.contacts import Contacts
 from gpulayer.core.gossip.departure import Departure
@@ -27,41 +28,6 @@ from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.local_health import LocalHealth
 from gpulayer.core.gossip.members import Members, MergeResult
 from gpulayer.core.gossip.merge import Words
-from gpulayer.core.gossip.messages import (
-    Ack,
-    Alive,
-    CloseLink,
-    DatagramRefused,
-    Dead,
-    Delta,
-    GossipEffect,
-    GossipEvent,
-    LeaveWanted,
-    Left,
-    LinkDown,
-    LinkUp,
-    MemberChanged,
-    Message,
-    Nack,
-    Newer,
-    Ping,
-    PingRequest,
-    Pull,
-    Received,
-    SendFailed,
-    SendFrame,
-    SetLeader,
-    SetOwn,
-    SetRegistry,
-    SetSeeds,
-    SetSelf,
-    Suspect,
-    Suspended,
-    SyncBuckets,
-    SyncDigests,
-    SyncMembers,
-    Vouch,
-)
 from gpulayer.core.gossip.record_sync import RecordSync
 from gpulayer.core.gossip.records import Records
 from gpulayer.core.gossip.refutation import Refuter
@@ -73,7 +39,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
 from gpulayer.model.units import NEVER, Instant
 
-_HEARD_AGAIN = (Alive, Delta, Newer)
+_HEARD_AGAIN = (msg.Alive, msg.Delta, msg.Newer)
 
 
 class Gossip:
@@ -91,7 +57,7 @@ class Gossip:
         addresses: tuple[Address, ...],
         profile: Profile,
         random: Random,
-        size_of: Callable[[Message], int],
+        size_of: Callable[[msg.Message], int],
         room: int,
         incarnation: int = 0,
         key_ids: tuple[int, ...] = (),
@@ -221,53 +187,53 @@ class Gossip:
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def step(self, event: GossipEvent, now: Instant) -> list[GossipEffect]:
+    def step(self, event: msg.GossipEvent, now: Instant) -> list[msg.GossipEffect]:
         """Handle one event, and return the effects in execution order. `now` must never decrease."""
         assert now >= self._now, (now, self._now)
         self._now = now
         self._notice_late_wake(now)
         match event:
-            case Received():
+            case msg.Received():
                 self._receive(event, now)
             case Tick():
                 self._tick(now)
-            case LinkUp():
+            case msg.LinkUp():
                 self._link_up(event, now)
-            case LinkDown():
+            case msg.LinkDown():
                 self._link_down(event, now)
-            case DatagramRefused(address=address):
+            case msg.DatagramRefused(address=address):
                 self._detection.datagram_refused(address, now)
-            case SendFailed(address=address):
+            case msg.SendFailed(address=address):
                 self._detection.send_failed(address, now)
-            case SetOwn(values=values):
+            case msg.SetOwn(values=values):
                 self._record_sync.set_own(values, now)
-            case SetSelf():
+            case msg.SetSelf():
                 self._refuter.set(event, now)
-            case SetRegistry():
+            case msg.SetRegistry():
                 self._set_registry(event, now)
-            case SetLeader(node=node):
+            case msg.SetLeader(node=node):
                 self._record_sync.leader = node
                 self._contacts.set_leader(node, now)
-            case SetSeeds(addresses=addresses):
+            case msg.SetSeeds(addresses=addresses):
                 self._contacts.set_seeds(addresses, now)
-            case Suspended(seconds=seconds):
+            case msg.Suspended(seconds=seconds):
                 self._paused(seconds, now, is_clock_stopped=True)
-            case LeaveWanted():
+            case msg.LeaveWanted():
                 self._leave(now)
             case _:
                 assert_never(event)
         effects = self._outbox.take()
         kinds = {type(effect) for effect in effects}
-        if MemberChanged in kinds:
+        if msg.MemberChanged in kinds:
             self._contacts.noticed(now)
             for effect in effects:
-                if isinstance(effect, MemberChanged) and effect.after.state == "dead":
+                if isinstance(effect, msg.MemberChanged) and effect.after.state == "dead":
                     self._record_sync.tell_held_version(effect.after.id, now)
-        if SendFrame in kinds or CloseLink in kinds:
+        if msg.SendFrame in kinds or msg.CloseLink in kinds:
             for effect in effects:
-                if isinstance(effect, SendFrame):
+                if isinstance(effect, msg.SendFrame):
                     self._contacts.used(effect.to, now)
-                elif isinstance(effect, CloseLink):
+                elif isinstance(effect, msg.CloseLink):
                     self._contacts.link_down(effect.node, now)
         due = self._next_deadline()
         # An overdue deadline keeps its time, and one that this event made due is due now.
@@ -317,7 +283,7 @@ class Gossip:
 
     # --- packets ------------------------------------------------------------------------------------------------------
 
-    def _receive(self, event: Received, now: Instant) -> None:
+    def _receive(self, event: msg.Received, now: Instant) -> None:
         source, at = event.source, event.at
         if self._members.is_let_go(source):
             self._outbox.counters["packets_of_removed"] += 1
@@ -334,7 +300,7 @@ class Gossip:
         member = self._members.get(source.node)
         if member is not None and source.epoch < member.run.epoch:
             self._outbox.counters["packets_of_old_runs"] += 1
-            if any(isinstance(message, Ping) for message in event.messages):
+            if any(isinstance(message, msg.Ping) for message in event.messages):
                 self._outbox.send(source.node, [self._members.word_of(source.node)], now, at)
             return
         self._heard(source, at, now)
@@ -342,7 +308,7 @@ class Gossip:
         for message in event.messages:
             if isinstance(message, _HEARD_AGAIN):
                 self._spread.heard_again(message, self._members.count)
-            if at is not None and isinstance(message, Alive) and self._members.get(message.run.node) is None:
+            if at is not None and isinstance(message, msg.Alive) and self._members.get(message.run.node) is None:
                 joined += 1
                 if joined > self._profile.new_members_per_packet:
                     self._outbox.counters["newcomers_dropped"] += 1
@@ -362,38 +328,38 @@ class Gossip:
             # Do not reopen the link to a member that is leaving.
             self._merger.tell_subject(member, at, now, by_link=at is None and member.state != "left")
 
-    def _hear(self, message: Message, source: Run, at: Address | None, now: Instant) -> None:
+    def _hear(self, message: msg.Message, source: Run, at: Address | None, now: Instant) -> None:
         match message:
-            case Ping():
+            case msg.Ping():
                 self._headline(source, message.version, source, now)
                 self._detection.hear_ping(message, source, at, now)
-            case Ack():
+            case msg.Ack():
                 self._headline(Run(message.node, message.epoch, 0), message.version, source, now)
                 self._departure.hear_ack(message, source, now)
                 self._detection.hear_ack(message, source, at, now)
-            case PingRequest():
+            case msg.PingRequest():
                 self._detection.hear_ping_request(message, source, now)
-            case Nack():
+            case msg.Nack():
                 self._detection.hear_nack(message, source)
-            case Alive():
+            case msg.Alive():
                 self._merger.hear_alive(message, source, now)
-            case Suspect() | Dead() | Left():
+            case msg.Suspect() | msg.Dead() | msg.Left():
                 self._merger.hear_accusation(message, source, at, now)
-            case Vouch():
+            case msg.Vouch():
                 self._detection.hear_vouch(message, source, now)
-            case Delta():
+            case msg.Delta():
                 if not self._is_copy(source, of=message.node):
                     self._record_sync.hear_delta(message, source.node, now)
-            case Newer():
+            case msg.Newer():
                 if not self._is_copy(source, of=message.node):
                     self._record_sync.hear_newer(message, source.node, now)
-            case Pull():
+            case msg.Pull():
                 self._record_sync.hear_pull(message, source.node, at, now)
-            case SyncBuckets():
+            case msg.SyncBuckets():
                 self._record_sync.hear_buckets(message, source.node, at, now)
-            case SyncDigests():
+            case msg.SyncDigests():
                 self._record_sync.hear_digests(message, source.node, at, now)
-            case SyncMembers():
+            case msg.SyncMembers():
                 self._merger.hear_members(message, source, now)
             case _:
                 assert_never(message)
@@ -419,17 +385,17 @@ class Gossip:
         self._members.leave(own.id, own.incarnation, now)
         self._outbox.changed(own, own.id, "leaving", now)
         self._spread.forget(own.id)
-        word = Left(node=own.id, epoch=own.run.epoch, incarnation=own.incarnation)
+        word = msg.Left(node=own.id, epoch=own.run.epoch, incarnation=own.incarnation)
         self._spread.add(word, now)
         self._detection.stop()
         self._departure.begin(word, now, self._detection.probes.next_seq)
 
     # --- links and registry -------------------------------------------------------------------------------------------
 
-    def _link_up(self, event: LinkUp, now: Instant) -> None:
+    def _link_up(self, event: msg.LinkUp, now: Instant) -> None:
         node = event.run.node
         if self._members.is_let_go(event.run):
-            self._outbox.do(CloseLink(node=node))
+            self._outbox.do(msg.CloseLink(node=node))
             return
         if node == self.own.id:
             if event.run != self.own.run:
@@ -442,7 +408,7 @@ class Gossip:
             self._merger.hear_alive(said, event.run, now)
         elif member is None or member.run.epoch < event.run.epoch:
             # This is enough for a provisional member. The rest arrives with its first Alive.
-            alive = Alive(run=event.run, incarnation=0, addresses=event.addresses)
+            alive = msg.Alive(run=event.run, incarnation=0, addresses=event.addresses)
             if self._members.meet(alive, now) is MergeResult.JOINED:
                 self._merger.joined(member, node, now)
                 self._record_sync.hear_version(node, event.run.epoch, (0, 0), node, now)
@@ -454,7 +420,7 @@ class Gossip:
         else:
             self._outbox.frame(node, [self._members.word_of(self.own.id)])
 
-    def _link_down(self, event: LinkDown, now: Instant) -> None:
+    def _link_down(self, event: msg.LinkDown, now: Instant) -> None:
         if event.node is None:
             return
         self._contacts.link_down(event.node, now)
@@ -468,11 +434,11 @@ class Gossip:
         elif event.why in ("timeout", "failed"):
             self._tcp_health.failed(event.node, now)
 
-    def _set_registry(self, event: SetRegistry, now: Instant) -> None:
+    def _set_registry(self, event: msg.SetRegistry, now: Instant) -> None:
         dropped, admitted = self._members.set_registry(event.nodes, event.parting)
         for node in dropped:
             self._members.forget(node)
-            self._outbox.do(CloseLink(node=node))
+            self._outbox.do(msg.CloseLink(node=node))
             self._forget(node, "removed from the cluster", now)
         for alive in admitted:
             self._merger.hear_alive(alive, alive.run, now)

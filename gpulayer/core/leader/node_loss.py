@@ -21,7 +21,6 @@ from typing import TypeAlias, assert_never
 from msgspec import Struct
 
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.applied import counted
 from gpulayer.core.cluster.commands import MarkLost, ReplicaEnded
 from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
 from gpulayer.model.cluster import ClusterState
@@ -31,7 +30,7 @@ from gpulayer.model.member import Member, MemberState
 from gpulayer.model.node import Node
 from gpulayer.model.record import NodeRecord, ReplicaRecord
 from gpulayer.model.replica import Assignment, Outcome, Reason
-from gpulayer.model.units import NEVER, Duration, Instant, format_duration
+from gpulayer.model.units import NEVER, Duration, Instant, counted, format_duration
 
 TRY_INTERVAL = Duration(1.0)
 HELPERS = 2

@@ -16,11 +16,10 @@ from typing import Literal, TypeAlias, assert_never
 
 from msgspec import Struct
 
-from gpulayer.core.cluster.applied import counted
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import MemberState
-from gpulayer.model.units import Duration, Instant, format_duration
+from gpulayer.model.units import Duration, Instant, counted, format_duration
 
 VoterWish: TypeAlias = Literal["yes", "no", "auto"]
 Crowding: TypeAlias = tuple[int, ...]

@@ -23,17 +23,6 @@ class OrderChanges:
     gone: list[AttemptId] = field(default_factory=list)
 
 
-def orders_of(state: ClusterState, node: NodeId) -> tuple[Order, ...]:
-    """Return a node's orders. Scans every replica."""
-    return tuple(
-        order
-        for job in state.jobs.values()
-        for replica in job.replicas
-        for order in _orders(job, replica)
-        if order.assignment.node == node
-    )
-
-
 def all_orders(state: ClusterState) -> dict[NodeId, dict[AttemptId, Order]]:
     """Return the orders by node, omitting nodes that have none."""
     found: dict[NodeId, dict[AttemptId, Order]] = {}

@@ -20,29 +20,7 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.orders.messages import (
-    BEFORE_ALL,
-    FollowerEffect,
-    FollowerEvent,
-    FollowOrders,
-    FromLeader,
-    HeardOrders,
-    LeaderReached,
-    LeaderUnreached,
-    Orders,
-    OrdersAsked,
-    OrdersConfirmed,
-    OrdersDelta,
-    OrdersDenied,
-    OrdersHeard,
-    OrdersPersisted,
-    OrderStamp,
-    Paused,
-    Persist,
-    RegistryLearned,
-    ReturnWanted,
-    ToLeader,
-)
+from gpulayer.core.orders import messages as msg
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import NEVER, Duration, Instant
@@ -54,28 +32,28 @@ ASK_AGAIN_SECONDS = Duration(1.0)
 PAUSE_SECONDS_MAX = Duration(1.0)
 HISTORY_MAX = 200
 
-NOTHING_HEARD = HeardOrders(stamp=BEFORE_ALL)
+NOTHING_HEARD = msg.HeardOrders(stamp=msg.BEFORE_ALL)
 _LONG_AGO = Instant(-NEVER)
 
 
 class Follower:
     """The subscriber's state machine. Its first Tick is due at once, and emits the stored orders."""
 
-    def __init__(self, kept: HeardOrders | None = None) -> None:
+    def __init__(self, kept: msg.HeardOrders | None = None) -> None:
         """`kept` is the stored orders, or None if the node has never received any."""
         self._durable = kept or NOTHING_HEARD
         self._heard = self._durable
         """The latest orders. Once they are persisted, this is the same object as `_durable`."""
-        self._writing: HeardOrders | None = None
+        self._writing: msg.HeardOrders | None = None
         self._leader: NodeId | None = None
         self._serial = 0
         self._ask_at = NEVER
         self._is_answered = False
-        self._answer: HeardOrders | None = None
+        self._answer: msg.HeardOrders | None = None
         """The latest response, until it is durable. Older orders are not current in the meantime."""
         self._current_until = _LONG_AGO
-        self._told: FollowOrders | None = None
-        self._parts: list[Orders] = []
+        self._told: msg.FollowOrders | None = None
+        self._parts: list[msg.Orders] = []
         """The parts of an incomplete response."""
         self._refused = ""
         self._history: deque[tuple[Instant, str]] = deque(maxlen=HISTORY_MAX)
@@ -87,7 +65,7 @@ class Follower:
         return min(self._ask_at, self._current_until if self._told.is_current or self._is_answered else NEVER)
 
     @property
-    def stamp(self) -> OrderStamp:
+    def stamp(self) -> msg.OrderStamp:
         """The highest stamp received."""
         return self._heard.stamp
 
@@ -104,21 +82,21 @@ class Follower:
     def history(self) -> tuple[tuple[Instant, str], ...]:
         return tuple(self._history)
 
-    def step(self, event: FollowerEvent, now: Instant) -> list[FollowerEffect]:
+    def step(self, event: msg.FollowerEvent, now: Instant) -> list[msg.FollowerEffect]:
         effects = self._begin() if self._told is None else []
         match event:
-            case LeaderReached(node=node):
+            case msg.LeaderReached(node=node):
                 self._leader = node
                 self._ask(now, f"connected to leader {node}")
-            case LeaderUnreached():
+            case msg.LeaderUnreached():
                 self._leader, self._is_answered, self._ask_at = None, False, NEVER
                 self._note(now, "no leader is reachable")
-            case FromLeader(node=node, message=message):
+            case msg.FromLeader(node=node, message=message):
                 if node == self._leader:  # otherwise a late message from an old link
                     effects += self._from_leader(message, now)
-            case OrdersPersisted(stamp=stamp):
+            case msg.OrdersPersisted(stamp=stamp):
                 effects += self._persisted(stamp)
-            case Paused(seconds=seconds):
+            case msg.Paused(seconds=seconds):
                 if seconds > PAUSE_SECONDS_MAX:
                     self._distrust(now, f"stalled for {seconds:.1f} s")
             case Tick():
@@ -154,25 +132,29 @@ class Follower:
         self._current_until = _LONG_AGO
         self._ask(now, why)
 
-    def _begin(self) -> list[FollowerEffect]:
-        self._told = FollowOrders(orders=self._durable.orders, is_current=False)
+    def _begin(self) -> list[msg.FollowerEffect]:
+        self._told = msg.FollowOrders(orders=self._durable.orders, is_current=False)
         return [*_learned(self._durable), self._told]
 
-    def _proceed(self, now: Instant) -> list[FollowerEffect]:
-        effects: list[FollowerEffect] = []
+    def _proceed(self, now: Instant) -> list[msg.FollowerEffect]:
+        effects: list[msg.FollowerEffect] = []
         if self._is_answered and self._current_until <= now:
             self._ask(now, f"no confirmation for {CURRENT_SECONDS:g} s")
         if self._ask_at <= now:
             assert self._leader is not None
             self._ask_at = Instant(now + ASK_AGAIN_SECONDS)
-            effects.append(ToLeader(node=self._leader, message=OrdersAsked(serial=self._serial, heard=self.stamp)))
+            effects.append(
+                msg.ToLeader(node=self._leader, message=msg.OrdersAsked(serial=self._serial, heard=self.stamp))
+            )
         if self._writing is None and self._heard is not self._durable:
             self._writing = self._heard
-            effects.append(Persist(stamp=self._heard.stamp, orders=self._heard.orders, registry=self._heard.registry))
+            effects.append(
+                msg.Persist(stamp=self._heard.stamp, orders=self._heard.orders, registry=self._heard.registry)
+            )
         is_current = now < self._current_until and self._answer is None
         told = self._told
         if told is None or told.is_current != is_current or told.orders is not self._durable.orders:
-            self._told = FollowOrders(orders=self._durable.orders, is_current=is_current)
+            self._told = msg.FollowOrders(orders=self._durable.orders, is_current=is_current)
             effects.append(self._told)
             if told is not None and told.is_current != is_current:
                 self._note(
@@ -183,27 +165,29 @@ class Follower:
     # --- responses ------------------------------------------------------------------------------------------------
 
     def _from_leader(
-        self, message: Orders | OrdersDelta | OrdersConfirmed | OrdersDenied | ReturnWanted, now: Instant
-    ) -> list[FollowerEffect]:
+        self,
+        message: msg.Orders | msg.OrdersDelta | msg.OrdersConfirmed | msg.OrdersDenied | msg.ReturnWanted,
+        now: Instant,
+    ) -> list[msg.FollowerEffect]:
         match message:
-            case Orders():
+            case msg.Orders():
                 return self._part(message, now) if message.serial == self._serial else []
-            case OrdersDelta():
+            case msg.OrdersDelta():
                 # A delta that precedes the response may predate the request, and the response includes it anyway.
                 return self._changed(message, now) if self._is_answered else []
-            case OrdersConfirmed(stamp=stamp):
+            case msg.OrdersConfirmed(stamp=stamp):
                 if self._is_answered and stamp == self.stamp:
                     self._current_until = Instant(now + CURRENT_SECONDS)
                 elif self._is_answered and stamp > self.stamp:
                     self._distrust(now, f"{_text(stamp)} was confirmed, but only {_text(self.stamp)} was received")
                 return []
-            case OrdersDenied(leader=leader):
+            case msg.OrdersDenied(leader=leader):
                 if self._is_answered:
                     self._distrust(now, "the leader stepped down")
                 self._ask_at = Instant(now + ASK_AGAIN_SECONDS)
                 self._note(now, f"request denied; the leader is {leader or 'unknown'}")
                 return []
-            case ReturnWanted(generation=generation):
+            case msg.ReturnWanted(generation=generation):
                 if self._is_answered:
                     self._distrust(now, f"this node was declared lost (generation {generation})")
                 self._ask_at = Instant(now + ASK_AGAIN_SECONDS)
@@ -211,7 +195,7 @@ class Follower:
             case _:
                 assert_never(message)
 
-    def _part(self, part: Orders, now: Instant) -> list[FollowerEffect]:
+    def _part(self, part: msg.Orders, now: Instant) -> list[msg.FollowerEffect]:
         """Collect one part of a response. Parts arrive in order, so a misfit belongs to a lost response."""
         if part.part == 0:
             self._parts = []
@@ -226,7 +210,7 @@ class Follower:
         self._parts = []
         return self._answered(replace(first, orders=orders), now)
 
-    def _answered(self, answer: Orders, now: Instant) -> list[FollowerEffect]:
+    def _answered(self, answer: msg.Orders, now: Instant) -> list[msg.FollowerEffect]:
         if answer.stamp < self.stamp:
             text = (
                 f"ignoring assignments at {_text(answer.stamp)} from {self._leader}: already received "
@@ -240,12 +224,12 @@ class Follower:
         self._is_answered, self._ask_at = True, NEVER
         self._current_until = Instant(now + CURRENT_SECONDS)
         before = self._heard
-        self._hear(HeardOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
+        self._hear(msg.HeardOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
         self._answer = self._heard if self._heard is not self._durable else None
         # Report even an unchanged registry, because a node may have joined and left in between.
         return _learned(self._heard) if self._heard is not before else []
 
-    def _changed(self, delta: OrdersDelta, now: Instant) -> list[FollowerEffect]:
+    def _changed(self, delta: msg.OrdersDelta, now: Instant) -> list[msg.FollowerEffect]:
         if delta.stamp <= self.stamp:
             return []  # duplicate
         if delta.after != self.stamp:
@@ -259,10 +243,10 @@ class Follower:
         registry = self._heard.registry
         if delta.admitted or delta.removed:
             registry = tuple(sorted({*registry, *delta.admitted} - set(delta.removed)))
-        self._hear(HeardOrders(stamp=delta.stamp, orders=tuple(orders.values()), registry=registry), now)
+        self._hear(msg.HeardOrders(stamp=delta.stamp, orders=tuple(orders.values()), registry=registry), now)
         return _learned(self._heard) if delta.admitted or delta.removed else []
 
-    def _hear(self, heard: HeardOrders, now: Instant) -> None:
+    def _hear(self, heard: msg.HeardOrders, now: Instant) -> None:
         before = self._heard
         if _same(heard.orders, before.orders):
             # Reuse the object, so that the agent sees no change. If the stamp is the same too, skip the disk write.
@@ -272,7 +256,7 @@ class Follower:
         self._heard = heard
         self._note(now, f"received {len(heard.orders)} assignments at {_text(heard.stamp)}")
 
-    def _persisted(self, stamp: OrderStamp) -> list[FollowerEffect]:
+    def _persisted(self, stamp: msg.OrderStamp) -> list[msg.FollowerEffect]:
         if self._writing is None or self._writing.stamp != stamp:
             return []
         self._durable, self._writing = self._writing, None
@@ -281,22 +265,22 @@ class Follower:
             self._answer = None
         if self._leader is None:
             return []
-        return [ToLeader(node=self._leader, message=OrdersHeard(stamp=stamp))]
+        return [msg.ToLeader(node=self._leader, message=msg.OrdersHeard(stamp=stamp))]
 
     def _note(self, now: Instant, text: str) -> None:
         self._history.append((now, text))
 
 
-def _learned(heard: HeardOrders) -> list[FollowerEffect]:
+def _learned(heard: msg.HeardOrders) -> list[msg.FollowerEffect]:
     """Report the registry without waiting for the disk. If it is lost, the leader sends it again."""
-    return [RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)] if heard.registry else []
+    return [msg.RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)] if heard.registry else []
 
 
 def _same(new: tuple[Order, ...], old: tuple[Order, ...]) -> bool:
     return len(new) == len(old) and {o.assignment.id: o for o in new} == {o.assignment.id: o for o in old}
 
 
-def _text(stamp: OrderStamp) -> str:
+def _text(stamp: msg.OrderStamp) -> str:
     return f"term {stamp.term} index {stamp.index}" + (
         f" of generation {stamp.generation}" if stamp.generation != 1 else ""
     )

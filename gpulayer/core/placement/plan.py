@@ -653,10 +653,6 @@ class ReplicaExplained(Struct, frozen=True, kw_only=True):
     verdicts: tuple[Verdict, ...]
 
 
-def explain_job(state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> tuple[ReplicaExplained, ...]:
-    return Planner().explain(state, job, placeable)
-
-
 def _explain_placed(
     state: ClusterState, assignment: Assignment, verdicts: Mapping[NodeId, Score | Refusal]
 ) -> ReplicaExplained:

@@ -32,39 +32,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
 from gpulayer.core.replica import backoff, health, reasons, streaks
-from gpulayer.core.replica.messages import (
-    Announce,
-    CheckReported,
-    DevicesNotClear,
-    Discard,
-    FoundAttempt,
-    FoundRun,
-    ListenerFound,
-    ListenerMissing,
-    Note,
-    Order,
-    OrderAmended,
-    Owed,
-    ReplicaEffect,
-    ReplicaEvent,
-    Report,
-    ReportAccepted,
-    ReportRefused,
-    ReportReleased,
-    RestartRequested,
-    RunExited,
-    RunStarted,
-    RunWarning,
-    SetCheck,
-    ShimDied,
-    StartFailed,
-    StartRefused,
-    StartRun,
-    StopRun,
-    TreeGone,
-    Unkillable,
-    Withdrawn,
-)
+from gpulayer.core.replica import messages as msg
 from gpulayer.model.check import CheckStatus, HealthCheck
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Accelerator
@@ -160,7 +128,7 @@ class Ended(Struct, frozen=True, kw_only=True):
     outcome: Outcome | None
     """None if the outcome was committed before this daemon started, or if the assignment was refused."""
     gone: bool
-    refused: ReportRefused | None = None
+    refused: msg.ReportRefused | None = None
     """Set if this node cannot run the assignment, so that the replica is requeued."""
 
 
@@ -170,7 +138,7 @@ Phase: TypeAlias = Launching | Starting | Ready | Unready | Stopping | BackingOf
 class Lifecycle(Struct, frozen=True, kw_only=True):
     """The state of one attempt. `run` is the number of its latest run, or 0 before the first."""
 
-    order: Order
+    order: msg.Order
     advertise: str
     """The address in its endpoint."""
     phase: Phase
@@ -236,12 +204,12 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
             assert self.phase.exit is None or self.phase.stop_at == NEVER, "a run that has exited has a deferred stop"
 
 
-Step: TypeAlias = tuple[Lifecycle, list[ReplicaEffect]]
+Step: TypeAlias = tuple[Lifecycle, list[msg.ReplicaEffect]]
 
 # --- entry points -----------------------------------------------------------------------------------------------
 
 
-def begin(order: Order, now: Instant, *, advertise: str) -> Step:
+def begin(order: msg.Order, now: Instant, *, advertise: str) -> Step:
     """Start the first run of a new assignment."""
     serial = order.assignment.restart_serial
     life = Lifecycle(order=order, advertise=advertise, phase=Launching(), serial_wanted=serial, run_serial=serial)
@@ -256,7 +224,7 @@ def begin(order: Order, now: Instant, *, advertise: str) -> Step:
     return _finish_step(life, _launch(life, "first start" + (f" of revision {revision}" if revision > 1 else "")), now)
 
 
-def adopt(order: Order, found: FoundAttempt, now: Instant, *, advertise: str) -> Step:
+def adopt(order: msg.Order, found: msg.FoundAttempt, now: Instant, *, advertise: str) -> Step:
     """Resume an attempt that a previous daemon started, without starting anything twice (P8)."""
     if order.outcome_known:
         return release(order, found, now, advertise=advertise)
@@ -268,7 +236,7 @@ def adopt(order: Order, found: FoundAttempt, now: Instant, *, advertise: str) ->
     if found.first_started_seconds_ago is not None:
         life = _with_time(life, Instant(now - found.first_started_seconds_ago))
     if last.start_failure is not None:
-        failed = StartFailed(run=last.run, reason=last.start_failure, at_utc=_exit_found(last).ended_at_utc)
+        failed = msg.StartFailed(run=last.run, reason=last.start_failure, at_utc=_exit_found(last).ended_at_utc)
         life = replace(life, phase=Launching(cancelled=order.assignment.withdrawn))
         return _finish_step(life, _start_failed(life, failed, now, ended=_process_found(last, now).started), now)
     if last.alive and found.shim_alive:
@@ -284,23 +252,23 @@ def adopt(order: Order, found: FoundAttempt, now: Instant, *, advertise: str) ->
     return _finish_step(life, (life, [_announce(life, "replica.adopted", _found_text(last)), *effects]), now)
 
 
-def release(order: Order, found: FoundAttempt | None, now: Instant, *, advertise: str) -> Step:
+def release(order: msg.Order, found: msg.FoundAttempt | None, now: Instant, *, advertise: str) -> Step:
     """Stop what is left of an attempt whose outcome is committed, and report the release."""
     last = found.last if found is not None else None
     life = Lifecycle(order=order, advertise=advertise, phase=Ended(outcome=None, gone=True))
     if last is None or found is None:
-        return _finish_step(life, (life, [ReportReleased(), Discard()]), now)
+        return _finish_step(life, (life, [msg.ReportReleased(), msg.Discard()]), now)
     life = _as_found(order, last, now, advertise)
     life = replace(life, phase=Ended(outcome=None, gone=last.gone), last_exit=last.exit)
     if last.gone:
-        return _finish_step(life, (life, [ReportReleased(), Discard()]), now)
+        return _finish_step(life, (life, [msg.ReportReleased(), msg.Discard()]), now)
     if not found.shim_alive:
         return _finish_step(life, (life, [_sweep(last.run)]), now)
     stop = [_stop_run(life, "leftover")] if last.alive and not last.stopping else []
-    return _finish_step(life, (life, list[ReplicaEffect](stop)), now)
+    return _finish_step(life, (life, list[msg.ReplicaEffect](stop)), now)
 
 
-def refuse(order: Order, reason: Reason, now: Instant, *, advertise: str) -> Step:
+def refuse(order: msg.Order, reason: Reason, now: Instant, *, advertise: str) -> Step:
     """Fail an assignment without starting it, because it may have been executed before."""
     life = Lifecycle(order=order, advertise=advertise, phase=Ended(outcome=None, gone=True))
     return _finish_step(life, _end(life, "failed", reason, None, gone=True), now)
@@ -309,44 +277,47 @@ def refuse(order: Order, reason: Reason, now: Instant, *, advertise: str) -> Ste
 # --- transitions ------------------------------------------------------------------------------------------------
 
 
-def step(life: Lifecycle, event: ReplicaEvent, now: Instant) -> Step:
-    if not isinstance(event, Withdrawn | RestartRequested | OrderAmended | Tick) and _run_of(event) != life.run:
+def step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
+    if (
+        not isinstance(event, msg.Withdrawn | msg.RestartRequested | msg.OrderAmended | Tick)
+        and _run_of(event) != life.run
+    ):
         return life, []  # a late event from an older run
     stepped = _step(life, event, now)
     return _finish_step(life, stepped, now)
 
 
-def _step(life: Lifecycle, event: ReplicaEvent, now: Instant) -> Step:
+def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
     match event:
-        case RunStarted():
+        case msg.RunStarted():
             return _started(life, event, now)
-        case StartFailed():
+        case msg.StartFailed():
             return _start_failed(life, event, now, ended=now)
-        case StartRefused():
+        case msg.StartRefused():
             return _start_refused(life, event)
-        case RunExited(exit=exit):
+        case msg.RunExited(exit=exit):
             return _process_ended(life, exit, now)
-        case ShimDied():
+        case msg.ShimDied():
             return _shim_died(life, event, now)
-        case TreeGone():
+        case msg.TreeGone():
             return _tree_gone(life, now)
-        case ListenerFound(at_utc=at_utc):
+        case msg.ListenerFound(at_utc=at_utc):
             return _listener_found(life, at_utc, now)
-        case CheckReported():
+        case msg.CheckReported():
             return _check_reported(life, event, now)
-        case OrderAmended(order=order):
+        case msg.OrderAmended(order=order):
             return _amended(life, order, now)
-        case ListenerMissing(reason=reason):
+        case msg.ListenerMissing(reason=reason):
             return _listener_missing(life, reason)
-        case Unkillable(pids=pids):
+        case msg.Unkillable(pids=pids):
             return _unkillable(life, pids)
-        case DevicesNotClear(text=text):
+        case msg.DevicesNotClear(text=text):
             return _not_clear(life, text)
-        case RunWarning(warning=warning):
+        case msg.RunWarning(warning=warning):
             return _warned(life, warning)
-        case Withdrawn(reason=reason):
+        case msg.Withdrawn(reason=reason):
             return _withdrawn(life, reason, now)
-        case RestartRequested(serial=serial):
+        case msg.RestartRequested(serial=serial):
             return _restart_requested(life, serial, now)
         case Tick():
             return _proceed(life, now)
@@ -408,13 +379,13 @@ def _launch(life: Lifecycle, cause: str, *, counts: bool = False) -> Step:
         health=CheckStatus(),
         passed_check=None,
     )
-    start = StartRun(
+    start = msg.StartRun(
         run=life.run, cause=cause, restarts=life.restarts, failures=life.failures, restart_serial=life.run_serial
     )
     return life, [start, _announce(life, "replica.starting", f"starting run {life.run}: {cause}", cause=cause)]
 
 
-def _started(life: Lifecycle, event: RunStarted, now: Instant) -> Step:
+def _started(life: Lifecycle, event: msg.RunStarted, now: Instant) -> Step:
     match life.phase:
         case Launching(cancelled=cancelled):
             process = Process(pid=event.pid, port=event.port, started=now, started_at_utc=event.at_utc)
@@ -516,14 +487,14 @@ def _unready(life: Lifecycle, process: Process, reason: Reason) -> Step:
 # --- health checks ----------------------------------------------------------------------------------------------
 
 
-def _check_reported(life: Lifecycle, event: CheckReported, now: Instant) -> Step:
+def _check_reported(life: Lifecycle, event: msg.CheckReported, now: Instant) -> Step:
     if event.check != life.checking:
         return life, []  # the check was changed, or the run is stopping
     passed = event.status.last is not None and event.status.last.passed
     return _assess(replace(life, health=event.status, passed_check=event.check if passed else life.passed_check), now)
 
 
-def _amended(life: Lifecycle, order: Order, now: Instant) -> Step:
+def _amended(life: Lifecycle, order: msg.Order, now: Instant) -> Step:
     before, check = life.spec.check, order.spec.check
     life = replace(life, order=order)
     if check != before:
@@ -547,7 +518,7 @@ def _assess(life: Lifecycle, now: Instant, at_utc: float | None = None) -> Step:
     problem = None if check is None else health.problem(check, life.health)
     if check is None or problem is None:
         if is_reachable and not isinstance(phase, Ready):
-            notes: list[ReplicaEffect] = [] if check is None else [Note(text=f"ready: {check.label} passes")]
+            notes: list[msg.ReplicaEffect] = [] if check is None else [msg.Note(text=f"ready: {check.label} passes")]
             since_utc = process.started_at_utc + (now - process.started) if at_utc is None else at_utc
             return _after(notes, _ready(life, process, since_utc, now))
         return life, []
@@ -556,21 +527,21 @@ def _assess(life: Lifecycle, now: Instant, at_utc: float | None = None) -> Step:
             life = replace(life, phase=replace(phase, reason=problem, ready_at=NEVER))
         return life, []
     if isinstance(phase, Unready):
-        life, effects = replace(life, phase=replace(phase, reason=problem)), list[ReplicaEffect]()
+        life, effects = replace(life, phase=replace(phase, reason=problem)), list[msg.ReplicaEffect]()
     else:
-        life, effects = _after([Note(text=f"not ready: {problem.text}")], _unready(life, process, problem))
+        life, effects = _after([msg.Note(text=f"not ready: {problem.text}")], _unready(life, process, problem))
     if life.health.restart_due and life.order.assignment.restart_permit == life.run:
         return _after(effects, _stop(life, process, health.restart_reason(check, life.health), cancelled=False))
     return life, effects
 
 
-def _with_checks(life: Lifecycle, effects: list[ReplicaEffect]) -> Step:
+def _with_checks(life: Lifecycle, effects: list[msg.ReplicaEffect]) -> Step:
     """Tell the shell when the check to run has changed. No request is sent before the run itself holds the port."""
     has_begun = life.is_listening or not life.has_port or life.health.stage != "starting"
     wanted = life.spec.check if has_begun and isinstance(life.phase, Starting | Ready | Unready) else None
     if wanted == life.checking:
         return life, effects
-    return replace(life, checking=wanted), [SetCheck(run=life.run, check=wanted, stage=life.health.stage), *effects]
+    return replace(life, checking=wanted), [msg.SetCheck(run=life.run, check=wanted, stage=life.health.stage), *effects]
 
 
 # --- stopping ---------------------------------------------------------------------------------------------------
@@ -585,18 +556,18 @@ def _stop(life: Lifecycle, process: Process, reason: Reason, *, cancelled: bool)
     text = f"stopping run {life.run}: {reason.text or reason.code}"
     return life, [
         _stop_run(life, reason.code),
-        Note(text=f"stopping: {reason.text or reason.code}"),
+        msg.Note(text=f"stopping: {reason.text or reason.code}"),
         _announce(life, "replica.stopping", text, reason=reason.code),
     ]
 
 
-def _stop_run(life: Lifecycle, why: str) -> StopRun:
-    return StopRun(run=life.run, signal=life.spec.stop_signal, grace_seconds=life.spec.stop_grace_seconds, why=why)
+def _stop_run(life: Lifecycle, why: str) -> msg.StopRun:
+    return msg.StopRun(run=life.run, signal=life.spec.stop_signal, grace_seconds=life.spec.stop_grace_seconds, why=why)
 
 
-def _sweep(run: int) -> StopRun:
+def _sweep(run: int) -> msg.StopRun:
     """Kill a run whose shim is dead. Without the shim, a graceful stop cannot be observed."""
-    return StopRun(run=run, signal="KILL", grace_seconds=0.0, why="supervisor_killed")
+    return msg.StopRun(run=run, signal="KILL", grace_seconds=0.0, why="supervisor_killed")
 
 
 def _withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
@@ -668,7 +639,7 @@ def _warned(life: Lifecycle, warning: Reason | None) -> Step:
     if warning is None:
         return life, []
     text = f"warning: {warning.text}"
-    return life, [Note(text=text), _announce(life, "replica.warning", text, reason=warning.code)]
+    return life, [msg.Note(text=text), _announce(life, "replica.warning", text, reason=warning.code)]
 
 
 def _not_clear(life: Lifecycle, text: str) -> Step:
@@ -698,7 +669,7 @@ class _RunEnd(Struct, frozen=True, kw_only=True):
     gone: bool
 
 
-def _start_failed(life: Lifecycle, event: StartFailed, now: Instant, *, ended: Instant) -> Step:
+def _start_failed(life: Lifecycle, event: msg.StartFailed, now: Instant, *, ended: Instant) -> Step:
     match life.phase:
         case Launching(cancelled=None):
             # Neither the job nor the host is at fault. Retry soon: it can start once the leader is reachable.
@@ -732,7 +703,7 @@ def _start_failed(life: Lifecycle, event: StartFailed, now: Instant, *, ended: I
             assert_never(life.phase)
 
 
-def _start_refused(life: Lifecycle, event: StartRefused) -> Step:
+def _start_refused(life: Lifecycle, event: msg.StartRefused) -> Step:
     """Requeue the replica. A refusal is not a job failure, so the restart policy does not apply."""
     match life.phase:
         case Launching(cancelled=None):
@@ -746,11 +717,11 @@ def _start_refused(life: Lifecycle, event: StartRefused) -> Step:
 
 
 def _declined(life: Lifecycle, reason: Reason, observed: tuple[Accelerator, ...]) -> Step:
-    refused = ReportRefused(reason=reason, observed=observed)
+    refused = msg.ReportRefused(reason=reason, observed=observed)
     text = f"cannot start run {max(1, life.run)} on this node: {reason.text or reason.code}"
     life = replace(life, phase=Ended(outcome=None, gone=True, refused=refused))
     announce = _announce(life, "replica.refused", text, reason=reason.code)
-    return life, [Note(text=f"{text}; the replica is requeued"), announce, refused, Discard()]
+    return life, [msg.Note(text=f"{text}; the replica is requeued"), announce, refused, msg.Discard()]
 
 
 def _process_ended(life: Lifecycle, exit: Exit, now: Instant) -> Step:
@@ -776,7 +747,7 @@ def _process_ended(life: Lifecycle, exit: Exit, now: Instant) -> Step:
             assert_never(life.phase)
 
 
-def _shim_died(life: Lifecycle, event: ShimDied, now: Instant) -> Step:
+def _shim_died(life: Lifecycle, event: msg.ShimDied, now: Instant) -> Step:
     match life.phase:
         case Starting(process=process) | Ready(process=process) | Unready(process=process) | Stopping(process=process):
             uptime = max(0.0, now - process.started)
@@ -873,7 +844,7 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
     if end.failed and not end.is_host_fault and not life.has_been_ready:
         life = replace(life, start_failed=end.reason.code)
     data = {"reason": end.reason.code, "delay_seconds": f"{delay:g}", "failures": str(life.failures)}
-    said: list[ReplicaEffect] = [Note(text=then), _announce(life, "replica.backing_off", note, **data)]
+    said: list[msg.ReplicaEffect] = [msg.Note(text=then), _announce(life, "replica.backing_off", note, **data)]
     return _after(said, _proceed(life, now))
 
 
@@ -887,7 +858,7 @@ def _renew(life: Lifecycle, now: Instant, *, gone: bool) -> Step:
         reason=_RESTART_REQUESTED,
         cause=_RESTART_REQUESTED.text,
     )
-    note = Note(text="restarting on request")
+    note = msg.Note(text="restarting on request")
     return _after([note], _proceed(replace(life, phase=waiting, failures=0, streaks=Streaks()), now))
 
 
@@ -906,8 +877,8 @@ def _tree_gone(life: Lifecycle, now: Instant) -> Step:
             return _proceed(replace(life, phase=replace(phase, gone=True), unkillable=(), not_clear=""), now)
         case Ended(gone=False):
             return replace(life, phase=replace(phase, gone=True), unkillable=(), not_clear=""), [
-                ReportReleased(),
-                Discard(),
+                msg.ReportReleased(),
+                msg.Discard(),
             ]
         case Launching() | BackingOff() | Ended():
             return life, []
@@ -943,27 +914,27 @@ def _end(
     if gone:
         life = replace(life, unkillable=(), not_clear="")
     text = f"ended ({result}): {reason.text or reason.code}"
-    effects: list[ReplicaEffect] = [
+    effects: list[msg.ReplicaEffect] = [
         _announce(life, "replica.ended", text, result=result, reason=reason.code),
-        Report(outcome=outcome, released=gone),
+        msg.Report(outcome=outcome, released=gone),
     ]
     if result != "succeeded":
-        effects.insert(0, Note(text=text))
-    return life, [*effects, Discard()] if gone else effects
+        effects.insert(0, msg.Note(text=text))
+    return life, [*effects, msg.Discard()] if gone else effects
 
 
-def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> Owed | None:
+def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> msg.Owed | None:
     """Return the report that still has to be committed. core/agent/core.py repeats it until it is.
 
     `is_recalled` means that the leader believes the attempt has not started.
     """
     if not isinstance(life.phase, Ended):
-        return ReportAccepted() if is_recalled and not outcome_known else None
+        return msg.ReportAccepted() if is_recalled and not outcome_known else None
     if not outcome_known and life.phase.refused is not None:
         return life.phase.refused
     if not outcome_known and life.phase.outcome is not None:
-        return Report(outcome=life.phase.outcome, released=life.phase.gone)
-    return ReportReleased() if life.phase.gone else None
+        return msg.Report(outcome=life.phase.outcome, released=life.phase.gone)
+    return msg.ReportReleased() if life.phase.gone else None
 
 
 def is_worth_telling(life: Lifecycle) -> bool:
@@ -987,7 +958,7 @@ def is_over(life: Lifecycle) -> bool:
 # --- adoption ---------------------------------------------------------------------------------------------------
 
 
-def _as_found(order: Order, last: FoundRun, now: Instant, advertise: str) -> Lifecycle:
+def _as_found(order: msg.Order, last: msg.FoundRun, now: Instant, advertise: str) -> Lifecycle:
     spec = order.spec
     wanted = order.assignment.restart_serial if spec.kind == "service" else 0
     # The marker file may be corrupt, so clamp its numbers.
@@ -1011,7 +982,7 @@ def _as_found(order: Order, last: FoundRun, now: Instant, advertise: str) -> Lif
     return replace(life, phase=_starting(life, _process_found(last, now), now))
 
 
-def _process_found(last: FoundRun, now: Instant) -> Process:
+def _process_found(last: msg.FoundRun, now: Instant) -> Process:
     return Process(
         pid=last.pid,
         port=last.port,
@@ -1021,7 +992,7 @@ def _process_found(last: FoundRun, now: Instant) -> Process:
     )
 
 
-def _exit_found(last: FoundRun) -> Exit:
+def _exit_found(last: msg.FoundRun) -> Exit:
     """Return the recorded exit, or a substitute that is dated now so that the backoff is not cut short."""
     if (
         last.exit is not None
@@ -1037,7 +1008,7 @@ def _exit_found(last: FoundRun) -> Exit:
     )
 
 
-def _take_over(life: Lifecycle, last: FoundRun, now: Instant) -> Step:
+def _take_over(life: Lifecycle, last: msg.FoundRun, now: Instant) -> Step:
     """Adopt a live run whose shim responds."""
     announce = _announce(life, "replica.adopted", _found_text(last))
     process = _process_found(last, now)
@@ -1075,7 +1046,7 @@ def _reason_to_stop(life: Lifecycle, why: str) -> Reason:
             return Reason(code="interrupted", text=f"stopped by the previous daemon ({why})")
 
 
-def _found_text(last: FoundRun) -> str:
+def _found_text(last: msg.FoundRun) -> str:
     if last.alive:
         return f"adopted run {last.run} (pid {last.pid}), up for {reasons.seconds(last.started_seconds_ago)}"
     return f"run {last.run} ended while the daemon was down"
@@ -1136,7 +1107,7 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
             # Until the process tree is gone, that is what the replica is waiting for.
             is_stopping = not gone and (stuck is not None or not counts)
             return "stopping" if is_stopping else "backing_off", stuck or reason, None
-        case Ended(refused=ReportRefused(reason=refusal)):
+        case Ended(refused=msg.ReportRefused(reason=refusal)):
             return "waiting", refusal, None
         case Ended(outcome=outcome, gone=gone):
             if not gone and stuck is not None:
@@ -1158,19 +1129,19 @@ def _endpoint(life: Lifecycle) -> Endpoint | None:
 def _finish_step(before: Lifecycle, stepped: Step, now: Instant) -> Step:
     """Finish a step: append its announcements to the history and assert the invariants."""
     life, effects = _with_checks(*stepped)
-    said = tuple((now, effect.text) for effect in effects if isinstance(effect, Announce))
+    said = tuple((now, effect.text) for effect in effects if isinstance(effect, msg.Announce))
     life = replace(life, history=(before.history + said)[-HISTORY_MAX:])
     life.check()
     if isinstance(before.phase, Ended) and before.run == life.run:
-        assert not any(isinstance(effect, StartRun) for effect in effects)
+        assert not any(isinstance(effect, msg.StartRun) for effect in effects)
     return life, effects
 
 
-def _announce(life: Lifecycle, kind: str, text: str, **data: str) -> Announce:
-    return Announce(kind=kind, text=text, data=(("run", str(life.run)), *data.items()))
+def _announce(life: Lifecycle, kind: str, text: str, **data: str) -> msg.Announce:
+    return msg.Announce(kind=kind, text=text, data=(("run", str(life.run)), *data.items()))
 
 
-def _after(before: list[ReplicaEffect], then: Step) -> Step:
+def _after(before: list[msg.ReplicaEffect], then: Step) -> Step:
     return then[0], [*before, *then[1]]
 
 
@@ -1186,17 +1157,17 @@ def _is_gone(phase: Phase) -> bool:
 
 
 def _run_of(
-    event: RunStarted
-    | StartFailed
-    | StartRefused
-    | RunExited
-    | TreeGone
-    | ListenerFound
-    | ListenerMissing
-    | CheckReported
-    | ShimDied
-    | Unkillable
-    | RunWarning
-    | DevicesNotClear,
+    event: msg.RunStarted
+    | msg.StartFailed
+    | msg.StartRefused
+    | msg.RunExited
+    | msg.TreeGone
+    | msg.ListenerFound
+    | msg.ListenerMissing
+    | msg.CheckReported
+    | msg.ShimDied
+    | msg.Unkillable
+    | msg.RunWarning
+    | msg.DevicesNotClear,
 ) -> int:
-    return event.exit.run if isinstance(event, RunExited) else event.run
+    return event.exit.run if isinstance(event, msg.RunExited) else event.run

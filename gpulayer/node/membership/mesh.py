@@ -13,31 +13,8 @@ import structlog
 import trio
 
 from gpulayer import __version__
+from gpulayer.core.gossip import messages as swim
 from gpulayer.core.gossip.core import Gossip
-from gpulayer.core.gossip.messages import (
-    CloseLink,
-    Contact,
-    Departed,
-    GossipEffect,
-    GossipEvent,
-    LeaveWanted,
-    LinkDown,
-    LinkUp,
-    MemberChanged,
-    MemberForgotten,
-    Ping,
-    Received,
-    RecordChanged,
-    SendDatagram,
-    SendFrame,
-    SetLeader,
-    SetOwn,
-    SetRegistry,
-    SetSeeds,
-    SetSelf,
-    Suspended,
-    Warned,
-)
 from gpulayer.core.gossip.settings import Profile
 from gpulayer.core.membership.admission import AccessControl, AccessEffect, Expel, ForgetAddresses
 from gpulayer.core.membership.key_ring import key_ids
@@ -108,7 +85,7 @@ class Mesh:
         entropy: bytes,
         on_frame: Callable[[Run, PeerFrame], None],
         on_link: Callable[[NodeId, bool], None],
-        on_member: Callable[[MemberChanged], None],
+        on_member: Callable[[swim.MemberChanged], None],
         on_record: Callable[[NodeId], None],
         on_change: Callable[[], None],
         on_join: Callable[[JoinRequest, Address], Awaitable[JoinAccepted | JoinRejected]],
@@ -130,7 +107,7 @@ class Mesh:
         self._trust, self._cache, self._seeds, self._listening = trust, cache, tuple(seeds), sockets.links
         self._on_frame, self._on_link, self._on_member = on_frame, on_link, on_member
         self._on_record, self._on_bulk = on_record, on_bulk
-        self._inbox: Inbox[GossipEvent] = Inbox()
+        self._inbox: Inbox[swim.GossipEvent] = Inbox()
         self._departed = trio.Event()
         self.gossip = Gossip(
             own=own,
@@ -189,7 +166,7 @@ class Mesh:
             nursery.start_soon(self._warnings.watch_own_address)
             task_status.started()
             await self.clones.wait_until_unique(self._resolved_seeds)
-            self._inbox.put_nowait(SetSeeds(addresses=self._cached_addresses()))
+            self._inbox.put_nowait(swim.SetSeeds(addresses=self._cached_addresses()))
             if self._seeds:
                 nursery.start_soon(self._look_up_seeds)
             self.follow(self.peers.leader)
@@ -210,7 +187,7 @@ class Mesh:
             self._inbox,
             self._perform,
             refill=self._socket.drain,
-            slept=lambda seconds: Suspended(seconds=seconds),
+            slept=lambda seconds: swim.Suspended(seconds=seconds),
             uptime=self._uptime,
         )
 
@@ -220,7 +197,7 @@ class Mesh:
                 found = [*self._cached_addresses()]
                 for addresses in await self._resolved_seeds():
                     found += addresses
-                self._inbox.put_nowait(SetSeeds(addresses=tuple(dict.fromkeys(found))))
+                self._inbox.put_nowait(swim.SetSeeds(addresses=tuple(dict.fromkeys(found))))
             await trio.sleep(RESOLVE_SECONDS)
 
     def _cached_addresses(self) -> tuple[Address, ...]:
@@ -228,14 +205,14 @@ class Mesh:
 
     async def announce_restart(self) -> None:
         """Tell the peers that the daemon will be back and that its replicas keep running."""
-        self._inbox.put_nowait(SetSelf(flags_on=RESTARTING))
+        self._inbox.put_nowait(swim.SetSelf(flags_on=RESTARTING))
         await trio.sleep(FAREWELL_SECONDS)
         await trio.to_thread.run_sync(self._cache.write)
         await self.links.close_all(Goodbye(code="restarting", message=f"node {self.name} is restarting"))
 
     async def leave(self) -> None:
         """Announce that this node has left, and wait a bounded time for acknowledgements."""
-        self._inbox.put_nowait(LeaveWanted())
+        self._inbox.put_nowait(swim.LeaveWanted())
         await self._departed.wait()
         await self.links.close_all(Goodbye(code="left", message=f"node {self.name} has left"))
 
@@ -243,10 +220,10 @@ class Mesh:
 
     def publish(self, values: Mapping[str, bytes | None]) -> None:
         """Set keys in this node's record; None deletes a key."""
-        self._inbox.put_nowait(SetOwn(values=dict(values)))
+        self._inbox.put_nowait(swim.SetOwn(values=dict(values)))
 
     def set_flag(self, flag: int, on: bool) -> None:
-        self._inbox.put_nowait(SetSelf(flags_on=flag if on else 0, flags_off=0 if on else flag))
+        self._inbox.put_nowait(swim.SetSelf(flags_on=flag if on else 0, flags_off=0 if on else flag))
 
     def set_registry(self, names: Mapping[NodeId, str], as_of: OrderStamp) -> None:
         """Adopt the registry committed up to `as_of`. Call this before `listen` if a registry is known."""
@@ -257,7 +234,7 @@ class Mesh:
     def follow(self, leader: NodeId | None) -> None:
         """Keep a link to this leader, and push record changes to it at once."""
         self.peers.leader = leader
-        self._inbox.put_nowait(SetLeader(node=leader))
+        self._inbox.put_nowait(swim.SetLeader(node=leader))
         self.links.keep([leader] if leader is not None and leader != self._own_run.node else [])
         self.peers.changed()
 
@@ -337,7 +314,7 @@ class Mesh:
     def _enforce(self, effects: Sequence[AccessEffect]) -> None:
         for effect in effects:
             match effect:
-                case SetRegistry():
+                case swim.SetRegistry():
                     self._inbox.put_nowait(effect)
                 case Expel(node=node):
                     self.links.expel(node)
@@ -346,14 +323,14 @@ class Mesh:
 
     def _use_ring(self, ring: KeyRing) -> None:
         self._gate.set_ring(ring)
-        self._inbox.put_nowait(SetSelf(key_ids=key_ids(ring)))
+        self._inbox.put_nowait(swim.SetSelf(key_ids=key_ids(ring)))
 
-    def _perform(self, effect: GossipEffect) -> None:
+    def _perform(self, effect: swim.GossipEffect) -> None:
         match effect:
-            case SendDatagram(to=to, address=address, messages=messages):
+            case swim.SendDatagram(to=to, address=address, messages=messages):
                 self._socket.send(to, address, messages)
-            case SendFrame(to=to, addresses=addresses, messages=messages):
-                is_probe = any(isinstance(message, Ping) for message in messages)
+            case swim.SendFrame(to=to, addresses=addresses, messages=messages):
+                is_probe = any(isinstance(message, swim.Ping) for message in messages)
                 try:
                     frame = GossipFrame(payload=encode(messages))
                 except EncodeError as error:
@@ -361,24 +338,24 @@ class Mesh:
                     log.warning("gossip.frame_unsendable", to=to, reason=str(error))
                 else:
                     self.links.send(to, addresses, frame, urgent=is_probe)
-            case Contact(address=address):
+            case swim.Contact(address=address):
                 self.links.contact(address)
-            case CloseLink(node=node):
+            case swim.CloseLink(node=node):
                 self.links.close(node)
-            case MemberChanged():
+            case swim.MemberChanged():
                 self.peers.member_changed(effect)
                 self._on_member(effect)
-            case MemberForgotten(node=node):
+            case swim.MemberForgotten(node=node):
                 self._warnings.forget(node)
                 self._gate.forget(node)
                 self.peers.forget(node)
-            case RecordChanged(node=node):
+            case swim.RecordChanged(node=node):
                 self.peers.record_changed(node)  # first, because the callback reads the table
                 self._on_record(node)
-            case Departed(acknowledged=acknowledged):
+            case swim.Departed(acknowledged=acknowledged):
                 log.info("member.departed", acknowledged=acknowledged)
                 self._departed.set()
-            case Warned():
+            case swim.Warned():
                 self._warnings.gossip_warned(effect)
 
     # --- link callbacks -------------------------------------------------------------------------------------------
@@ -408,14 +385,14 @@ class Mesh:
 
     def _link_up(self, hello: Hello, address: Address, is_ours: bool) -> None:
         self._gate.link_verified(hello.run, hello.datagrams_sent)
-        self._inbox.put_nowait(LinkUp(run=hello.run, addresses=hello.addresses, is_ours=is_ours))
+        self._inbox.put_nowait(swim.LinkUp(run=hello.run, addresses=hello.addresses, is_ours=is_ours))
         if hello.key_ring_version > self.keys.ring.version:
             self.links.send(hello.run.node, (), KeyRingWanted(have=self.keys.ring.version))
         self.clones.retry_now()
         self._on_link(hello.run.node, True)
 
     def _link_down(self, node: NodeId | None, address: Address | None, why: Why) -> None:
-        self._inbox.put_nowait(LinkDown(node=node, address=address, why=why))
+        self._inbox.put_nowait(swim.LinkDown(node=node, address=address, why=why))
         if node is not None:
             self._on_link(node, False)
 
@@ -434,7 +411,7 @@ class Mesh:
                 except DecodeError as error:
                     log.warning("gossip.frame_unreadable", node=run.node, reason=str(error))
                 else:
-                    self._inbox.put_nowait(Received(source=run, messages=messages))
+                    self._inbox.put_nowait(swim.Received(source=run, messages=messages))
             case KeyRingWanted(have=have):
                 self.keys.requested(run.node, have)
             case KeyRingGiven(ring=ring):

@@ -12,7 +12,6 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import counted
 from gpulayer.core.cluster.commands import AdmitNode, LogEntry
 from gpulayer.core.consensus import log as core_log
 from gpulayer.core.consensus.configuration import Config
@@ -24,6 +23,7 @@ from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.ids import NodeId
+from gpulayer.model.units import counted
 from gpulayer.runtime.drive import now
 from gpulayer.runtime.storage.ack_watermark import SUFFIX as PROMISED
 from gpulayer.runtime.storage.raft_store import Entry, HardState, Recovered

@@ -6,40 +6,26 @@ from dataclasses import dataclass, field
 
 import trio
 
+from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Rejected
-from gpulayer.core.cluster.commands import (
-    Command,
-    ForgetJobs,
-    KeepCopy,
-    MarkLost,
-    Reconcile,
-    RemoveNode,
-    ReplicaAccepted,
-    ReplicaEnded,
-    ReplicaRefused,
-    ReplicaReleased,
-    RevokeToken,
-    StopDrained,
-    StopJob,
-)
 from gpulayer.core.replicated_state import Decided, NotDecided
 from gpulayer.model import errors
 from gpulayer.model.errors import BY_CODE, GpulayerError, InvalidRequest, NotFound, Refused
 
 # Commands that are accepted on a nearly full disk, because they help to free it.
 ENDING = (
-    StopJob,
-    ReplicaEnded,
-    ReplicaReleased,
-    ReplicaRefused,
-    ReplicaAccepted,
-    MarkLost,
-    Reconcile,
-    KeepCopy,
-    StopDrained,
-    RemoveNode,
-    ForgetJobs,
-    RevokeToken,
+    cmd.StopJob,
+    cmd.ReplicaEnded,
+    cmd.ReplicaReleased,
+    cmd.ReplicaRefused,
+    cmd.ReplicaAccepted,
+    cmd.MarkLost,
+    cmd.Reconcile,
+    cmd.KeepCopy,
+    cmd.StopDrained,
+    cmd.RemoveNode,
+    cmd.ForgetJobs,
+    cmd.RevokeToken,
 )
 # An election takes a second, and the new leader settles pending entries at once.
 DECIDED_SECONDS_MAX = 10.0
@@ -50,7 +36,7 @@ RETRY_HINT = "the request may still commit; check its result before retrying"
 class Proposal:
     """A command that waits to be committed."""
 
-    command: Command
+    command: cmd.Command
     _done: trio.Event = field(default_factory=trio.Event)
     _answer: Accepted | GpulayerError | None = None
 

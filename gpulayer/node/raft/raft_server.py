@@ -21,25 +21,8 @@ from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.apply import check
 from gpulayer.core.cluster.commands import Command, ForgetJobs
 from gpulayer.core.cluster.recovery import gone_on_from
+from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
-from gpulayer.core.consensus.messages import (
-    ConfigWanted,
-    Install,
-    Message,
-    Persist,
-    Persisted,
-    ReadWanted,
-    Received,
-    Restarted,
-    RoleChanged,
-    Send,
-    SendSnapshot,
-    SnapshotMade,
-    SnapshotSent,
-    TransferWanted,
-    Unreachable,
-    Vouched,
-)
 from gpulayer.core.consensus.rollback_guard import DiskHeld
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import recovery_generation
@@ -97,8 +80,8 @@ class RaftCallbacks(Struct, frozen=True, kw_only=True):
     on_events: Callable[[tuple[Event, ...]], None]
     before_snapshot: Callable[[], Awaitable[None]]
     """Flushes the events that could not be derived again after a snapshot."""
-    send: Callable[[NodeId, Message], None] = lambda node, message: None
-    send_snapshot: Callable[[SendSnapshot, bytes], Awaitable[bool]] | None = None
+    send: Callable[[NodeId, raft.Message], None] = lambda node, message: None
+    send_snapshot: Callable[[raft.SendSnapshot, bytes], Awaitable[bool]] | None = None
     on_plan: Callable[[PlanMade], None] = lambda plan: None
     """Called for each plan that another node made."""
     on_members: Callable[[Config, bool], None] = lambda config, has_log: None
@@ -349,7 +332,7 @@ class RaftServer:
 
     async def read(self) -> None:
         """Wait until the local state is at least as new as this call (Raft §6.4). Raise NotLeader or OutcomeUnknown."""
-        await self._ask(lambda id: ReadWanted(id=id))
+        await self._ask(lambda id: raft.ReadWanted(id=id))
 
     async def when_placed(self, attempt: AttemptId) -> tuple[Verdict, ...] | None:
         """Return each node's verdict when the attempt was placed, or None if those entries are compacted."""
@@ -359,12 +342,12 @@ class RaftServer:
 
     async def change_members(self, voters: frozenset[NodeId], learners: frozenset[NodeId]) -> None:
         """Commit a configuration change. Raise Refused if it is not possible now."""
-        await self._ask(lambda id: ConfigWanted(id=id, voters=voters, learners=learners))
+        await self._ask(lambda id: raft.ConfigWanted(id=id, voters=voters, learners=learners))
 
     def hand_over(self, to: NodeId | None = None) -> None:
         """Start a leadership transfer. `status` shows the result."""
         if self.agreement is not None:
-            self._inbox.put_nowait(TransferWanted(id=self._pending.next_id(), to=to))
+            self._inbox.put_nowait(raft.TransferWanted(id=self._pending.next_id(), to=to))
 
     async def _ask(self, event: Callable[[int], AgreementEvent]) -> None:
         if self.failed is not None:
@@ -377,18 +360,18 @@ class RaftServer:
 
     # --- peer events ------------------------------------------------------------------------------------------------
 
-    def hear(self, node: NodeId, message: Message) -> None:
+    def hear(self, node: NodeId, message: raft.Message) -> None:
         if self.agreement is not None and self.failed is None:
-            self._do(Received(source=node, message=message))
+            self._do(raft.Received(source=node, message=message))
 
     def unreachable(self, node: NodeId, *, refused: bool) -> None:
         if self.agreement is not None and self.failed is None:
-            self._inbox.put_nowait(Unreachable(node=node, refused=refused))
+            self._inbox.put_nowait(raft.Unreachable(node=node, refused=refused))
 
     def restarted(self, node: NodeId) -> None:
         """Take note of a peer's new run. Call this before passing on its messages."""
         if self.agreement is not None and self.failed is None:
-            self._do(Restarted(node=node))
+            self._do(raft.Restarted(node=node))
 
     def judged(self, node: NodeId, objection: str) -> None:
         """Record a peer's verdict on this node's disk. An empty objection vouches for it."""
@@ -397,7 +380,7 @@ class RaftServer:
         else:
             self.objections.pop(node, None)
             if self.agreement is not None and not self.disk.is_lost:
-                self._inbox.put_nowait(Vouched())
+                self._inbox.put_nowait(raft.Vouched())
 
     async def take_snapshot(self, node: NodeId, term: int, session: int, blob: bytes) -> bool:
         """Queue a snapshot from the leader, and return whether it was accepted."""
@@ -466,19 +449,19 @@ class RaftServer:
 
     def _perform(self, effect: AgreementEffect) -> None:
         match effect:
-            case Persist():
+            case raft.Persist():
                 self._persist(effect)
-            case Install(seq=seq, base=base, handle=handle):
+            case raft.Install(seq=seq, base=base, handle=handle):
                 blob = self._snapshots.install(handle)
                 self._write(
                     lambda done: self._store.save_snapshot_soon(
                         base.index, base.term, blob, keep_entries=TRAILING_ENTRIES, done=done
                     ),
-                    Persisted(seq=seq),
+                    raft.Persisted(seq=seq),
                 )
-            case Send(to=to, message=message):
+            case raft.Send(to=to, message=message):
                 self.callbacks.send(to, message)
-            case SendSnapshot():
+            case raft.SendSnapshot():
                 assert self._nursery is not None
                 self._nursery.start_soon(self._send_snapshot, effect)
             case Advanced(state=state, events=events, plan=plan):
@@ -493,7 +476,7 @@ class RaftServer:
                     self._nursery.start_soon(self._snapshot)
             case Decided() | NotDecided():
                 self._pending.resolve(effect)
-            case RoleChanged(role=role, term=term, leader=leader, why=why):
+            case raft.RoleChanged(role=role, term=term, leader=leader, why=why):
                 if role in ("leader", "follower") and role != self.status.value.role:
                     log.info(
                         f"voter.{'leads' if role == 'leader' else 'follows'}", term=term, leader=leader, reason=why
@@ -538,7 +521,7 @@ class RaftServer:
 
     # --- storage ----------------------------------------------------------------------------------------------------
 
-    def _persist(self, wanted: Persist) -> None:
+    def _persist(self, wanted: raft.Persist) -> None:
         hard = HardState(
             cluster_id=self._cluster_id, generation=self.disk.generation, term=wanted.term, voted_for=wanted.voted_for
         )
@@ -547,7 +530,7 @@ class RaftServer:
             lambda done: self._store.append_soon(
                 entries, hard_state=hard, truncate_from=wanted.truncate_from, done=done
             ),
-            Persisted(seq=wanted.seq),
+            raft.Persisted(seq=wanted.seq),
         )
 
     def _write(
@@ -582,18 +565,18 @@ class RaftServer:
             await self.callbacks.before_snapshot()
             state = self.state.value
             if await self._snapshots.save(state, lambda: self.store):
-                self._inbox.put_nowait(SnapshotMade(index=state.index))
+                self._inbox.put_nowait(raft.SnapshotMade(index=state.index))
         except StorageFailed as error:
             self._fail(error)
         finally:
             self._snapshots.is_saving = False
 
-    async def _send_snapshot(self, wanted: SendSnapshot) -> None:
+    async def _send_snapshot(self, wanted: raft.SendSnapshot) -> None:
         ok = False
         if self.callbacks.send_snapshot is not None:
             blob = await trio.to_thread.run_sync(encode_large, self.state.value)
             ok = await self.callbacks.send_snapshot(wanted, blob)
-        self._inbox.put_nowait(SnapshotSent(to=wanted.to, session=wanted.session, index=wanted.index, ok=ok))
+        self._inbox.put_nowait(raft.SnapshotSent(to=wanted.to, session=wanted.session, index=wanted.index, ok=ok))
 
 
 def _again(error: StorageFailed) -> StorageFailed:

@@ -16,31 +16,8 @@ import trio
 
 from gpulayer.core.cluster.commands import Reconcile
 from gpulayer.core.leader.core import StateAdvanced
+from gpulayer.core.orders import messages as msg
 from gpulayer.core.orders.lease import Leases
-from gpulayer.core.orders.messages import (
-    FollowerEffect,
-    FollowerEvent,
-    FollowOrders,
-    FromLeader,
-    HeardOrders,
-    LeaderReached,
-    LeaderToNode,
-    LeaderUnreached,
-    LeaseWanted,
-    NodeToLeader,
-    OrdersAsked,
-    OrdersHeard,
-    OrdersPersisted,
-    OrderStamp,
-    Paused,
-    Persist,
-    RegistryLearned,
-    ReportAnswered,
-    Reported,
-    Returned,
-    ReturnWanted,
-    ToLeader,
-)
 from gpulayer.core.orders.publisher import (
     Asked,
     BookEvent,
@@ -117,11 +94,11 @@ class AssignmentSubscriber:
     def __init__(
         self,
         store: OrderStore,
-        heard: HeardOrders | None,
+        heard: msg.HeardOrders | None,
         *,
-        send: Callable[[NodeId, NodeToLeader | LeaseWanted], None],
-        on_orders: Callable[[FollowOrders], None],
-        on_registry: Callable[[RegistryLearned], None],
+        send: Callable[[NodeId, msg.NodeToLeader | msg.LeaseWanted], None],
+        on_orders: Callable[[msg.FollowOrders], None],
+        on_registry: Callable[[msg.RegistryLearned], None],
         found: Callable[[], tuple[AttemptId, ...] | None] = lambda: (),
         on_lease: Callable[[float], None] = lambda _: None,
         uptime: Callable[[], float] = uptime,
@@ -132,9 +109,9 @@ class AssignmentSubscriber:
         self._found, self._on_lease, self._uptime = found, on_lease, uptime
         self._leases = Leases()
         self._follower = Follower(heard)
-        self._inbox: Inbox[FollowerEvent] = Inbox()
+        self._inbox: Inbox[msg.FollowerEvent] = Inbox()
         self._orders: Mapping[AttemptId, Order] = _by_attempt(heard.orders if heard is not None else ())
-        self._to_write, self._write_wanted = trio.open_memory_channel[HeardOrders](1)
+        self._to_write, self._write_wanted = trio.open_memory_channel[msg.HeardOrders](1)
         self._leader: NodeId | None = None
         self._serial = 0
         self._reports: dict[int, SentReport] = {}
@@ -153,7 +130,7 @@ class AssignmentSubscriber:
         return self._follower.is_current
 
     @property
-    def stamp(self) -> OrderStamp:
+    def stamp(self) -> msg.OrderStamp:
         return self._follower.stamp
 
     @property
@@ -175,28 +152,28 @@ class AssignmentSubscriber:
         """Take note of a new link to the leader, even if the leader is the same."""
         self._give_up_reports()
         self._leader = node
-        self._inbox.put_nowait(LeaderReached(node=node))
+        self._inbox.put_nowait(msg.LeaderReached(node=node))
 
     def leader_unreached(self) -> None:
         self._give_up_reports()
         self._leader = None
-        self._inbox.put_nowait(LeaderUnreached())
+        self._inbox.put_nowait(msg.LeaderUnreached())
 
-    def from_leader(self, node: NodeId, message: LeaderToNode) -> None:
+    def from_leader(self, node: NodeId, message: msg.LeaderToNode) -> None:
         """Handle a message from an authenticated node. Only the leader's messages have an effect."""
-        if isinstance(message, ReportAnswered):
+        if isinstance(message, msg.ReportAnswered):
             sent = self._reports.pop(message.serial, None) if node == self._leader else None
             if sent is not None:
                 sent.resolve(_error_of(message))
             return
-        self._tell(FromLeader(node=node, message=message))
-        if isinstance(message, ReturnWanted) and node == self._leader and (found := self._found()) is not None:
-            self._send(node, Returned(generation=message.generation, found=found))
+        self._tell(msg.FromLeader(node=node, message=message))
+        if isinstance(message, msg.ReturnWanted) and node == self._leader and (found := self._found()) is not None:
+            self._send(node, msg.Returned(generation=message.generation, found=found))
 
     def forget_orders(self) -> None:
         """Drop all assignments of a removed node, which stops its replicas."""
         self._orders = {}
-        self._on_orders(FollowOrders(orders=(), is_current=True))
+        self._on_orders(msg.FollowOrders(orders=(), is_current=True))
 
     def lease_given(self, node: NodeId, serial: int) -> None:
         since = self._leases.given(serial) if node == self._leader else None
@@ -222,7 +199,7 @@ class AssignmentSubscriber:
         while len(self._reports) > REPORTS_WAITING_MAX:
             oldest = self._reports.pop(next(iter(self._reports)))
             oldest.resolve(Unreachable("too many reports are pending", hint="the report is retried automatically"))
-        self._send(self._leader, Reported(serial=self._serial, report=report))
+        self._send(self._leader, msg.Reported(serial=self._serial, report=report))
         return sent
 
     def _give_up_reports(self) -> None:
@@ -242,17 +219,17 @@ class AssignmentSubscriber:
             nursery.start_soon(drive, self._follower, self._inbox, self._perform)
             task_status.started()
 
-    def _perform(self, effect: FollowerEffect) -> None:
+    def _perform(self, effect: msg.FollowerEffect) -> None:
         match effect:
-            case ToLeader(node=node, message=message):
+            case msg.ToLeader(node=node, message=message):
                 self._send(node, message)
-            case Persist(stamp=stamp, orders=orders, registry=registry):
+            case msg.Persist(stamp=stamp, orders=orders, registry=registry):
                 # Only one write is pending at a time, so the channel has room.
-                self._to_write.send_nowait(HeardOrders(stamp=stamp, orders=orders, registry=registry))
-            case FollowOrders(orders=orders):
+                self._to_write.send_nowait(msg.HeardOrders(stamp=stamp, orders=orders, registry=registry))
+            case msg.FollowOrders(orders=orders):
                 self._orders = _by_attempt(orders)
                 self._on_orders(effect)
-            case RegistryLearned():
+            case msg.RegistryLearned():
                 self._on_registry(effect)
             case _:
                 assert_never(effect)
@@ -269,9 +246,9 @@ class AssignmentSubscriber:
                     self._trouble = error.message
                 await trio.sleep(PERSIST_AGAIN_SECONDS)
             self._trouble = ""
-            self._tell(OrdersPersisted(stamp=heard.stamp))
+            self._tell(msg.OrdersPersisted(stamp=heard.stamp))
 
-    def _tell(self, event: FromLeader | OrdersPersisted) -> None:
+    def _tell(self, event: msg.FromLeader | msg.OrdersPersisted) -> None:
         """Queue an event after checking for a pause, so that a message delayed by one does not count as fresh."""
         self._check_for_pause()
         self._inbox.put_nowait(event)
@@ -285,14 +262,14 @@ class AssignmentSubscriber:
         now = self._uptime()
         stood_still, self._beat = now - self._beat - BEAT_SECONDS, now
         if stood_still > PAUSE_SECONDS_MAX:
-            self._inbox.put_nowait(Paused(seconds=stood_still))
+            self._inbox.put_nowait(msg.Paused(seconds=stood_still))
 
 
 def _by_attempt(orders: tuple[Order, ...]) -> Mapping[AttemptId, Order]:
     return {order.assignment.id: order for order in orders}
 
 
-def _error_of(answer: ReportAnswered) -> GpulayerError | None:
+def _error_of(answer: msg.ReportAnswered) -> GpulayerError | None:
     if not answer.code:
         return None
     return BY_CODE.get(answer.code, Refused)(answer.message, code=answer.code)
@@ -318,7 +295,7 @@ class AssignmentPublisher:
     def __init__(
         self,
         *,
-        send: Callable[[NodeId, LeaderToNode], None],
+        send: Callable[[NodeId, msg.LeaderToNode], None],
         propose: Callable[[LogReport | Reconcile], Proposed],
         state: Callable[[], ClusterState],
     ) -> None:
@@ -349,22 +326,18 @@ class AssignmentPublisher:
         """Take note that the link to a node has closed."""
         self._inbox.put_nowait(NodeGone(node=node))
 
-    def heard_by(self, node: NodeId) -> OrderStamp | None:
-        """Return the position that a node has acknowledged as durable."""
-        return self._book.heard(node)
-
-    def from_node(self, node: NodeId, message: NodeToLeader) -> None:
+    def from_node(self, node: NodeId, message: msg.NodeToLeader) -> None:
         """Handle a message from an authenticated node."""
         match message:
-            case OrdersAsked():
+            case msg.OrdersAsked():
                 # The response must not be older than the request.
                 self._inbox.put_nowait(StateAdvanced(state=self._state()))
                 self._inbox.put_nowait(Asked(node=node, message=message))
-            case OrdersHeard():
+            case msg.OrdersHeard():
                 self._inbox.put_nowait(Heard(node=node, message=message))
-            case Reported():
+            case msg.Reported():
                 self._reported(node, message)
-            case Returned(generation=generation, found=found):
+            case msg.Returned(generation=generation, found=found):
                 if self._is_leading and self._nursery is not None:
                     command = Reconcile(node=node, generation=generation, found=found)
                     self._nursery.start_soon(self._reconciled, node, self._propose(command))
@@ -378,7 +351,7 @@ class AssignmentPublisher:
     def _perform(self, effect: ToNode) -> None:
         self._send(effect.node, effect.message)
 
-    def _reported(self, node: NodeId, message: Reported) -> None:
+    def _reported(self, node: NodeId, message: msg.Reported) -> None:
         if not self._is_leading or self._nursery is None:
             self._answer(node, message, code="unreachable", text="this node is not the leader")
         elif whose_report(self._state(), message) != node:
@@ -405,7 +378,7 @@ class AssignmentPublisher:
         except GpulayerError as error:
             log.info("node.not_reconciled", node=node, reason=error.message)
 
-    async def _committed(self, node: NodeId, message: Reported, proposal: Proposed) -> None:
+    async def _committed(self, node: NodeId, message: msg.Reported, proposal: Proposed) -> None:
         try:
             await proposal.wait()
             self._answer(node, message)
@@ -416,5 +389,5 @@ class AssignmentPublisher:
             if not self._waiting[node]:
                 del self._waiting[node]
 
-    def _answer(self, node: NodeId, message: Reported, *, code: str = "", text: str = "") -> None:
-        self._send(node, ReportAnswered(serial=message.serial, code=code, message=text))
+    def _answer(self, node: NodeId, message: msg.Reported, *, code: str = "", text: str = "") -> None:
+        self._send(node, msg.ReportAnswered(serial=message.serial, code=code, message=text))

@@ -29,6 +29,7 @@ from msgspec import Struct
 from gpulayer.model.errors import InvalidRequest, StorageFailed
 from gpulayer.model.event import Event
 from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.storage.sqlite_file import ensure_schema
 
 T = TypeVar("T")
 Offset = NewType("Offset", str)
@@ -352,18 +353,9 @@ class _FeedFile:
         db.execute("PRAGMA locking_mode=EXCLUSIVE")
         db.execute("PRAGMA journal_mode=WAL")
         db.execute("PRAGMA synchronous=FULL")
-        db.execute("BEGIN IMMEDIATE")
-        (application_id,) = db.execute("PRAGMA application_id").fetchone()
-        (found,) = db.execute("PRAGMA user_version").fetchone()
-        (tables,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
-        if not application_id and not found and not tables:
-            for statement in _SCHEMA:
-                db.execute(statement)
-            db.execute(f"PRAGMA application_id={APPLICATION_ID}")
-            db.execute(f"PRAGMA user_version={FORMAT}")
-        elif (application_id, found) != (APPLICATION_ID, FORMAT):
+        application_id, found = ensure_schema(db, _SCHEMA, APPLICATION_ID, FORMAT)
+        if (application_id, found) != (APPLICATION_ID, FORMAT):
             raise _Foreign(f"written by another program or version (format {found}; this version reads {FORMAT})")
-        db.execute("COMMIT")
         (check,) = db.execute("PRAGMA quick_check(1)").fetchone()
         if check != "ok":
             raise sqlite3.DatabaseError(str(check).replace("\n", " "))

@@ -23,6 +23,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.storage.ack_watermark import Watermark, WatermarkFile
 from gpulayer.runtime.storage.data_dir import sync_directory
+from gpulayer.runtime.storage.sqlite_file import ensure_schema
 
 FORMAT = 1
 # "gplL" in the file header, so that no other database is mistaken for a Raft log.
@@ -158,28 +159,18 @@ class LogFile:
         db.execute("PRAGMA synchronous=FULL")
         db.execute("PRAGMA wal_autocheckpoint=0")
         db.execute("PRAGMA cell_size_check=ON")
-        db.execute("BEGIN IMMEDIATE")
-        (application_id,) = db.execute("PRAGMA application_id").fetchone()
-        (found,) = db.execute("PRAGMA user_version").fetchone()
-        (tables,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
-        if not application_id and not found and not tables:
-            # An interrupted first start also leaves an empty file, because this is one transaction.
-            for statement in _SCHEMA:
-                db.execute(statement)
-            db.execute(f"PRAGMA application_id={APPLICATION_ID}")
-            db.execute(f"PRAGMA user_version={FORMAT}")
-        elif application_id != APPLICATION_ID:
+        application_id, found = ensure_schema(db, _SCHEMA, APPLICATION_ID, FORMAT)
+        if application_id != APPLICATION_ID:
             raise StorageFailed(
                 f"{self._path} is not a gpulayer log (application id {application_id:#x})",
                 hint="move that file away, or choose another directory with --data-dir",
             )
-        elif found != FORMAT:
+        if found != FORMAT:
             age = "a newer" if found > FORMAT else "an older"
             raise StorageFailed(
                 f"{self._path} was written by {age} gpulayer (format {found}; this version reads {FORMAT})",
                 hint="run that version, or start as a new node with --abandon-state",
             )
-        db.execute("COMMIT")
         (check,) = db.execute("PRAGMA quick_check(1)").fetchone()
         if check != "ok":
             raise _damaged(self._path, str(check).replace("\n", " "))

@@ -24,24 +24,7 @@ import cbor2
 from msgspec import Struct
 from msgspec.structs import fields
 
-from gpulayer.core.gossip.messages import (
-    Ack,
-    Alive,
-    Dead,
-    Delta,
-    Left,
-    Message,
-    Nack,
-    Newer,
-    Ping,
-    PingRequest,
-    Pull,
-    Suspect,
-    SyncBuckets,
-    SyncDigests,
-    SyncMembers,
-    Vouch,
-)
+from gpulayer.core.gossip import messages as msg
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.record import RECORD_BYTES_MAX
@@ -50,21 +33,21 @@ from gpulayer.wire.codec import INT_MAX, DecodeError, EncodeError, parse
 _Coder = Callable[[Any], Any]
 
 KINDS: dict[int, type[Struct]] = {
-    1: Ping,
-    2: Ack,
-    3: PingRequest,
-    4: Nack,
-    5: Alive,
-    6: Suspect,
-    7: Dead,
-    8: Left,
-    9: Vouch,
-    10: Delta,
-    11: Pull,
-    12: SyncBuckets,
-    13: SyncDigests,
-    14: SyncMembers,
-    15: Newer,
+    1: msg.Ping,
+    2: msg.Ack,
+    3: msg.PingRequest,
+    4: msg.Nack,
+    5: msg.Alive,
+    6: msg.Suspect,
+    7: msg.Dead,
+    8: msg.Left,
+    9: msg.Vouch,
+    10: msg.Delta,
+    11: msg.Pull,
+    12: msg.SyncBuckets,
+    13: msg.SyncDigests,
+    14: msg.SyncMembers,
+    15: msg.Newer,
 }
 HEAD_BYTES = 3
 """The payload's overhead: its size is HEAD_BYTES plus the `size_of` each message."""
@@ -88,7 +71,7 @@ _HEAD = b"\x99"  # an array with a two-byte length (RFC 8949 §3)
 _NODE_ID_BYTES = 8
 
 
-def encode(messages: Sequence[Message]) -> bytes:
+def encode(messages: Sequence[msg.Message]) -> bytes:
     """Encode a payload. Raises EncodeError if a message violates its type hints or a limit."""
     if len(messages) > MESSAGES_MAX:
         raise EncodeError(f"payload has {len(messages)} messages; the limit is {MESSAGES_MAX}")
@@ -98,24 +81,24 @@ def encode(messages: Sequence[Message]) -> bytes:
     return payload
 
 
-def size_of(message: Message) -> int:
+def size_of(message: msg.Message) -> int:
     """Return the exact number of bytes that the message adds to a payload."""
     return len(written(message))
 
 
-def decode(data: bytes) -> tuple[Message, ...]:
+def decode(data: bytes) -> tuple[msg.Message, ...]:
     """Return the messages of known kinds. Any invalid message raises DecodeError for the whole payload."""
     return decode_and_count(data)[0]
 
 
-def decode_and_count(data: bytes) -> tuple[tuple[Message, ...], int]:
+def decode_and_count(data: bytes) -> tuple[tuple[msg.Message, ...], int]:
     """Like `decode`, but also return the number of skipped messages of unknown kinds."""
     if len(data) > PAYLOAD_BYTES_MAX:
         raise DecodeError(f"payload has {len(data)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
     raw = parse(data)
     if type(raw) is not list or len(raw) > MESSAGES_MAX:
         raise DecodeError(f"expected an array of at most {MESSAGES_MAX} messages")
-    found: list[Message] = []
+    found: list[msg.Message] = []
     for item in raw:
         if type(item) is not list or not item or type(item[0]) is not int:
             raise DecodeError("a message must be an array that starts with its kind")
@@ -125,11 +108,11 @@ def decode_and_count(data: bytes) -> tuple[tuple[Message, ...], int]:
     return tuple(found), len(raw) - len(found)
 
 
-_kept: dict[int, tuple[Message, bytes]] = {}
+_kept: dict[int, tuple[msg.Message, bytes]] = {}
 """Recent encodings by id(). Each entry holds its immutable message, so the id cannot be reused."""
 
 
-def written(message: Message) -> bytes:
+def written(message: msg.Message) -> bytes:
     """Return the encoding of one message."""
     kept = _kept.get(id(message))
     if kept is not None:

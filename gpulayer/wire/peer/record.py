@@ -86,11 +86,6 @@ def read(values: Mapping[str, bytes], before: ReadRecord | None = None) -> ReadR
     )
 
 
-def node_record(values: Mapping[str, bytes]) -> NodeRecord:
-    """Decode a record, ignoring unreadable values."""
-    return read(values).record
-
-
 def _replica(key: str, value: bytes) -> ReplicaRecord:
     replica = decode(ReplicaRecord, value)
     if key != key_of(replica.status.attempt):

@@ -12,7 +12,7 @@ from gpulayer.core.cluster.commands import RemoveNode, ReplicaEnded, ReplicaRefu
 from gpulayer.core.leader.core import StateAdvanced
 from gpulayer.core.orders import changes
 from gpulayer.core.orders import publisher as book_module
-from gpulayer.core.orders.changes import all_orders, orders_of
+from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.orders.messages import (
     Orders,
     OrdersAsked,
@@ -76,6 +76,10 @@ class Led_:
     @property
     def stamp(self) -> OrderStamp:
         return OrderStamp(1, TERM, self.cluster.state.index)
+
+
+def orders_of(state, node):
+    return tuple(all_orders(state).get(node, {}).values())
 
 
 def test_who_asks_hears_its_own_orders_and_the_registry() -> None:

@@ -17,7 +17,7 @@ from gpulayer.core.placement.plan import (
     PASSED_OVER_MAX,
     PLACEMENTS_MAX,
     Plan,
-    explain_job,
+    Planner,
     obstacle,
     plan,
     waiting_reasons,
@@ -381,7 +381,7 @@ def test_explain_says_per_node_where_a_replica_is_and_could_be() -> None:
     cluster = Cluster(admit("n1", gpu("g0")), admit("n2", gpu("g1")), submit(service("a", replicas=3, gpus=1)))
     cluster.plan()
     cluster.do(submit(service("dry", gpus=1)))
-    first, _, third = explain_job(cluster.state, cluster.job("j-a"), {})
+    first, _, third = Planner().explain(cluster.state, cluster.job("j-a"), {})
     assert (first.is_placed, first.node) == (True, "n-n1")
     here, there = first.verdicts
     assert here.score is not None
@@ -395,10 +395,10 @@ def test_explain_answers_for_a_job_that_is_not_submitted_yet() -> None:
     """`submit --dry-run`."""
     cluster = Cluster(admit("n1", gpu("g0")))
     asked = Cluster(submit(service("a", gpus=0.5))).job("j-a")
-    (replica,) = explain_job(cluster.state, asked, {})
+    (replica,) = Planner().explain(cluster.state, asked, {})
     assert replica.node == "n-n1"
     assert [share.milli for share in replica.devices] == [500]
-    (replica,) = explain_job(ClusterState(), asked, {})
+    (replica,) = Planner().explain(ClusterState(), asked, {})
     assert replica.node is None
 
 

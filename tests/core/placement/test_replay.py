@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement import demand
-from gpulayer.core.placement.plan import Planner, explain_job, obstacle, plan
+from gpulayer.core.placement.plan import Planner, obstacle, plan
 from gpulayer.model.ids import NodeId
 from tests.core.cluster.states import (
     Act,
@@ -53,7 +53,7 @@ def test_a_planner_that_followed_the_log_says_what_one_says_that_sees_it_for_the
         assert planner.plan(cluster.state, placeable) == plan(cluster.state, placeable)
         assert planner.plan(cluster.state, {}, why_of=()).placements == plan(cluster.state, {}).placements
         for job in cluster.state.jobs.values():
-            assert planner.explain(cluster.state, job, placeable) == explain_job(cluster.state, job, placeable)
+            assert planner.explain(cluster.state, job, placeable) == Planner().explain(cluster.state, job, placeable)
             assert planner.obstacle(cluster.state, job.spec) == obstacle(cluster.state, job.spec)
 
 

@@ -13,7 +13,7 @@ from gpulayer.model.node import Accelerator, Capabilities
 from gpulayer.model.record import Load, NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.replica import DeviceShare, Endpoint, Exit, Reason, ReplicaStatus
 from gpulayer.wire.codec import encode
-from gpulayer.wire.peer.record import ReadRecord, changes, entries_of, key_of, node_record, read
+from gpulayer.wire.peer.record import ReadRecord, changes, entries_of, key_of, read
 
 UUIDS = tuple(f"GPU-ecdd1234-0000-4000-8000-00000000000{n}" for n in range(8))
 FACTS = NodeFacts(
@@ -40,6 +40,10 @@ FACTS = NodeFacts(
     ),
 )  # fmt: skip
 LOAD = Load(cpu_percent=40, memory_percent=70)
+
+
+def node_record(values):
+    return read(values).record
 
 
 def replica(index: int, restarts: int = 2) -> ReplicaRecord:
