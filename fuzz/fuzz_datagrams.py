@@ -7,7 +7,7 @@ from gpulayer.model.ids import node_id
 from gpulayer.model.member import Run
 from gpulayer.model.trust import GossipKey, KeyRing
 from gpulayer.wire.peer.datagram import OVERHEAD, RunKeys
-from gpulayer.wire.peer.packet_filter import PacketGate
+from gpulayer.wire.peer.packet_filter import PacketFilter
 
 # The seeds were sealed with another secret, under the same key id: they get as far as anybody's bytes may.
 KEY = GossipKey(id=7, secret=b"not that of the seeds".ljust(32))
@@ -16,8 +16,8 @@ AT = Address("10.0.0.2", 7451)
 KINDS = range(4)
 
 
-def gate() -> PacketGate:
-    made = PacketGate(OWN, "c-fuzz", KeyRing(version=1, keys=(KEY,)), bytes(32))
+def gate() -> PacketFilter:
+    made = PacketFilter(OWN, "c-fuzz", KeyRing(version=1, keys=(KEY,)), bytes(32))
     made.link_verified(PEER, 0)
     return made
 

@@ -19,7 +19,7 @@ BYTES_MAX = 48 * 1024
 FIELDS: tuple[Callable[[dict[str, Any]], object], ...] = (
     requests.command,
     requests.names,
-    requests.small_note,
+    requests.daemon_note,
     lambda request: requests.seconds(request, "grace_seconds", 10.0),
     lambda request: requests.field(request, "op", str),
     lambda request: requests.signal_number(request.get("signal", "TERM")),

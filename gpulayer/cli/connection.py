@@ -87,7 +87,7 @@ class Connection:
     def client(self, *, meanwhile: str = "the job keeps running; Ctrl-C stops waiting") -> Client:
         """Connect to the daemon. `meanwhile` is added to the note that reports an outage."""
         from gpulayer.cli.render import note
-        from gpulayer.client.stream import Absence
+        from gpulayer.client.stream import OutageReporter
         from gpulayer.client.sync import connect
 
         def tell(is_away: bool) -> None:
@@ -100,7 +100,7 @@ class Connection:
         if not self.names_a_daemon():
             self.wait_for_start()
         client = connect(self.url, self.token, self.data_dir)
-        client.absence = Absence(tell)
+        client.absence = OutageReporter(tell)
         return client
 
 

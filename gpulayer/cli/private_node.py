@@ -17,7 +17,7 @@ from typing import Any
 
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.render import clean, note
-from gpulayer.client.stream import Absence
+from gpulayer.client.stream import OutageReporter
 from gpulayer.client.sync import Client, connect
 from gpulayer.model.errors import BY_CODE, GpulayerError, Unreachable
 from gpulayer.runtime.process.child_env import without_users_modules
@@ -172,7 +172,7 @@ class _Node:
                 self._process.kill()
 
 
-class _NodeLiveness(Absence):
+class _NodeLiveness(OutageReporter):
     """Stops a stream from reconnecting once the node's process has ended."""
 
     def __init__(self, node: _Node) -> None:

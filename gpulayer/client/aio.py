@@ -27,7 +27,7 @@ from gpulayer.client.aio_transport import AsyncTransport
 from gpulayer.client.calls import Call, Document, Feed
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import READY_SECONDS_MAX
-from gpulayer.client.stream import Absence
+from gpulayer.client.stream import OutageReporter
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Unreachable, WaitTimeout
 
@@ -81,7 +81,7 @@ class Client:
     def __init__(self, transport: AsyncTransport) -> None:
         self._transport = transport
         self._streams: WeakSet[AsyncGeneratorType[Any, None]] = WeakSet()
-        self.absence: Absence | None = None
+        self.absence: OutageReporter | None = None
         """Notified when a stream loses its daemon, and when the daemon is back."""
 
     def __repr__(self) -> str:

@@ -32,7 +32,7 @@ from gpulayer.client.exchange import (
     no_answer,
     not_connected,
 )
-from gpulayer.client.stream import Absence, Lines, StreamLost, StreamState
+from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamState
 from gpulayer.client.transport import pid_behind
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
@@ -59,7 +59,7 @@ class AsyncTransport:
         with expecting_api_response(self.address):
             return call.read(document)
 
-    async def follow(self, feed: Feed[T], absence: Absence | None) -> AsyncGenerator[T, None]:
+    async def follow(self, feed: Feed[T], absence: OutageReporter | None) -> AsyncGenerator[T, None]:
         """Yield the documents of a stream. The connection is closed with the generator."""
         stream = StreamState(feed, feed.seconds, anyio.current_time(), absence)
         while True:

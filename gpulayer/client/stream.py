@@ -34,7 +34,7 @@ _READ_TIMEOUT_SECONDS_MIN = 0.001
 OUTAGE_REPORTED_AFTER_SECONDS = 2.0
 
 
-class Absence:
+class OutageReporter:
     """Reports a daemon's outage and its return, once each for all streams of a client."""
 
     def __init__(self, tell: Callable[[bool], None]) -> None:
@@ -99,7 +99,7 @@ class StreamState:
     always come from the same monotonic clock.
     """
 
-    def __init__(self, feed: Feed[Any], seconds: float, now: float, absence: Absence | None) -> None:
+    def __init__(self, feed: Feed[Any], seconds: float, now: float, absence: OutageReporter | None) -> None:
         self._feed = feed
         self._absence = absence
         self._deadline = now + seconds

@@ -21,7 +21,7 @@ from gpulayer.client import calls, cluster_calls, job_calls
 from gpulayer.client.calls import Call, Document, Feed
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import READY_SECONDS_MAX
-from gpulayer.client.stream import Absence
+from gpulayer.client.stream import OutageReporter
 from gpulayer.client.transport import Transport
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Unreachable, WaitTimeout
@@ -75,7 +75,7 @@ class Client:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self.absence: Absence | None = None
+        self.absence: OutageReporter | None = None
         """Notified when a stream loses its daemon, and when the daemon is back."""
 
     def __repr__(self) -> str:

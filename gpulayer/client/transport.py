@@ -33,7 +33,7 @@ from gpulayer.client.exchange import (
     no_answer,
     not_connected,
 )
-from gpulayer.client.stream import Absence, Lines, StreamLost, StreamState
+from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamState
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")
@@ -73,7 +73,7 @@ class Transport:
         with expecting_api_response(self.address):
             return call.read(document)
 
-    def follow(self, feed: Feed[T], absence: Absence | None) -> Generator[T, None, None]:
+    def follow(self, feed: Feed[T], absence: OutageReporter | None) -> Generator[T, None, None]:
         """Yield the documents of a stream. The connection is closed with the generator."""
         stream = StreamState(feed, feed.seconds, time.monotonic(), absence)
         while True:

@@ -64,7 +64,7 @@ class CommandsWanted(Struct, frozen=True, kw_only=True):
     commands: tuple[CommandWanted, ...] = ()
 
 
-AgreementEvent: TypeAlias = (
+ReplicatedStateEvent: TypeAlias = (
     raft.Received
     | raft.Persisted
     | CommandWanted
@@ -119,7 +119,7 @@ class Advanced(Struct, frozen=True, kw_only=True):
     plan: PlanMade | None = None
 
 
-AgreementEffect: TypeAlias = (
+ReplicatedStateEffect: TypeAlias = (
     raft.Persist | raft.Install | raft.Send | raft.SendSnapshot | raft.RoleChanged | Advanced | Decided | NotDecided
 )
 
@@ -142,7 +142,7 @@ def base_of(state: ClusterState) -> Base:
     return Base(index=state.index, term=state.term, config=config_of(state))
 
 
-class Agreement:
+class ReplicatedState:
     """One node's replicated state machine.
 
     `state` is the state at `consensus.log.base`. `read` decodes an entry; any exception from it is fatal to this node.
@@ -170,7 +170,7 @@ class Agreement:
         """Results without a log entry, held until a read confirms that this node was still the leader."""
         self._reads: list[tuple[int, int]] = []
         """The (read index, id) of reads that are waiting for entries to be applied."""
-        self._effects: list[AgreementEffect] = []
+        self._effects: list[ReplicatedStateEffect] = []
         self._events: list[Event] = []
         self._plan: PlanMade | None = None
         self._recent: deque[ClusterState] = deque(maxlen=RECENT_MAX)
@@ -180,7 +180,7 @@ class Agreement:
     def deadline(self) -> Instant:
         return self.consensus.deadline
 
-    def step(self, event: AgreementEvent, now: Instant) -> list[AgreementEffect]:
+    def step(self, event: ReplicatedStateEvent, now: Instant) -> list[ReplicatedStateEffect]:
         before = self.state
         match event:
             case CommandWanted():

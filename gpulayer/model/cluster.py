@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import ClassVar, Literal
 
 import msgspec
 from msgspec import Struct
@@ -173,7 +173,7 @@ class Job(Struct, frozen=True, kw_only=True):
         """Whether the waiting replicas are placed all at once or not at all."""
         return self.spec.on_worker_loss == "service"
 
-    def in_the_way_of(self, replica: Replica) -> Assignment | None:
+    def blocking_instance(self, replica: Replica) -> Assignment | None:
         """Return an instance that must be released before this unplaced replica is placed.
 
         An at-most-once replica waits for its previous attempt. A service that starts together waits for all old
@@ -181,7 +181,7 @@ class Job(Struct, frozen=True, kw_only=True):
         """
         if self.starts_together:
             return next((other for each in (replica, *self.replicas) for other in each.others), None)
-        return replica.others[0] if replica.others and self.spec.runs_alone else None
+        return replica.others[0] if replica.others and self.spec.is_at_most_once else None
 
     def waiting_replicas(self) -> list[int]:
         """Return the indexes of the replicas that need a placement and are not blocked."""
@@ -193,7 +193,7 @@ class Job(Struct, frozen=True, kw_only=True):
             for replica in self.replicas
             if replica.outcome is None
             if replica.is_to_move
-            or (replica.assignment is None and not is_one and not (replica.others and self.spec.runs_alone))
+            or (replica.assignment is None and not is_one and not (replica.others and self.spec.is_at_most_once))
         ]
 
 
@@ -208,8 +208,10 @@ class Token(Struct, frozen=True, kw_only=True):
     created_at_utc: float
 
 
-class KeyedAnswer(Struct, frozen=True, kw_only=True):
+class IdempotentResult(Struct, frozen=True, kw_only=True):
     """The result that is stored for an Idempotency-Key, with the digest of its request."""
+
+    WIRE_NAME: ClassVar[str] = "KeyedAnswer"
 
     at_utc: float
     request_digest: str
@@ -227,7 +229,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     nodes: Mapping[NodeId, Node] = {}
     jobs: Mapping[JobId, Job] = {}
     tokens: Mapping[TokenId, Token] = {}
-    answers: Mapping[str, KeyedAnswer] = {}
+    answers: Mapping[str, IdempotentResult] = {}
     authority: Authority | None = None
     """None in a log that predates joining. The next daemon start creates one."""
     key_ring: KeyRing = msgspec.field(default_factory=KeyRing)

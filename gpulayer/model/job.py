@@ -406,12 +406,12 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         return replace(self, name=name)
 
     @property
-    def runs_alone(self) -> bool:
+    def is_at_most_once(self) -> bool:
         """Whether a replica must never have two instances at once: true for batches and for services with a lease."""
         return self.kind == "batch" or self.stop_after_seconds is not None
 
     @property
-    def patience_with_silence(self) -> float:
+    def silent_host_grace_seconds(self) -> float:
         """The seconds for which a host may be unreachable before the job's replicas on it are placed again."""
         if self.lost_after_silent_seconds is not None:
             return self.lost_after_silent_seconds

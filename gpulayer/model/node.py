@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.units import MILLI, format_moment
+from gpulayer.model.units import MILLI, format_time
 
 ACCELERATOR_KINDS: tuple[str, ...] = ("cuda", "rocm", "mps", "cpu")
 Fault: TypeAlias = Literal["", "errors", "lost"]
@@ -153,7 +153,7 @@ class Block(Struct, frozen=True, kw_only=True):
     @property
     def text(self) -> str:
         """A description such as `blocked until 14:02 UTC: fan`."""
-        until = format_moment(self.until_utc, seen_from_utc=self.since_utc)
+        until = format_time(self.until_utc, seen_from_utc=self.since_utc)
         return f"blocked until {until}" + (f": {self.reason}" if self.reason else "")
 
 
@@ -200,7 +200,7 @@ class Node(Struct, frozen=True, kw_only=True):
         lost = ("lost",) if self.lost_at_utc is not None else ()
         return tuple(dict.fromkeys([*self.marks, *blocked, *lost]))
 
-    def marks_told(self, *, is_empty: bool) -> tuple[str, ...]:
+    def displayed_marks(self, *, is_empty: bool) -> tuple[str, ...]:
         """Return the marks for display. A draining node that is empty and not lost is shown as `drained`."""
         marks = self.shown_marks
         is_over = is_empty and "lost" not in marks

@@ -18,7 +18,7 @@ NodeState: TypeAlias = Literal["alive", "suspect", "unsupervised", "silent", "lo
 NODE_STATES: tuple[NodeState, ...] = ("alive", "suspect", "unsupervised", "silent", "lost", "left")
 
 
-class NodeSeen(Struct, frozen=True, kw_only=True):
+class NodeView(Struct, frozen=True, kw_only=True):
     """One node, as another node or the node itself sees it."""
 
     id: NodeId
@@ -69,6 +69,6 @@ class Table(Struct, frozen=True, kw_only=True):
     """All nodes, as one node sees them."""
 
     seen_by: NodeId
-    nodes: Mapping[NodeId, NodeSeen]
+    nodes: Mapping[NodeId, NodeView]
     leader: NodeId | None
     """The leader, if it is believed to be up."""

@@ -66,7 +66,7 @@ REASON_CODES: tuple[str, ...] = (
 
 
 # The reasons for a failed start in which the host is at fault and the job never ran.
-CAUSES_OF_THE_HOST = ("spawn_failed", "disk_full")
+HOST_FAULT_REASONS = ("spawn_failed", "disk_full")
 # A replica is crash-looping after this many short runs in a row, until a run has been ready for STEADY_SECONDS.
 CRASH_LOOP_RUNS = 3
 STEADY_SECONDS = 60.0
@@ -98,7 +98,7 @@ class Exit(Struct, frozen=True, kw_only=True):
         return self.code == 0
 
     @property
-    def is_its_own(self) -> bool:
+    def is_own_fault(self) -> bool:
         """Whether the run itself is to blame, as opposed to an unrelated stop or a host shutdown."""
         return self.ended_by in ("itself", "timeout", "supervisor_killed", "stop:never_ready", "stop:unhealthy")
 

@@ -75,7 +75,7 @@ def format_duration(seconds: float) -> str:
     return "".join(shown[:2])
 
 
-def format_moment(at_utc: float, *, seen_from_utc: float) -> str:
+def format_time(at_utc: float, *, seen_from_utc: float) -> str:
     """Format a time as `14:02 UTC`, with the date if it is more than a day away."""
     days, second = divmod(int(at_utc), 86400)
     clock = f"{second // 3600:02d}:{second // 60 % 60:02d} UTC"

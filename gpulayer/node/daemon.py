@@ -416,7 +416,7 @@ class Daemon:
 
     async def _wait_for_devices(self) -> None:
         with trio.move_on_after(self._config.first_look_seconds):
-            await self._devices.first_look()
+            await self._devices.wait_for_first_poll()
 
     def _bump(self) -> None:
         self._view.set(self._view.value + 1)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
-from gpulayer.core.leader.node_loss import Sight, sight_of
+from gpulayer.core.leader.node_loss import MemberView, member_view
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.address import Address
 from gpulayer.model.cluster import ClusterState
@@ -20,7 +20,7 @@ from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests
 from gpulayer.node.worker.event_relay import EventRelay
 from gpulayer.node.worker.leader_session import LeaderSession
-from gpulayer.runtime.net.tcp_probe import is_anybody_there
+from gpulayer.runtime.net.tcp_probe import any_responds
 from gpulayer.wire.peer.messages import PeerFrame
 
 # The probe timeout for a suspect host: long for a network, but short compared with the failover delay.
@@ -121,7 +121,7 @@ class NodeContext:
         places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
         listed = [said.status.endpoint for said in self.mesh.peers.record(node).replicas.values()]
         places += [(endpoint.address, endpoint.port) for endpoint in listed if endpoint is not None][:ENDPOINTS_TRIED]
-        return await is_anybody_there(places, TRY_SECONDS)
+        return await any_responds(places, TRY_SECONDS)
 
     async def daemon_answers(self, node: NodeId) -> bool:
         """Probe whether the node's peer port accepts a connection.
@@ -132,12 +132,12 @@ class NodeContext:
         if node == self.own or self.mesh is None:
             return node == self.own
         places = [(address.host, address.port) for address in self.mesh.peers.addresses(node)]
-        return await is_anybody_there(places, TRY_SECONDS, refusals_count=False)
+        return await any_responds(places, TRY_SECONDS, refusals_count=False)
 
-    def sights(self) -> Mapping[NodeId, Sight]:
+    def sights(self) -> Mapping[NodeId, MemberView]:
         """Return the leader's view of each other member, from gossip."""
         members = self.mesh.gossip.members() if self.mesh is not None else {}
-        return {id: sight_of(member, self.record(id)) for id, member in members.items() if id != self.own}
+        return {id: member_view(member, self.record(id)) for id, member in members.items() if id != self.own}
 
     def peers(self) -> tuple[tuple[NodeId, Address], ...]:
         """Return each member's address, this node's first."""

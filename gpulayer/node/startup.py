@@ -34,9 +34,9 @@ from gpulayer.node.raft.raft_server import RaftCallbacks, RaftServer
 from gpulayer.node.raft.snapshots import TRAILING_ENTRIES
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
-from gpulayer.runtime.accelerators.survey import DriverAsked, survey
+from gpulayer.runtime.accelerators.survey import DriverQuery, survey
 from gpulayer.runtime.host.detect import detect_host
-from gpulayer.runtime.host.load import DiskRoom
+from gpulayer.runtime.host.load import DiskBudget
 from gpulayer.runtime.net.handshake import ask_to_join
 from gpulayer.runtime.net.peer_sockets import PeerSockets, bind_peer_sockets
 from gpulayer.runtime.observe.logging_setup import configure_logs
@@ -138,7 +138,7 @@ def _port_in(path: Path) -> int:
 
 async def _join(config: Config, data: DataDir, peer_port: int) -> Config:
     assert config.join_token is not None
-    keys = TrustFiles(data.path).key_to_join_with()
+    keys = TrustFiles(data.path).joining_key()
     applicant = Applicant(
         node=data.node_id,
         name=config.name,
@@ -158,7 +158,7 @@ async def _join(config: Config, data: DataDir, peer_port: int) -> Config:
 def _surveyed(config: Config, data_dir: Path) -> Capabilities:
     """Detect the host's capabilities for the join request. The daemon detects them again."""
     found = survey(
-        DriverAsked(),
+        DriverQuery(),
         data_dir=data_dir,
         declared=config.accelerators,
         excluded=config.devices_excluded,
@@ -176,7 +176,7 @@ def _surveyed(config: Config, data_dir: Path) -> Capabilities:
             sorted({**declared_drivers(config.accelerators), **dict(host.drivers), **dict(found.drivers)}.items())
         ),
         disk_mib=host.disk_mib,
-        disk_usable_mib=config.disk_mib or DiskRoom(host.disk_free_mib).mib,
+        disk_usable_mib=config.disk_mib or DiskBudget(host.disk_free_mib).mib,
         volumes=config.volumes,
         numa=host.numa,
     )

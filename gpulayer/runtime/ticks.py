@@ -8,7 +8,7 @@ from __future__ import annotations
 import trio
 
 
-async def next_look(every_seconds: float) -> None:
+async def next_tick(every_seconds: float) -> None:
     """Sleep until trio's clock reaches the next multiple of `every_seconds`."""
     await trio.sleep_until(next_tick_at(every_seconds))
 

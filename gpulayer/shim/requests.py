@@ -97,7 +97,7 @@ def seconds(request: Json, key: str, default: float | None = None) -> float:
     return float(value)
 
 
-def small_note(request: Json) -> Json | None:
+def daemon_note(request: Json) -> Json | None:
     """Return the opaque object that the daemon stores in the run's marker."""
     note = request.get("note")
     if note is not None and (not isinstance(note, dict) or len(json.dumps(note)) > NOTE_BYTES_MAX):

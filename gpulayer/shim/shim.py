@@ -364,7 +364,7 @@ class Shim:
             "restart_serial": request.get("restart_serial"),
             "started_at_utc": time.time(),
             "started_boottime": started_boottime,
-            "note": requests.small_note(request),
+            "note": requests.daemon_note(request),
             # The timeout counts from here. Stored in every marker, because the first may be pruned.
             "attempt_started_boottime": self._attempt_started_boottime or started_boottime,
             "pid": None,

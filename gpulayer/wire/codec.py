@@ -117,7 +117,7 @@ def _refuse_tag(*_: object) -> NoReturn:
     raise DecodeError("tags are not allowed")
 
 
-class _EveryTag(dict[int, Callable[..., Any]]):
+class _RejectTags(dict[int, Callable[..., Any]]):
     """Rejects every tag, including cbor2's built-in ones, which compile regexes, divide bignums or build cycles."""
 
     def get(self, key: int, default: object = None) -> Any:
@@ -130,7 +130,7 @@ class _EveryTag(dict[int, Callable[..., Any]]):
         return True
 
 
-_REFUSE_EVERY_TAG = _EveryTag()
+_REFUSE_EVERY_TAG = _RejectTags()
 
 
 def _is_str(value: object) -> bool:

@@ -16,7 +16,7 @@ from gpulayer.cli.commands.jobs import job_list
 from gpulayer.cli.commands.nodes import node_list
 from gpulayer.cli.commands.resources import resources_list
 from gpulayer.cli.commands.status import SERVICES_SHOWN_MAX, say_cluster
-from gpulayer.core.placement.capacity import make_stock
+from gpulayer.core.placement.capacity import node_capacity
 from gpulayer.model.node import Block
 from gpulayer.wire.api.nodes import node_to_json, resources_to_json
 from tests.cli.commands.test_status import status, stock
@@ -133,7 +133,7 @@ def test_an_empty_node_that_accepts_no_replicas_does_not_look_full(
     monkeypatch.setattr("gpulayer.cli.commands.nodes.refresh", lambda *_: None)
     block = Block(since_utc=NOW, until_utc=NOW + 3600, reason="fan")
     stocks = [
-        make_stock(base.seen, replace(base.node, name=f"gpu{number}", **changes), ())
+        node_capacity(base.seen, replace(base.node, name=f"gpu{number}", **changes), ())
         for number, (base, changes) in enumerate(
             [
                 (stock(0), {}),

@@ -14,7 +14,7 @@ import pytest
 
 import gpulayer as gl
 from gpulayer.client import aio_transport
-from gpulayer.client.stream import Absence
+from gpulayer.client.stream import OutageReporter
 from tests.client.peers import answering, answers_lost, open_sockets, port_of
 from tests.client.test_broken_answers import ACCEPTED, HEADER, as_json
 from tests.integration.daemon import Daemon, get, wait_for
@@ -286,7 +286,7 @@ def test_what_is_followed_goes_on_through_a_kill_of_the_daemon(tmp_path: Path, r
 
     async def check() -> None:
         client, told = client_of(daemon), []
-        client.absence = Absence(told.append)
+        client.absence = OutageReporter(told.append)
         job = await client.submit(gl.batch(["sh", "-c", "for i in $(seq 1 30); do echo line $i; sleep 0.2; done"]))
         lines: list[str] = []
         async for line in job.logs(follow=True):

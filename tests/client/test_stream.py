@@ -10,7 +10,7 @@ import pytest
 import gpulayer as gl
 from gpulayer.client.calls import Feed
 from gpulayer.client.exchange import NoAnswer
-from gpulayer.client.stream import LINE_BYTES_MAX, RECONNECT_SECONDS_MAX, Absence, Lines, StreamLost, StreamState
+from gpulayer.client.stream import LINE_BYTES_MAX, RECONNECT_SECONDS_MAX, Lines, OutageReporter, StreamLost, StreamState
 
 REFUSED = gl.Unreachable("no daemon answers")
 
@@ -23,7 +23,9 @@ def feed(*, is_resumed: bool = True) -> Feed[Any]:
     )
 
 
-def following(seconds: float = math.inf, *, is_resumed: bool = True, absence: Absence | None = None) -> StreamState:
+def following(
+    seconds: float = math.inf, *, is_resumed: bool = True, absence: OutageReporter | None = None
+) -> StreamState:
     return StreamState(feed(is_resumed=is_resumed), seconds, now=0.0, absence=absence)
 
 
@@ -136,7 +138,7 @@ def test_no_wait_is_longer_than_a_daemon_is_silent() -> None:
 
 def test_an_absence_is_told_once_and_its_end_too() -> None:
     told: list[bool] = []
-    state = following(absence=Absence(told.append))
+    state = following(absence=OutageReporter(told.append))
     now = 0.0
     state.path()
     state.opened(now)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import gpulayer as gl
-from gpulayer.client.stream import Absence
+from gpulayer.client.stream import OutageReporter
 from tests.client.peers import answers_lost, open_sockets, port_of
 from tests.integration.daemon import Daemon, get
 from tests.wording import pin
@@ -94,7 +94,7 @@ def test_logs_come_in_order_and_end_with_the_job(daemon: Daemon) -> None:
 def test_following_what_will_say_no_more_ends_though_the_job_goes_on(daemon: Daemon) -> None:
     """The client asked whether the job had ended, which it had not, and took the daemon for one that is away."""
     client, absences = client_of(daemon), []
-    client.absence = Absence(absences.append)
+    client.absence = OutageReporter(absences.append)
     script = "echo run $GPULAYER_RUN_ID; test -e once || { touch once; exit 1; }; exec sleep 300"
     again = client.submit(gl.service(["sh", "-c", script], name="again", port=False))
     for status in again.watch(timeout=60):

@@ -18,13 +18,13 @@ from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.core.replicated_state import (
     Advanced,
-    Agreement,
-    AgreementEffect,
-    AgreementEvent,
     CommandsWanted,
     CommandWanted,
     Decided,
     NotDecided,
+    ReplicatedState,
+    ReplicatedStateEffect,
+    ReplicatedStateEvent,
     base_of,
 )
 from gpulayer.model.cluster import ClusterState
@@ -44,7 +44,7 @@ class Node:
     id: NodeId
     voters: frozenset[NodeId] = frozenset({A, B, C})
     now: Instant = START
-    effects: list[AgreementEffect] = field(default_factory=list)
+    effects: list[ReplicatedStateEffect] = field(default_factory=list)
     unsynced: list[Persist] = field(default_factory=list)
     _count: int = 0
 
@@ -59,9 +59,9 @@ class Node:
             random=Random(self.id),
             now=self.now,
         )
-        self.machine = Agreement(consensus, ClusterState(), write=encode, read=partial(decode, LogEntry))
+        self.machine = ReplicatedState(consensus, ClusterState(), write=encode, read=partial(decode, LogEntry))
 
-    def give(self, event: AgreementEvent) -> list[AgreementEffect]:
+    def give(self, event: ReplicatedStateEvent) -> list[ReplicatedStateEffect]:
         made = self.machine.step(event, self.now)
         self.machine.check()
         self.effects += made
@@ -77,7 +77,7 @@ class Node:
         self.give(CommandWanted(id=self._count, command=command, at_utc=1000.0 + self._count))
         return self._count
 
-    def answers(self) -> dict[int, AgreementEffect]:
+    def answers(self) -> dict[int, ReplicatedStateEffect]:
         return {effect.id: effect for effect in self.effects if isinstance(effect, Decided | NotDecided)}
 
 
@@ -245,7 +245,7 @@ def test_a_start_applies_nothing_that_may_still_be_replaced() -> None:
     node = alone()
     node.want(submit(batch("one")))
     log = node.machine.consensus.log
-    again = Agreement(
+    again = ReplicatedState(
         Consensus(
             A,
             Log(Base(config=Config(voters=frozenset({A, B, C}))), list(log.slice(1, log.last))),

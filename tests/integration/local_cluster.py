@@ -113,8 +113,8 @@ def stale_jobs_of(node: Daemon) -> set[str]:
     with closing(UnixConnection(node.socket, SECONDS_MAX)) as connection:
         connection.request("GET", "/v1/jobs?state=all&limit=1000&stale=ok")
         answer = connection.getresponse()
-        is_its_own = answer.status == 200 and answer.getheader("Age") is not None
-        return {job["id"] for job in json.load(answer)["jobs"]} if is_its_own else set()
+        is_own_fault = answer.status == 200 and answer.getheader("Age") is not None
+        return {job["id"] for job in json.load(answer)["jobs"]} if is_own_fault else set()
 
 
 def wait_for_copy(node: Daemon, jobs: set[str]) -> None:

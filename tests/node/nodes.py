@@ -35,7 +35,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.member import Run
 from gpulayer.model.node import Capabilities
-from gpulayer.model.node_view import NodeSeen, NodeState, Table
+from gpulayer.model.node_view import NodeState, NodeView, Table
 from gpulayer.model.replica import ReplicaStatus
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
@@ -159,9 +159,9 @@ class Node:
         leader = next((each.id for each in nodes.values() if each.is_voter and each.state == "alive"), None)
         return Table(seen_by=self.node_id, nodes=nodes, leader=leader)
 
-    def _seen(self, each: Node) -> NodeSeen:
+    def _seen(self, each: Node) -> NodeView:
         state = self.states.get(each.node_id, "alive")
-        return NodeSeen(
+        return NodeView(
             id=each.node_id,
             name=each.name,
             state=state,

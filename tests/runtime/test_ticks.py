@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 import trio.testing
 
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 
 
 async def test_looks_that_began_at_different_times_are_due_together(autojump_clock: trio.testing.MockClock) -> None:
@@ -14,7 +14,7 @@ async def test_looks_that_began_at_different_times_are_due_together(autojump_clo
     async def look(name: str, began_at: float, every_seconds: float) -> None:
         await trio.sleep(began_at)
         for _ in range(4):
-            await next_look(every_seconds)
+            await next_tick(every_seconds)
             seen[name].append(round(trio.current_time(), 6))
 
     async with trio.open_nursery() as nursery:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.commands import Command, StopJob
 from gpulayer.core.consensus.messages import ReadWanted
-from gpulayer.core.replicated_state import AgreementEvent, CommandWanted, Decided, NotDecided
+from gpulayer.core.replicated_state import CommandWanted, Decided, NotDecided, ReplicatedStateEvent
 from gpulayer.model.replica import Reason
 from tests.core.cluster.states import batch, submit
 from tests.sim.linearizability import Operation
@@ -69,7 +69,7 @@ class Client:
         wanted = submit(spec, f"j-{key}-{self.together.next_id()}", idempotency_key=key, request_digest=key)
         self._ask(key, "submit", None, partial(command_wanted, wanted))
 
-    def _ask(self, key: str, kind: str, argument: str | None, event: Callable[[int], AgreementEvent]) -> None:
+    def _ask(self, key: str, kind: str, argument: str | None, event: Callable[[int], ReplicatedStateEvent]) -> None:
         """Send a write to the leader that some host knows, or a read to any host with the log."""
         together = self.together
         logs = [log for log in together.logs.values() if log.machine is not None]

@@ -66,7 +66,7 @@ from gpulayer.core.consensus.messages import (
     VoteAnswered,
     VoteAsked,
 )
-from gpulayer.core.replicated_state import AgreementEffect, AgreementEvent
+from gpulayer.core.replicated_state import ReplicatedStateEffect, ReplicatedStateEvent
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import NodeId
 
@@ -112,7 +112,9 @@ class Promises:
 
     # --- after each step ------------------------------------------------------------------------------------------
 
-    def stepped(self, log: LogOf, event: AgreementEvent, was: Before, effects: Sequence[AgreementEffect]) -> None:
+    def stepped(
+        self, log: LogOf, event: ReplicatedStateEvent, was: Before, effects: Sequence[ReplicatedStateEffect]
+    ) -> None:
         assert log.machine is not None
         consensus, (term, voted_for, commit, role, last, last_term) = log.machine.consensus, was
         assert consensus.term >= term, "a term went back"

@@ -24,7 +24,7 @@ from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.log import Base, Log
 from gpulayer.core.consensus.messages import TransferWanted
-from gpulayer.core.replicated_state import Agreement, Decided
+from gpulayer.core.replicated_state import Decided, ReplicatedState
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId
 from gpulayer.model.units import Instant
@@ -345,7 +345,7 @@ def _replayed(together: Together, state: ClusterState) -> ClusterState:
         random=random.Random(0),
         now=Instant(0.0),
     )
-    agreement = Agreement(consensus, ClusterState(), write=encode, read=read_entry)
+    agreement = ReplicatedState(consensus, ClusterState(), write=encode, read=read_entry)
     agreement.look_ahead(log.last)
     return agreement.tip
 

@@ -53,7 +53,7 @@ from gpulayer.model.trust import KeyRing
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.wire.peer import gossip as codec
 from gpulayer.wire.peer.datagram import OVERHEAD
-from gpulayer.wire.peer.packet_filter import PacketGate
+from gpulayer.wire.peer.packet_filter import PacketFilter
 from tests.sim.network import HANDSHAKE_BYTES, RECEIVE_BUFFER_PACKETS, Captured, Link
 
 if TYPE_CHECKING:
@@ -164,7 +164,7 @@ class Process:
         self.member_as_of = BEFORE_ALL
         """The registry position in its certificate."""
         profile = self.cluster.profile
-        self.gate = PacketGate(
+        self.gate = PacketFilter(
             own=run, cluster_id=self.cluster.id, ring=host.disk.ring, challenge_secret=chance.randbytes(32)
         )
         self.gossip = self.cluster.make_core(

@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import LogEntry
-from gpulayer.core.cluster.recovery import gone_on_from
+from gpulayer.core.cluster.recovery import recovered_state
 from gpulayer.core.consensus.core import Consensus
 from gpulayer.core.consensus.messages import (
     Append,
@@ -42,18 +42,18 @@ from gpulayer.core.leader.voter_selection import (
     ChangeDeclined,
     ChangeVoters,
     Follower,
-    Looked,
     View,
-    Voters,
+    ViewObserved,
+    VoterSelector,
 )
 from gpulayer.core.replicated_state import (
     Advanced,
-    Agreement,
-    AgreementEvent,
     CommandWanted,
     Decided,
     NotDecided,
     PlanMade,
+    ReplicatedState,
+    ReplicatedStateEvent,
     StateArrived,
     base_of,
 )
@@ -66,7 +66,7 @@ from gpulayer.node.raft.peers import LOOKS_SECONDS, UNHEARD_SECONDS
 from gpulayer.node.raft.proposals import ENDING
 from gpulayer.node.raft.raft_server import DISK_LOOKS_SECONDS, HUNG_SECONDS
 from gpulayer.wire.codec import decode, encode
-from gpulayer.wire.peer.messages import Said
+from gpulayer.wire.peer.messages import RaftBatch
 from tests.core.cluster.states import capabilities
 from tests.sim.cluster import Cluster
 from tests.sim.consensus_invariants import Promises, before
@@ -76,7 +76,7 @@ from tests.sim.processes import Host, Process
 SNAPSHOT_EVERY = 40
 PROFILE = Profile(trailing=20)
 GREETS_EVERY = 0.5
-GREETING = encode(Said(messages=()))
+GREETING = encode(RaftBatch(messages=()))
 
 
 @lru_cache(maxsize=1000)
@@ -88,12 +88,12 @@ def read_entry(payload: bytes) -> LogEntry:
 @lru_cache(maxsize=100)
 def written(message: Message) -> bytes:
     """Encode a message once, because a leader mostly sends the same one to every follower."""
-    return encode(Said(messages=(message,)))
+    return encode(RaftBatch(messages=(message,)))
 
 
 @lru_cache(maxsize=100)
-def heard(data: bytes) -> Said:
-    return decode(Said, data)
+def heard(data: bytes) -> RaftBatch:
+    return decode(RaftBatch, data)
 
 
 class LogOf:
@@ -104,14 +104,14 @@ class LogOf:
         self.together, self.host, self.process = together, host, host.process
         self.node = self.process.run.node
         self.kept = together.disks[self.node]
-        self.machine: Agreement | None = None
+        self.machine: ReplicatedState | None = None
         self.failed = ""
         """Why storage has failed, or an empty string."""
         self.held = DiskHeld(epoch=self.process.run.epoch, generation=0, term=0, last_index=0)
         self.marks = HighWaterMarks(self.kept.marks)
         self.distrusted: set[NodeId] = set()
         self.waiting: dict[int, Callable[[object], None]] = {}
-        self.voters: Voters | None = None
+        self.voters: VoterSelector | None = None
         self.waits_since = NEVER
         """When the pending sync began."""
         self.on_stepped: Callable[[], None] = lambda: None
@@ -162,7 +162,7 @@ class LogOf:
         self.held = DiskHeld(
             epoch=self.held.epoch, generation=resumed.generation, term=consensus.term, last_index=consensus.log.last
         )
-        self.machine = Agreement(consensus, state, write=encode, read=read_entry)
+        self.machine = ReplicatedState(consensus, state, write=encode, read=read_entry)
         self._sleep()
 
     def _start_up(self) -> None:
@@ -188,7 +188,7 @@ class LogOf:
         machine = self.machine
         assert machine is not None
         machine.look_ahead(machine.consensus.log.last)
-        state = gone_on_from(machine.tip, self.node, generation)
+        state = recovered_state(machine.tip, self.node, generation)
         self._writes, self._syncing, self.waits_since = [], [], NEVER
         self._answer_none("the cluster is recovered")
         self.kept.snapshot(base_of(state), state, 0)
@@ -200,11 +200,11 @@ class LogOf:
 
     # --- stepping -------------------------------------------------------------------------------------------------
 
-    def put(self, event: AgreementEvent) -> None:
+    def put(self, event: ReplicatedStateEvent) -> None:
         """Queue an event for when the process is awake."""
         self.process._put(self._step, event)
 
-    def _step(self, event: AgreementEvent) -> None:
+    def _step(self, event: ReplicatedStateEvent) -> None:
         machine = self.machine
         if machine is None or self.failed or self.is_over:
             return
@@ -229,7 +229,7 @@ class LogOf:
                     self.voters = None
                     if role == "leader":
                         promises.elected(self, term)
-                        self.voters = Voters(self.node, self.process.local_now)
+                        self.voters = VoterSelector(self.node, self.process.local_now)
                         self.together.look_later(self, self.voters)
                 case Decided(id=id) | NotDecided(id=id):
                     answer = self.waiting.pop(id, None)
@@ -261,7 +261,7 @@ class LogOf:
             else:
                 self._sleep()
 
-    def ask(self, event: Callable[[int], AgreementEvent], answered: Callable[[object], None]) -> None:
+    def ask(self, event: Callable[[int], ReplicatedStateEvent], answered: Callable[[object], None]) -> None:
         """Submit a request. `answered` is called on refusal too."""
         id = self.together.next_id()
         wanted = event(id)
@@ -327,7 +327,7 @@ class LogOf:
             self.kept.leave(self._syncing, self._arrived, self.together.chance)
         self.machine = None
 
-    def _snapshot(self, machine: Agreement) -> None:
+    def _snapshot(self, machine: ReplicatedState) -> None:
         kept, disk, state = self.kept, self.kept.found, machine.state
         if disk is None or self._syncing or kept.is_hung or kept.fails:
             return
@@ -419,19 +419,19 @@ class LogOf:
 
     # --- voter selection ------------------------------------------------------------------------------------------
 
-    def look_at_voters(self, core: Voters) -> None:
+    def look_at_voters(self, core: VoterSelector) -> None:
         if self.voters is not core or self.machine is None or self.is_over:
             return
         view = self._view(self.machine)
         if view is not None:
-            for change in core.step(Looked(view=view), self.process.local_now):
+            for change in core.step(ViewObserved(view=view), self.process.local_now):
                 self.together.say(f"{self.process}: {change.kind} {sorted(change.voters)}: {change.why}")
                 self.together.changes_voters(self, change)
                 self.ask(partial(_config_wanted, change), partial(self._changed, core))
             self._hand_over_if_in_trouble(view)
         self.together.look_later(self, core)
 
-    def _changed(self, core: Voters, answer: object) -> None:
+    def _changed(self, core: VoterSelector, answer: object) -> None:
         if self.voters is core:
             core.step(ChangeCommitted() if isinstance(answer, Decided) else ChangeDeclined(), self.process.local_now)
 
@@ -441,7 +441,7 @@ class LogOf:
         if self.kept.is_low and able:
             self.put(TransferWanted(id=self.together.next_id(), to=min(able)))
 
-    def _view(self, machine: Agreement) -> View | None:
+    def _view(self, machine: ReplicatedState) -> View | None:
         consensus, members = machine.consensus, self.process.gossip.members()
         if not consensus.is_settled or consensus.config.members - {self.node} - consensus.followers.keys():
             return None
@@ -596,7 +596,7 @@ class Together(Cluster):
 
     # --- leadership -----------------------------------------------------------------------------------------------
 
-    def look_later(self, log: LogOf, core: Voters) -> None:
+    def look_later(self, log: LogOf, core: VoterSelector) -> None:
         due = log.host.clock.due(max(core.deadline, log.process.local_now + 0.1))
         self.timeline.at(max(due, self.now), log.process._put, log.look_at_voters, core)
 

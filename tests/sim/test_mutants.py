@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.durable import Durable
 from gpulayer.core.gossip.core import Gossip
-from gpulayer.core.gossip.merge import Words
+from gpulayer.core.gossip.merge import RumourMerger
 from gpulayer.core.gossip.suspicion import Suspicions
-from gpulayer.core.leader.node_loss import Losses
+from gpulayer.core.leader.node_loss import LossDetector
 from gpulayer.core.membership.admission import AccessControl
-from gpulayer.core.orders.subscriber import Follower
+from gpulayer.core.orders.subscriber import OrderSubscriber
 from gpulayer.model.job import JobSpec
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.wire.peer.replay import ReplayWindow
@@ -37,14 +37,14 @@ def test_without_the_late_wake_rule_a_machine_that_stood_still_accuses_others(mo
 
 
 def test_with_stale_incarnations_applied_an_old_word_of_death_is_believed(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = Words.hear_accusation
+    right = RumourMerger.hear_accusation
 
-    def wrong(self: Words, word, *rest) -> None:  # type: ignore[no-untyped-def]
+    def wrong(self: RumourMerger, word, *rest) -> None:  # type: ignore[no-untyped-def]
         member = self._members.get(word.node)
         held = 0 if member is None else member.incarnation
         right(self, replace(word, incarnation=max(word.incarnation, held)), *rest)
 
-    monkeypatch.setattr(Words, "hear_accusation", wrong)
+    monkeypatch.setattr(RumourMerger, "hear_accusation", wrong)
     with pytest.raises(AssertionError, match="dead"):
         stories.test_a_word_of_death_about_a_lower_incarnation_is_not_believed()
 
@@ -75,32 +75,32 @@ def test_hosts_that_count_those_who_do_not_vote_are_found_out(monkeypatch: pytes
 
 
 def test_a_node_that_follows_older_orders_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = Follower._answered
+    right = OrderSubscriber._answered
 
-    def wrong(self: Follower, answer, now):  # type: ignore[no-untyped-def]
+    def wrong(self: OrderSubscriber, answer, now):  # type: ignore[no-untyped-def]
         if answer.stamp < self.stamp:
             self._heard = self._durable = replace(self._durable, stamp=answer.stamp)
         return right(self, answer, now)
 
-    monkeypatch.setattr(Follower, "_answered", wrong)
+    monkeypatch.setattr(OrderSubscriber, "_answered", wrong)
     with pytest.raises(AssertionError, match="after those of"):
         working_stories.test_a_node_follows_nobody_who_knows_less_than_it_has_heard()
 
 
 def test_a_leader_that_gives_up_hosts_without_evidence_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Losses, "_lost_without_lease", lambda *_: Instant(-NEVER))
+    monkeypatch.setattr(LossDetector, "_lost_without_lease", lambda *_: Instant(-NEVER))
     with pytest.raises(AssertionError, match="and its host answers"):
         working_stories.test_what_runs_without_its_daemon_stays_for_a_minute()
 
 
 def test_a_leader_without_a_brake_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Losses, "_may_from", lambda _: Instant(-NEVER))
+    monkeypatch.setattr(LossDetector, "_may_from", lambda _: Instant(-NEVER))
     with pytest.raises(AssertionError, match="silent nodes are given up within 60 s"):
         working_stories.test_of_a_rack_that_goes_silent_nothing_moves_for_a_minute_and_then_one_host_at_a_time()
 
 
 def test_a_batch_that_is_begun_again_beside_itself_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica's node is drained, but the replica is still running there."""
-    monkeypatch.setattr(JobSpec, "runs_alone", False)
+    monkeypatch.setattr(JobSpec, "is_at_most_once", False)
     with pytest.raises(AssertionError, match="which nobody had given up"):
         working_stories.test_a_batch_that_is_drained_runs_elsewhere_when_nothing_of_it_is_left()

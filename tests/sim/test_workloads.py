@@ -221,17 +221,17 @@ def test_of_a_rack_that_goes_silent_nothing_moves_for_a_minute_and_then_one_host
     for host in rack:
         working.power_off(host)
     began = working.now
-    given_up: dict[str, float] = {}
-    while len(given_up) < len(rack):
+    loss_commands: dict[str, float] = {}
+    while len(loss_commands) < len(rack):
         working.run(1.0)
-        assert working.now < began + 130.0, given_up
+        assert working.now < began + 130.0, loss_commands
         for host in rack:
             if is_given_up(working, host):
-                given_up.setdefault(host.name, working.now - began)
-    late = sorted(at for at in given_up.values() if at > 30.0)
-    assert len(late) >= len(rack) - 2, given_up
+                loss_commands.setdefault(host.name, working.now - began)
+    late = sorted(at for at in loss_commands.values() if at > 30.0)
+    assert len(late) >= len(rack) - 2, loss_commands
     assert late[0] > 60.0
-    assert all(b - a >= 9.0 for a, b in itertools.pairwise(late)), given_up
+    assert all(b - a >= 9.0 for a, b in itertools.pairwise(late)), loss_commands
 
 
 def test_what_runs_without_its_daemon_stays_for_a_minute() -> None:

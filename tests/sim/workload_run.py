@@ -23,26 +23,24 @@ from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
 from gpulayer.core.consensus.messages import ReadWanted
 from gpulayer.core.gossip.messages import MemberChanged, RecordChanged
-from gpulayer.core.leader.core import Leader, PlaceableChanged, ProposalFailed, Propose, StateAdvanced, said_by
+from gpulayer.core.leader.core import Leader, PlaceableChanged, ProposalFailed, Propose, StateAdvanced, node_report
 from gpulayer.core.leader.node_loss import (
-    Braked,
+    FailoverPauseChanged,
     GiveLease,
-    HostTried,
+    HostProbed,
     LeaseAsked,
-    Looked,
+    LossDetector,
     LossEffect,
-    Losses,
-    TryHost,
-    sight_of,
+    MembersObserved,
+    ProbeHost,
+    member_view,
 )
 from gpulayer.core.leader.voter_selection import ChangeVoters
 from gpulayer.core.orders.leader_discovery import LeaderSearch
 from gpulayer.core.orders.lease import Leases
 from gpulayer.core.orders.messages import (
-    FollowerEffect,
     FollowOrders,
     FromLeader,
-    HeardOrders,
     LeaderReached,
     LeaderUnreached,
     LeaseGiven,
@@ -53,15 +51,26 @@ from gpulayer.core.orders.messages import (
     OrdersPersisted,
     Paused,
     Persist,
+    ReceivedOrders,
     ReportAnswered,
     Reported,
     Returned,
     ReturnWanted,
+    SubscriberEffect,
     ToLeader,
 )
-from gpulayer.core.orders.publisher import Asked, Heard, LeadershipLost, Led, NodeGone, OrderBook, ToNode, whose_report
+from gpulayer.core.orders.publisher import (
+    LeadershipLost,
+    NodeGone,
+    OrderPublisher,
+    OrdersAcknowledged,
+    OrdersRequested,
+    TermStarted,
+    ToNode,
+    whose_report,
+)
 from gpulayer.core.orders.reports import report_of
-from gpulayer.core.orders.subscriber import PAUSE_SECONDS_MAX, Follower
+from gpulayer.core.orders.subscriber import PAUSE_SECONDS_MAX, OrderSubscriber
 from gpulayer.core.replica.messages import AgentEffect, AttemptsFound, Order, OrdersChanged
 from gpulayer.core.replicated_state import Accepted, CommandWanted, Decided, PlanMade
 from gpulayer.core.views.node_table import make_table, why_closed
@@ -192,7 +201,7 @@ class End:
 class Kept:
     """A node's stored assignments and last leader."""
 
-    heard: HeardOrders | None = None
+    heard: ReceivedOrders | None = None
     leader: NodeId | None = None
 
 
@@ -219,7 +228,7 @@ class Obeying:
         self._is_publishing = False
         self._standing: tuple[str, NodeId | None] = ("", None)
         self.agent = Driven(self.process, Agent(self.node, host.address.host), self._do)
-        self.follower = Driven(self.process, Follower(self.kept.heard), self._obey)
+        self.follower = Driven(self.process, OrderSubscriber(self.kept.heard), self._obey)
         self.machine.leased_since = -math.inf
         self.machine.tell = self._hear_of_run
         log.on_stepped = self.look_at_log
@@ -419,12 +428,12 @@ class Obeying:
         if self._asked is not None and (wanted := self._leases.ask(self.orders.values(), self.machine.uptime)):
             self.send(self._asked, wanted)
 
-    def _obey(self, effect: FollowerEffect) -> None:
+    def _obey(self, effect: SubscriberEffect) -> None:
         match effect:
             case ToLeader(node=node, message=message):
                 self.send(node, message)
             case Persist(stamp=stamp, orders=orders, registry=registry):
-                heard = HeardOrders(stamp=stamp, orders=orders, registry=registry)
+                heard = ReceivedOrders(stamp=stamp, orders=orders, registry=registry)
                 self.working.timeline.after(self.log.kept.sync_seconds, self._persist, heard)
             case FollowOrders(orders=orders, is_current=is_current):
                 self.orders = {order.assignment.id: order for order in orders}
@@ -435,7 +444,7 @@ class Obeying:
             case _:
                 pass  # the registry comes from cluster.py
 
-    def _persist(self, heard: HeardOrders) -> None:
+    def _persist(self, heard: ReceivedOrders) -> None:
         if self.process.has_ended:
             return
         if self.log.kept.is_hung or self.log.kept.fails:
@@ -444,7 +453,7 @@ class Obeying:
         self.kept.heard = heard
         self.process._put(self._persisted, heard)
 
-    def _persisted(self, heard: HeardOrders) -> None:
+    def _persisted(self, heard: ReceivedOrders) -> None:
         self._look_at_clock()
         self.follower.put(OrdersPersisted(stamp=heard.stamp))
 
@@ -537,9 +546,9 @@ class Leading:
         self.obeying, self.term, self.working = obeying, term, obeying.working
         process, node = obeying.process, obeying.node
         self.leader = Driven(process, Leader(log_end=self.state.index), self._propose)
-        self.losses = Driven(process, Losses(node, process.local_now), self._judge)
+        self.losses = Driven(process, LossDetector(node, process.local_now), self._judge)
         # Across.follows compares the assignments with the committed state, which is cheaper.
-        self.book = Driven(process, OrderBook(), self._tell, checks=False)
+        self.book = Driven(process, OrderPublisher(), self._tell, checks=False)
         self.is_over = False
         self._is_following = False
         self._placeable: Mapping[NodeId, str] = {}
@@ -551,7 +560,7 @@ class Leading:
 
     def begin(self) -> None:
         self.book.put(StateAdvanced(state=self.state))
-        self.book.put(Led(term=self.term))
+        self.book.put(TermStarted(term=self.term))
         self.look_at_members()
         for node in self.obeying.process.gossip.members():
             self.look_at_record(node)
@@ -589,8 +598,10 @@ class Leading:
 
     def look_at_members(self) -> None:
         members = self.obeying.process.gossip.members()
-        seen = {id: sight_of(each, self.obeying.record(id)) for id, each in members.items() if id != self.obeying.node}
-        self.losses.put(Looked(members=seen))
+        seen = {
+            id: member_view(each, self.obeying.record(id)) for id, each in members.items() if id != self.obeying.node
+        }
+        self.losses.put(MembersObserved(members=seen))
 
     def look_at_record(self, node: NodeId) -> None:
         if node == self.obeying.node:
@@ -608,7 +619,7 @@ class Leading:
     def _hear(
         self, node: NodeId, facts: NodeFacts | None, said: Mapping[AttemptId, ReplicaStatus], is_heard: bool
     ) -> None:
-        self.leader.put(said_by(node, facts, said, is_heard=is_heard))
+        self.leader.put(node_report(node, facts, said, is_heard=is_heard))
 
     def _look_at_places(self) -> None:
         """Update the placeable nodes, like node/leader/placeable.py."""
@@ -660,16 +671,16 @@ class Leading:
 
     def _judge(self, effect: LossEffect) -> None:
         match effect:
-            case TryHost(node=node, by=by) if by == self.obeying.node:
-                self.obeying.try_host(node, lambda has: self.losses.put(HostTried(node=node, by=by, has_answered=has)))
-            case TryHost(node=node, by=by):
+            case ProbeHost(node=node, by=by) if by == self.obeying.node:
+                self.obeying.try_host(node, lambda has: self.losses.put(HostProbed(node=node, by=by, has_answered=has)))
+            case ProbeHost(node=node, by=by):
                 self.obeying.send(by, HostTryWanted(node=node))
             case Propose(command=command):
                 self.working.across.proposed(self, command)
                 self.propose(command, partial(self.losses.put, ProposalFailed(command=command)))
             case GiveLease(node=node, serial=serial):
                 self.obeying.send(node, LeaseGiven(serial=serial))
-            case Braked(text=text):
+            case FailoverPauseChanged(text=text):
                 self.working.say(f"{self.obeying.process}: {text}")
 
     def _tell(self, told: ToNode) -> None:
@@ -687,14 +698,14 @@ class Leading:
             case LeaseWanted(serial=serial):
                 self._if_it_leads(partial(self.losses.put, LeaseAsked(node=node, serial=serial)))
             case OrdersHeard():
-                self.book.put(Heard(node=node, message=frame))
+                self.book.put(OrdersAcknowledged(node=node, message=frame))
             case Reported(report=report):
                 if whose_report(self.state, frame) == node:
                     self.propose(report)
             case Returned(generation=generation, found=found):
                 self.propose(Reconcile(node=node, generation=generation, found=found))
             case HostTryAnswered(node=tried, has_answered=has_answered):
-                self.losses.put(HostTried(node=tried, by=node, has_answered=has_answered))
+                self.losses.put(HostProbed(node=tried, by=node, has_answered=has_answered))
 
     def _if_it_leads(self, then: Callable[[], None]) -> None:
         """Call `then` once a quorum has confirmed this node's leadership."""
@@ -707,7 +718,7 @@ class Leading:
 
     def _answer(self, node: NodeId, asked: OrdersAsked) -> None:
         self.book.put(StateAdvanced(state=self.state))
-        self.book.put(Asked(node=node, message=asked))
+        self.book.put(OrdersRequested(node=node, message=asked))
 
 
 # --- the cluster ------------------------------------------------------------------------------------------------------

@@ -114,9 +114,10 @@ def test_the_order_of_insertion_does_not_reach_the_bytes(by_host: dict[Host, int
 
 def test_the_hash_seed_does_not_reach_the_bytes() -> None:
     program = (
-        "from gpulayer.wire.codec import digest; from gpulayer.model.cluster import ClusterState, KeyedAnswer\n"
+        "from gpulayer.wire.codec import digest; from gpulayer.model.cluster import ClusterState, IdempotentResult\n"
         "names = {f'k{i}' for i in range(50)}\n"
-        "print(digest(ClusterState(answers={n: KeyedAnswer(at_utc=1, request_digest=n, job='j-1') for n in names})))"
+        "answers = {n: IdempotentResult(at_utc=1, request_digest=n, job='j-1') for n in names}\n"
+        "print(digest(ClusterState(answers=answers)))"
     )
     found = {
         subprocess.run(

@@ -24,7 +24,7 @@ from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.openapi import describe
 from gpulayer.api.http.operations import Operation, operation, operations_in
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
-from gpulayer.api.http.request_context import ASKED_BY_PEER, BODY, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
+from gpulayer.api.http.request_context import BODY, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.routes import (
     audit,
@@ -99,7 +99,7 @@ def make_app(node: NodeFacade, *, trusted: bool, over_tls: bool = False) -> ASGI
     `trusted` is for the unix socket, where every caller is an admin. `over_tls` skips the Host header check, because
     a browser then verifies the name against the certificate.
     """
-    return _Application(node, _at_socket if trusted else _AtTcp(node, over_tls=over_tls))
+    return _Application(node, _at_socket if trusted else _BearerAuthenticator(node, over_tls=over_tls))
 
 
 def make_peer_app(node: NodeFacade) -> ASGIApp:
@@ -114,7 +114,7 @@ async def _at_socket(scope: Scope, headers: Headers) -> Caller:
     return ADMIN
 
 
-class _AtTcp:
+class _BearerAuthenticator:
     """Authenticates requests on the TCP port by their bearer token."""
 
     def __init__(self, node: NodeFacade, *, over_tls: bool) -> None:
@@ -133,7 +133,7 @@ class _AtTcp:
 
 async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
     """Authenticate a request from a node that the link has verified. A forwarded token is checked here."""
-    head: RequestHead = scope[ASKED_BY_PEER]
+    head: RequestHead = scope[PEER_REQUEST]
     if head.role == "node":
         return NODE
     if head.role == "admin":
@@ -166,7 +166,7 @@ class _Application:
 
         try:
             await self._answer(scope, receive, watched_send, lambda: has_started)
-            if not has_started and ASKED_BY_PEER not in scope:  # a peer retries at the next leader
+            if not has_started and PEER_REQUEST not in scope:  # a peer retries at the next leader
                 raise Unreachable(
                     f"the daemon on {self._node.node_name} stopped before it responded",
                     hint="the request may still commit; check its result before retrying",
@@ -209,7 +209,7 @@ class _Application:
                 return
             except Unreachable as error:
                 # Leadership changed before the request took effect, so retry. This node may be the leader now.
-                if has_started() or error.code != "no_leader" or ASKED_BY_PEER in scope:
+                if has_started() or error.code != "no_leader" or PEER_REQUEST in scope:
                     raise
                 if trio.current_time() > until or not may_elect(self._node.table()):
                     if operation.served_by != "leader_if_any":
@@ -231,13 +231,13 @@ class _Application:
             try:
                 await node.read()
             except (Unreachable, StorageFailed):
-                if ASKED_BY_PEER in scope:
+                if PEER_REQUEST in scope:
                     raise
                 return False
         return True
 
     async def _forward(self, caller: Caller, scope: Scope, receive: Receive, send: Send) -> None:
-        if ASKED_BY_PEER in scope:
+        if PEER_REQUEST in scope:
             raise NoLeader(
                 f"{self._node.node_name} is not the leader either, and a request is forwarded only once",
                 hint="try again in a few seconds",

@@ -15,7 +15,7 @@ from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.remote.endpoint_probe import EndpointProber
 from gpulayer.api.remote.replica_owner import ReplicaOwners
-from gpulayer.core.placement.capacity import NodeStock, stock_of
+from gpulayer.core.placement.capacity import NodeUsage, capacities_of
 from gpulayer.core.views.job_status import JobView, job_view
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -28,7 +28,7 @@ from gpulayer.wire.api.nodes import node_to_json
 # Keys in the ASGI scope, set by application.py.
 VIEWS = "gpulayer.moments"
 BODY = "gpulayer.body"
-ASKED_BY_PEER = "gpulayer.asked_by_peer"
+PEER_REQUEST = "gpulayer.asked_by_peer"
 """The RequestHead of a request that came from another node."""
 WAIT_FOR_REVOCATION = "gpulayer.refused_later"
 """Waits until the request's token is revoked. Absent if the request needed no token."""
@@ -56,13 +56,13 @@ class ClusterView:
         return self.node.table()
 
     @cached_property
-    def stock(self) -> Sequence[NodeStock]:
+    def usage(self) -> Sequence[NodeUsage]:
         """Every node's capacity, by name: from the replicated state on the leader, and from gossip elsewhere."""
-        return stock_of(self.table, self.state if self.node.leads else None)
+        return capacities_of(self.table, self.state if self.node.leads else None)
 
     @cached_property
     def node_documents(self) -> list[NodeJson]:
-        return [node_to_json(each) for each in self.stock]
+        return [node_to_json(each) for each in self.usage]
 
     def view(self, job: Job, *, suggest_explain: bool = True) -> JobView:
         return job_view(

@@ -17,7 +17,7 @@ from gpulayer.api.http.cancellation import cancel_with_request
 from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import NodeId
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.units import counted, format_duration
 from gpulayer.wire.api.errors import error_from_json
 from gpulayer.wire.peer.messages import RequestHead
@@ -77,7 +77,7 @@ def may_elect(table: Table) -> bool:
     return not voters or 2 * len(away) < len(voters)
 
 
-def _is_away(node: NodeSeen) -> bool:
+def _is_away(node: NodeView) -> bool:
     return node.state not in ("alive", "suspect")
 
 

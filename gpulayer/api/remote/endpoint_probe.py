@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from gpulayer.model.ids import NodeId
 from gpulayer.model.replica import Endpoint
-from gpulayer.runtime.net.tcp_probe import Found, knock
+from gpulayer.runtime.net.tcp_probe import Found, probe_tcp
 
 REACH_SECONDS_MAX = 2.0
 # Requests within this time share one probe.
@@ -77,7 +77,7 @@ class EndpointProber:
         try:
             async with self._limit:
                 began = trio.current_time()
-                mine.found = await knock(claim.endpoint.address, claim.endpoint.port)
+                mine.found = await probe_tcp(claim.endpoint.address, claim.endpoint.port)
                 return mine.found
         finally:
             mine.at = trio.current_time()

@@ -13,7 +13,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.model.errors import GpulayerError, Unreachable
-from gpulayer.model.node_view import NodeSeen
+from gpulayer.model.node_view import NodeView
 from gpulayer.wire.api.schema import Count, Utc, doc
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -60,7 +60,7 @@ async def audit(request: Request, query: _Query) -> AuditJson:
     found: list[AuditJson] = []
     limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
 
-    async def ask(seen: NodeSeen) -> None:
+    async def ask(seen: NodeView) -> None:
         async with limit:
             found.append(await _of_other(node, seen))
 
@@ -81,7 +81,7 @@ def _of_one(name: str, report: AuditReport) -> AuditJson:
     }
 
 
-async def _of_other(node: NodeFacade, seen: NodeSeen) -> AuditJson:
+async def _of_other(node: NodeFacade, seen: NodeView) -> AuditJson:
     name = seen.name or str(seen.id)
     why = f"no response within {NODE_SECONDS_MAX:g}s"
     try:

@@ -8,7 +8,7 @@ from starlette.requests import Request
 
 from gpulayer.api.http.backend import LogStatus, NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ASKED_BY_PEER, node_of
+from gpulayer.api.http.request_context import PEER_REQUEST, node_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
 from gpulayer.core.cluster.commands import InstallKey, RetireKey
 from gpulayer.model.cluster import ClusterState
@@ -88,7 +88,7 @@ async def cluster(request: Request) -> ClusterJson:
     """
     node = node_of(request)
     unknown = None if node.leads else f"{node.node_name} is not the leader"
-    if not node.leads and ASKED_BY_PEER not in request.scope:
+    if not node.leads and PEER_REQUEST not in request.scope:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):

@@ -20,14 +20,14 @@ from starlette.responses import Response
 
 from gpulayer.api.http.ndjson import KEEPALIVE, Item, KeepaliveTimer, Stream
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import ASKED_BY_PEER, ClusterView, ViewFactory, views_of
+from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, ViewFactory, views_of
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.endpoint_probe import Claim
 from gpulayer.core.views.gossiped_jobs import known_jobs, resolve_known_job
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.ids import JobId
-from gpulayer.model.node_view import NodeSeen
+from gpulayer.model.node_view import NodeView
 from gpulayer.model.replica import Endpoint
 from gpulayer.wire.api.schema import Count, doc
 from gpulayer.wire.peer.messages import RequestHead
@@ -63,7 +63,7 @@ class ReadyReplica(Struct, frozen=True, kw_only=True):
     """A ready replica."""
 
     replica: int
-    node: NodeSeen
+    node: NodeView
     endpoint: Endpoint
     ready_since_utc: float | None
 
@@ -83,7 +83,7 @@ class ReadyReplica(Struct, frozen=True, kw_only=True):
 async def endpoints(request: Request, query: _Query) -> Endpoints | Response:
     """List the endpoints of a job's ready replicas."""
     views = views_of(request)
-    may_ask = ASKED_BY_PEER not in request.scope
+    may_ask = PEER_REQUEST not in request.scope
     await _wait_for_first_records(views)
     job = await _resolve(views.now(), request.path_params["job"], may_ask=may_ask)
     if query.watch:

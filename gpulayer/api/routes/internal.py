@@ -15,7 +15,7 @@ from starlette.requests import Request
 
 from gpulayer.api.http.auth import TOKEN_PATH, caller_of
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ASKED_BY_PEER, body_of, node_of
+from gpulayer.api.http.request_context import PEER_REQUEST, body_of, node_of
 from gpulayer.api.logs.interleave import BATCH_CHARS, BATCH_LINES, REPLICAS_MAX
 from gpulayer.api.logs.reader_cache import ReaderCache, ReaderPosition
 from gpulayer.api.logs.tail import last_outputs
@@ -39,7 +39,7 @@ _readers = ReaderCache()
 @operation("GET", TOKEN_PATH, role="peer")
 async def peer_token(request: Request) -> Json:
     """Return the id and role of the token whose digest came with the request."""
-    head: RequestHead = request.scope[ASKED_BY_PEER]
+    head: RequestHead = request.scope[PEER_REQUEST]
     caller = caller_of(head.token_digest, node_of(request).state)
     return {"id": caller.token, "role": caller.role}
 

@@ -41,7 +41,7 @@ from gpulayer.api.logs.interleave import (
 )
 from gpulayer.api.logs.remote import RemoteLog
 from gpulayer.api.remote.replica_owner import ReplicaOwners
-from gpulayer.core.views.gossiped_jobs import as_agreed, known_jobs
+from gpulayer.core.views.gossiped_jobs import as_cluster_state, known_jobs
 from gpulayer.core.views.resolve import check_replica, resolve_job_or_replica
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import InvalidRequest, NotFound
@@ -125,7 +125,7 @@ async def logs(request: Request, query: _Query) -> Response:
 
 
 def _state(node: NodeFacade) -> ClusterState:
-    return node.state if node.has_log else as_agreed(known_jobs(node.table()))
+    return node.state if node.has_log else as_cluster_state(known_jobs(node.table()))
 
 
 def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Selection:

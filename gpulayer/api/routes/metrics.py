@@ -54,11 +54,11 @@ class _Scrape:
         )
         yield _gauge("gpulayer_ready", "1 if the node is ready.", 0 if node.not_ready else 1)
         yield _gauge("gpulayer_log_index", "Index of the newest applied log entry.", state.index)
-        yield _gauge("gpulayer_nodes", "Known nodes.", len(self._moment.stock))
+        yield _gauge("gpulayer_nodes", "Known nodes.", len(self._moment.usage))
         yield from self._jobs()
-        stock = gpu_stock(self._moment.stock)
+        usage = gpu_stock(self._moment.usage)
         for word in ("all", "free"):
-            counts: dict[tuple[str, ...], float] = {(each["model"],): each[word] for each in stock}
+            counts: dict[tuple[str, ...], float] = {(each["model"],): each[word] for each in usage}
             yield _gauges(
                 f"gpulayer_gpus_{word}", f"GPUs by model ({word}); shares count as fractions.", ("model",), counts
             )
@@ -69,9 +69,9 @@ class _Scrape:
     def _gpus(self) -> Metric:
         """Count GPUs as `gpulayer resources` does: an unhealthy GPU counts as unhealthy even while it is in use."""
         counts: Counter[tuple[str, ...]] = Counter()
-        for stock in resources_to_json(self._moment.stock)["models"]:
+        for usage in resources_to_json(self._moment.usage)["models"]:
             for state in ("idle", "held", "foreign", "unhealthy", "blocked", "away"):
-                counts[stock["model"], state] += cast(Json, stock)[state]
+                counts[usage["model"], state] += cast(Json, usage)[state]
         return _gauges("gpulayer_gpus", "GPUs by model and state; each counts once.", ("model", "state"), counts)
 
     def _jobs(self) -> Iterator[Metric]:

@@ -10,12 +10,12 @@ from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, node_of, view_of
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
-from gpulayer.core.leader.node_loss import given_up, outcomes_said
+from gpulayer.core.leader.node_loss import loss_commands, recorded_outcomes
 from gpulayer.core.views.resolve import resolve_gpu, resolve_node, resolve_replica
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SECONDS_MAX
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.replica import Reason
 from gpulayer.model.units import DURATION_MAX, counted
 from gpulayer.wire.api.jobs import Named, ReasonJson, reason_to_json
@@ -173,9 +173,9 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
         )
     seen = _away(node, named, name)  # check again after the wait
     if is_abandoned and (held := node.state.assignments(named)):
-        outcomes = outcomes_said(seen.replicas) if seen is not None else {}
+        outcomes = recorded_outcomes(seen.replicas) if seen is not None else {}
         why = Reason(code="node_lost", text=f"{name} was removed, and its replicas were abandoned")
-        reports, lost = given_up(node.state.nodes[named], held, outcomes, why)
+        reports, lost = loss_commands(node.state.nodes[named], held, outcomes, why)
         for report in reports:
             await node.propose(report)
         await node.propose(lost)
@@ -183,7 +183,7 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     return {"name": name, "id": named}
 
 
-def _away(node: NodeFacade, named: NodeId, name: str) -> NodeSeen | None:
+def _away(node: NodeFacade, named: NodeId, name: str) -> NodeView | None:
     """Return the node's entry in the node table. Raises Refused if the node is up."""
     seen = node.table().nodes.get(named)
     if named == node.node_id or (seen is not None and seen.state in ("alive", "suspect")):
@@ -191,7 +191,7 @@ def _away(node: NodeFacade, named: NodeId, name: str) -> NodeSeen | None:
     return seen
 
 
-def _may_run_on(table: Table, away: NodeSeen) -> str:
+def _may_run_on(table: Table, away: NodeView) -> str:
     """Describe what an unreachable node may still run according to its last record; empty if nothing."""
     if any(
         other.id != away.id and other.state == "alive" and other.peer_address == away.peer_address
@@ -238,7 +238,7 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
         "name": node.name,
         "id": node.id,
         "gpu": gpu or None,
-        "marks": list(node.marks_told(is_empty=not left)),
+        "marks": list(node.displayed_marks(is_empty=not left)),
         "blocks": blocks_to_json(node),
         "stops_at_utc": node.drained_by_utc,
         "left": left,

@@ -10,7 +10,7 @@ from starlette.requests import Request
 
 from gpulayer import __version__
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import ASKED_BY_PEER, ClusterView, views_of
+from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, views_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.resolve import resolve_node
@@ -62,20 +62,20 @@ class StatusJson(_Jobs):
 async def status(request: Request) -> StatusJson:
     """Summarize the nodes, GPUs, jobs and warnings of the cluster."""
     current = views_of(request).recent()
-    node, stock = current.node, current.stock
+    node, usage = current.node, current.usage
     if node.leads:
         jobs = _jobs_of_log(current)
     else:
-        jobs = await _jobs_elsewhere(current, may_ask=ASKED_BY_PEER not in request.scope)
+        jobs = await _jobs_elsewhere(current, may_ask=PEER_REQUEST not in request.scope)
     return {
         "leader": node.leader_name or None,
         "version": __version__,
         "node": node.node_name,
         "uptime_seconds": round(current.now_utc - node.started_at_utc, 3),
-        "nodes_by_state": nodes_by_state(stock),
-        "away": away_to_json(stock),
+        "nodes_by_state": nodes_by_state(usage),
+        "away": away_to_json(usage),
         "nodes": current.node_documents,
-        "gpus": gpu_stock(stock),
+        "gpus": gpu_stock(usage),
         "warnings": list(node.warnings),
         **jobs,
     }
@@ -84,7 +84,7 @@ async def status(request: Request) -> StatusJson:
 @operation("GET", "/v1/resources", role="read", served_by="any_node")
 async def resources(request: Request) -> ResourcesJson:
     """Show the total and idle capacity, by GPU model and by node."""
-    return resources_to_json(views_of(request).recent().stock)
+    return resources_to_json(views_of(request).recent().usage)
 
 
 def _jobs_of_log(current: ClusterView) -> _Jobs:
@@ -162,6 +162,6 @@ async def nodes(request: Request) -> list[NodeJson]:
 @operation("GET", "/v1/nodes/{node}", role="read", served_by="any_node", errors=(404,))
 async def node(request: Request) -> NodeStatusJson:
     """Show one node, with the replicas that it reports."""
-    stock = {each.node.id: each for each in views_of(request).recent().stock}
-    names = {each.node.id: each.node.name for each in stock.values()}
-    return node_status(stock[resolve_node(names, request.path_params["node"])])
+    usage = {each.node.id: each for each in views_of(request).recent().usage}
+    names = {each.node.id: each.node.name for each in usage.values()}
+    return node_status(usage[resolve_node(names, request.path_params["node"])])

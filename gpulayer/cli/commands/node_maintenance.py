@@ -16,7 +16,7 @@ from gpulayer.client.stream import OUTAGE_REPORTED_AFTER_SECONDS, RECONNECT_SECO
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.node import BLOCK_SECONDS_MAX
-from gpulayer.model.units import counted, format_duration, format_moment, parse_duration
+from gpulayer.model.units import counted, format_duration, format_time, parse_duration
 
 POLL_SECONDS = 0.5
 
@@ -205,7 +205,7 @@ def _poll_drain(client: Client, node: str) -> Mapping[str, Any]:
 def why_left(state: Mapping[str, Any]) -> list[str]:
     """Describe each remaining replica: `web.0 fits nowhere else: 0 of 1 GPU free on n2`."""
     by_utc = state["stops_at_utc"]
-    until = format_moment(by_utc, seen_from_utc=time.time()) if by_utc is not None else ""
+    until = format_time(by_utc, seen_from_utc=time.time()) if by_utc is not None else ""
     return [f"{left['name']}.{left['replica']} {_why_left(left, until)}" for left in state["left"]]
 
 

@@ -15,7 +15,7 @@ from gpulayer.model.units import MILLI, format_size
 
 if TYPE_CHECKING:
     from gpulayer.node.config import Config
-    from gpulayer.runtime.accelerators.survey import Survey, Surveyed, User
+    from gpulayer.runtime.accelerators.survey import Survey, SurveyedDevice, User
     from gpulayer.runtime.host.detect import Host
 
 USERS_SHOWN_MAX = 8
@@ -40,9 +40,9 @@ def resources_detect(*, json: Json = False, config: str | None = None, data_dir:
         The data directory whose disk and declared devices are meant ($GPULAYER_DATA_DIR).
     """
     gc.enable()
-    from gpulayer.runtime.accelerators.survey import DriverAsked, survey
+    from gpulayer.runtime.accelerators.survey import DriverQuery, survey
 
-    asked = DriverAsked()  # start early, because it takes as long as everything below
+    asked = DriverQuery()  # start early, because it takes as long as everything below
     from gpulayer.node.config import UpOptions, load_config
     from gpulayer.runtime.host.detect import detect_host
 
@@ -98,7 +98,7 @@ def _document(host: Host, found: Survey, given: Config) -> dict[str, Any]:
     }
 
 
-def _device_document(found: Surveyed) -> dict[str, Any]:
+def _device_document(found: SurveyedDevice) -> dict[str, Any]:
     from gpulayer.wire.api.job_spec import share
     from gpulayer.wire.api.nodes import accelerator_to_json
 
@@ -173,10 +173,10 @@ def _say_devices(found: Survey) -> None:
     )
 
 
-def _device_row(found: Surveyed, name: str) -> Row:
+def _device_row(found: SurveyedDevice, name: str) -> Row:
     device = found.device
     users = found.users or ()
-    notes = [found.why_not] if found.why_not and not found.is_told_by_users else []
+    notes = [found.why_not] if found.why_not and not found.is_explained_by_users else []
     notes += [_user_words(user) for user in users[:USERS_SHOWN_MAX]]
     more = max(found.user_count, len(users)) - USERS_SHOWN_MAX
     notes += [f"and {more} more processes"] if more > 0 else []
@@ -192,7 +192,7 @@ def _device_row(found: Surveyed, name: str) -> Row:
     return Row(cells, notes)
 
 
-def _use_words(found: Surveyed) -> str:
+def _use_words(found: SurveyedDevice) -> str:
     if found.usable_milli == MILLI:
         return "yes, declared" if found.device.source == "declared" else "yes"
     part = f"{found.usable_milli / MILLI:g} of it" if found.usable_milli else "no"

@@ -63,11 +63,11 @@ def say_cluster(found: Mapping[str, Any]) -> None:
     if found["gpus"]:
         say()
         headers, has_away = ["MODEL", "FREE", "ALL"], any(gpu["away"] for gpu in found["gpus"])
-        stock = [
+        usage = [
             Row((gpu["model"], f"{gpu['free']:g}", f"{gpu['all']:g}", *([f"{gpu['away']:g}"] if has_away else [])))
             for gpu in found["gpus"]
         ]
-        fitted_table(headers + (["AWAY"] if has_away else []), stock, names=("MODEL",))
+        fitted_table(headers + (["AWAY"] if has_away else []), usage, names=("MODEL",))
         if not is_folded:
             say()
             say_devices(found["nodes"])

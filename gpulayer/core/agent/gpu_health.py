@@ -64,14 +64,14 @@ class DevicesRead(Struct, frozen=True, kw_only=True):
     evidence: tuple[str, ...] = ()
 
 
-class ElsewhereSeen(Struct, frozen=True, kw_only=True):
+class ExternalLocksChecked(Struct, frozen=True, kw_only=True):
     """The result of checking the locks of all devices, or of those in `only`."""
 
     elsewhere: Mapping[str, Elsewhere]
     only: frozenset[str] | None = None
 
 
-class LockTrouble(Struct, frozen=True, kw_only=True):
+class LockFailure(Struct, frozen=True, kw_only=True):
     """Why the locks of these devices cannot be taken. All other locks work."""
 
     troubles: Mapping[str, str]
@@ -84,7 +84,7 @@ class NotConfirmed(Struct, frozen=True, kw_only=True):
     why: str
 
 
-InventoryEvent: TypeAlias = DevicesRead | ElsewhereSeen | LockTrouble | NotConfirmed
+InventoryEvent: TypeAlias = DevicesRead | ExternalLocksChecked | LockFailure | NotConfirmed
 
 
 @dataclass(slots=True, kw_only=True)
@@ -269,11 +269,11 @@ class Inventory:
                     self._read(result, event, now)
                 else:
                     self._failed(result, evidence)
-            case ElsewhereSeen(elsewhere=elsewhere, only=only):
+            case ExternalLocksChecked(elsewhere=elsewhere, only=only):
                 for uuid, device in self._all():
                     if only is None or uuid in only:
                         device.elsewhere = elsewhere.get(uuid)
-            case LockTrouble(troubles=troubles):
+            case LockFailure(troubles=troubles):
                 for uuid, device in self._all():
                     device.lock_trouble = troubles.get(uuid, "")
             case NotConfirmed(uuid=uuid, why=why):

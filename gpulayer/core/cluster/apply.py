@@ -47,7 +47,7 @@ from gpulayer.core.cluster.termination import (
     withdraw_all,
     without_copy,
 )
-from gpulayer.model.cluster import ClusterState, Job, KeyedAnswer, Replica
+from gpulayer.model.cluster import ClusterState, IdempotentResult, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, ReplicaId
 from gpulayer.model.job import Requirements
@@ -191,7 +191,7 @@ def _submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
     )
     submitted = with_job(state, job)
     if key:
-        kept = KeyedAnswer(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)
+        kept = IdempotentResult(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)
         submitted = replace(submitted, answers={**state.answers, key: kept})
     event = event_of(
         submitted,
@@ -203,7 +203,7 @@ def _submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
     return Applied(state=submitted, result=Accepted(job=job.id, name=name), events=(event,))
 
 
-def _replayed(state: ClusterState, command: cmd.SubmitJob, answer: KeyedAnswer) -> Applied:
+def _replayed(state: ClusterState, command: cmd.SubmitJob, answer: IdempotentResult) -> Applied:
     if answer.request_digest != command.request_digest:
         return rejected(
             state,

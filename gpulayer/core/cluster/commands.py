@@ -375,7 +375,7 @@ class EndBlocks(Struct, frozen=True, kw_only=True):
 class CountFailedStart(Struct, frozen=True, kw_only=True):
     """Count a service's failed start against its node, once per attempt.
 
-    Either the host was at fault (CAUSES_OF_THE_HOST), or the same revision is ready on the node `ready_on`.
+    Either the host was at fault (HOST_FAULT_REASONS), or the same revision is ready on the node `ready_on`.
     """
 
     job: JobId

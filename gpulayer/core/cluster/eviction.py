@@ -58,7 +58,7 @@ def judged(job: Job, nodes: Mapping[NodeId, Node]) -> Job:
 
 def _update_leaving(job: Job, replica: Replica, copy: Assignment, node: Node) -> Replica:
     leaves = is_leaving(job, copy, node)
-    if leaves and (job.spec.runs_alone or job.spec_of(copy.revision).runs_alone):
+    if leaves and (job.spec.is_at_most_once or job.spec_of(copy.revision).is_at_most_once):
         why = Reason(code="moved", text=f"moving off {node.name}; only one instance may run at a time")
         return stopped_there(replica, copy, why)
     return replica if leaves == copy.leaving else with_copy(replica, replace(copy, leaving=leaves))

@@ -27,7 +27,7 @@ from gpulayer.core.cluster.commands import RaiseFeatureLevel
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.features import SUPPORTED_LEVEL, features_needed
 from gpulayer.model.ids import NodeId
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.units import NEVER, Duration, Instant
 
@@ -86,14 +86,14 @@ def level_to_pin(table: Table) -> int:
     return min(_known_level(node) for node in table.nodes.values() if node.is_member)
 
 
-def _known_level(node: NodeSeen) -> int:
+def _known_level(node: NodeView) -> int:
     """Return the level that a node supports for certain. A node that is down may restart as an older version."""
     if node.facts is None:
         return 0
     return node.facts.supported_level if node.state == "alive" and not node.is_stale else node.facts.pinned_level
 
 
-def rejection(value: Struct, level: int, nodes: Iterable[NodeSeen] = ()) -> Rejected | None:
+def rejection(value: Struct, level: int, nodes: Iterable[NodeView] = ()) -> Rejected | None:
     """Return why a cluster at `level` cannot accept a command or job spec, naming the `nodes` that hold it back."""
     features = features_needed(value, above=level)
     if not features:
@@ -113,7 +113,7 @@ def rejection(value: Struct, level: int, nodes: Iterable[NodeSeen] = ()) -> Reje
     return Rejected(code=REFUSAL_CODE, message=message, hint=hint)
 
 
-def _listed(nodes: Sequence[NodeSeen]) -> str:
+def _listed(nodes: Sequence[NodeView]) -> str:
     """Format nodes as `gpu1 (0.1.0), gpu2 (0.2.0, silent)`."""
     listed = []
     for node in nodes[:NODES_NAMED_MAX]:

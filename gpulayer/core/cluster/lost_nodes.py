@@ -196,7 +196,7 @@ def _with_returned(job: Job, replica: Replica, copy: Assignment) -> Replica:
         )
         return replace(replica, others=(*replica.others, stopped(copy, why)))
     own = replica.assignment
-    if job.spec.kind == "service" and job.spec.runs_alone and (replica.copies or copy.leaving):
+    if job.spec.kind == "service" and job.spec.is_at_most_once and (replica.copies or copy.leaving):
         why = Reason(code="moved", text="rescheduled elsewhere, and only one instance may run at a time")
         return replace(replica, others=(*replica.others, stopped(replace(copy, leaving=False), why)))
     if own is None:

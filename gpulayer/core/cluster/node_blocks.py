@@ -18,7 +18,7 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS_MAX, Block, FailedStart, Node
-from gpulayer.model.replica import CAUSES_OF_THE_HOST, Assignment
+from gpulayer.model.replica import HOST_FAULT_REASONS, Assignment
 from gpulayer.model.units import format_duration
 
 # All blocks are gossiped in one record, and this many fill half of it.
@@ -125,7 +125,7 @@ def counted_against(
     node = state.nodes[copy.node]
     events: tuple[Event, ...] = ()
     if block_over(node, copy) is None:
-        gpus = () if reason in CAUSES_OF_THE_HOST else tuple(share.uuid for share in copy.devices)
+        gpus = () if reason in HOST_FAULT_REASONS else tuple(share.uuid for share in copy.devices)
         recent = [
             each
             for each in node.failed_starts

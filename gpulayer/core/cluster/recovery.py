@@ -8,7 +8,7 @@ from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import NodeId
 
 
-def gone_on_from(state: ClusterState, own: NodeId, generation: int) -> ClusterState:
+def recovered_state(state: ClusterState, own: NodeId, generation: int) -> ClusterState:
     """Return `state` with `own` as the only voter, in a new generation.
 
     Messages from earlier generations are ignored, so the missing voters cannot return and form a quorum.

@@ -193,8 +193,8 @@ def _refusal_of_token(state: ClusterState, token: JoinToken | None, command: Joi
             hint=f"{_NEW_TOKEN}; --uses N admits N hosts",
         )
     known = state.nodes.get(command.node)
-    is_its_own = token.node == command.node or _is_repeated(token, command)
-    if known is not None and command.keeps_known_ids and not is_its_own:
+    is_own_fault = token.node == command.node or _is_repeated(token, command)
+    if known is not None and command.keeps_known_ids and not is_own_fault:
         return Rejected(
             code="duplicate_id",
             message=(

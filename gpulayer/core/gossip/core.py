@@ -27,7 +27,7 @@ from gpulayer.core.gossip.detection import Detection
 from gpulayer.core.gossip.effects import Outbox
 from gpulayer.core.gossip.local_health import LocalHealth
 from gpulayer.core.gossip.members import Members, MergeResult
-from gpulayer.core.gossip.merge import Words
+from gpulayer.core.gossip.merge import RumourMerger
 from gpulayer.core.gossip.record_sync import RecordSync
 from gpulayer.core.gossip.records import Records
 from gpulayer.core.gossip.refutation import Refuter
@@ -96,7 +96,7 @@ class Gossip:
         self._departure = Departure(self._members, self._outbox, profile)
         self._refuter = Refuter(self._members, self._spread, self._record_sync, self._outbox, self._health)
         self._tcp_health = TcpHealth(self._members, self._contacts, self._outbox, self._refuter)
-        self._merger = Words(
+        self._merger = RumourMerger(
             self._members, self._detection, self._spread, self._record_sync, self._outbox, self._refuter
         )
         self._gossip_at: Instant = Instant(0.0)

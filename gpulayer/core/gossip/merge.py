@@ -28,7 +28,7 @@ UNKNOWN_ACCUSED_MAX = 64
 TELL_INTERVAL = 0.2
 
 
-class Words:
+class RumourMerger:
     """Handles the Alive, Suspect, Dead, Left and SyncMembers messages."""
 
     def __init__(

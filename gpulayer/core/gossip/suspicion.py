@@ -69,7 +69,7 @@ class Suspicion:
         return word.reporter in (self.refused if self.proves(word, now) else self.counted)
 
 
-Said = Literal["began", "renewed", "confirmed", "nothing"]
+SuspicionChange = Literal["began", "renewed", "confirmed", "nothing"]
 
 
 class Suspicions:
@@ -92,7 +92,9 @@ class Suspicions:
     def get(self, node: NodeId) -> Suspicion | None:
         return self._all.get(node)
 
-    def hear(self, word: Suspect, run: Run, needed: int, now: Instant, *, merged: MemberState | None = None) -> Said:
+    def hear(
+        self, word: Suspect, run: Run, needed: int, now: Instant, *, merged: MemberState | None = None
+    ) -> SuspicionChange:
         """Record a report, and return its effect. `needed` is the number of refusals that prove a death.
 
         The caller must have checked that the report's incarnation is not outdated.
@@ -100,7 +102,7 @@ class Suspicions:
         assert (word.node, word.epoch) == (run.node, run.epoch), (word, run)
         held = self._all.get(word.node)
         is_reliable = word.reporter_health < self._profile.health_unreliable
-        said: Said
+        said: SuspicionChange
         if held is None or held.run != run or word.incarnation > held.incarnation:
             said = "began" if held is None else "renewed"
             since = now if held is None or held.run != run else held.since

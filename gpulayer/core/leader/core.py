@@ -95,7 +95,7 @@ class NodeReported(Struct, frozen=True, kw_only=True):
     is_heard: bool = True
 
 
-def said_by(
+def node_report(
     node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_heard: bool
 ) -> NodeReported:
     """Build a NodeReported event from a node's record."""

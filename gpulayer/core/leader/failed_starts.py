@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from gpulayer.core.cluster.commands import CountFailedStart
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.model.replica import CAUSES_OF_THE_HOST, Assignment
+from gpulayer.model.replica import HOST_FAULT_REASONS, Assignment
 from gpulayer.model.units import NEVER, Duration, Instant
 
 # This is not urgent, and a large cluster always has a failing service, so poll instead of checking every record.
@@ -51,7 +51,7 @@ class FailedStarts:
                 if copy is None or copy.start_failed or copy.withdrawn is not None:
                     continue
                 ready_on = self._ready_elsewhere(state, copy)
-                if code in CAUSES_OF_THE_HOST or ready_on is not None:
+                if code in HOST_FAULT_REASONS or ready_on is not None:
                     found.append(
                         CountFailedStart(
                             job=attempt.replica.job,

@@ -1,6 +1,6 @@
 """Decide when a node is lost, so that its replicas fail over. Pure; runs on the leader.
 
-Once gossip suspects a node, the leader and two other members probe its host every second (TryHost):
+Once gossip suspects a node, the leader and two other members probe its host every second (ProbeHost):
 - Any response, even a refused connection, means that only the daemon is down. Its replicas are lost after `lost_after`.
 - If gossip declares the node dead and no probe is answered, the host is silent. Services with a port are lost at once,
   and everything else after `lost_after_silent`.
@@ -65,7 +65,7 @@ def while_away(specs: Collection[JobSpec], *, others: int) -> str:
     )
 
 
-class Sight(Struct, frozen=True, kw_only=True):
+class MemberView(Struct, frozen=True, kw_only=True):
     """The local gossip view of one node."""
 
     state: MemberState
@@ -75,13 +75,13 @@ class Sight(Struct, frozen=True, kw_only=True):
     """Outcomes in its record, which may not be committed."""
 
 
-class Looked(Struct, frozen=True, kw_only=True):
+class MembersObserved(Struct, frozen=True, kw_only=True):
     """The current view of all other members. A registered node that is missing has never been seen here."""
 
-    members: Mapping[NodeId, Sight]
+    members: Mapping[NodeId, MemberView]
 
 
-class HostTried(Struct, frozen=True, kw_only=True):
+class HostProbed(Struct, frozen=True, kw_only=True):
     """The result of a probe of `node`'s host by the member `by`."""
 
     node: NodeId
@@ -96,17 +96,17 @@ class LeaseAsked(Struct, frozen=True, kw_only=True):
     serial: int
 
 
-LossEvent: TypeAlias = StateAdvanced | Looked | HostTried | LeaseAsked | ProposalFailed | Tick
+LossEvent: TypeAlias = StateAdvanced | MembersObserved | HostProbed | LeaseAsked | ProposalFailed | Tick
 
 
-class TryHost(Struct, frozen=True, kw_only=True):
-    """Have `by` probe the node's daemon and listed endpoints. Answered by HostTried."""
+class ProbeHost(Struct, frozen=True, kw_only=True):
+    """Have `by` probe the node's daemon and listed endpoints. Answered by HostProbed."""
 
     node: NodeId
     by: NodeId
 
 
-class Braked(Struct, frozen=True, kw_only=True):
+class FailoverPauseChanged(Struct, frozen=True, kw_only=True):
     """Tell users that failover was paused or resumed."""
 
     is_on: bool
@@ -120,7 +120,7 @@ class GiveLease(Struct, frozen=True, kw_only=True):
     serial: int
 
 
-class HostsJudged(Struct, frozen=True, kw_only=True):
+class HostsClassified(Struct, frozen=True, kw_only=True):
     """The probe results for the nodes that gossip considers dead. Emitted when they change."""
 
     up: frozenset[NodeId] = frozenset()
@@ -129,16 +129,16 @@ class HostsJudged(Struct, frozen=True, kw_only=True):
     """The host does not respond, even if it did when the daemon went down."""
 
 
-LossEffect: TypeAlias = TryHost | Propose | Braked | GiveLease | HostsJudged
+LossEffect: TypeAlias = ProbeHost | Propose | FailoverPauseChanged | GiveLease | HostsClassified
 
 
-def sight_of(member: Member, record: NodeRecord) -> Sight:
+def member_view(member: Member, record: NodeRecord) -> MemberView:
     quiet_since = max(member.heard_at, member.doubted_at) or member.changed_at
-    outcomes = outcomes_said(record.replicas) if member.state == "dead" else {}
-    return Sight(state=member.state, last_word=Instant(quiet_since), outcomes=outcomes)
+    outcomes = recorded_outcomes(record.replicas) if member.state == "dead" else {}
+    return MemberView(state=member.state, last_word=Instant(quiet_since), outcomes=outcomes)
 
 
-def outcomes_said(replicas: Mapping[AttemptId, ReplicaRecord]) -> dict[AttemptId, Outcome]:
+def recorded_outcomes(replicas: Mapping[AttemptId, ReplicaRecord]) -> dict[AttemptId, Outcome]:
     """Return the final outcomes in a node's record. The node may have died before it committed them."""
     found = {}
     for attempt, said in replicas.items():
@@ -153,7 +153,7 @@ def outcomes_said(replicas: Mapping[AttemptId, ReplicaRecord]) -> dict[AttemptId
     return found
 
 
-def given_up(
+def loss_commands(
     node: Node, copies: Iterable[Assignment], outcomes: Mapping[AttemptId, Outcome], why: Reason
 ) -> tuple[list[ReplicaEnded], MarkLost]:
     """Return the commands that declare a node lost, in commit order. Attempts that have ended keep their outcomes."""
@@ -184,20 +184,20 @@ class _Suspect:
     silent_since: Instant = NEVER
 
 
-class Losses:
+class LossDetector:
     """The failover state machine. Created anew for each term, so that earlier evidence is discarded."""
 
     def __init__(self, own: NodeId, now: Instant) -> None:
         self._own, self._began = own, now
         self._woke_at: Instant = Instant(-NEVER)
         self._state = ClusterState()
-        self._members: Mapping[NodeId, Sight] = {}
+        self._members: Mapping[NodeId, MemberView] = {}
         self._doubts: dict[NodeId, _Suspect] = {}
         self._answering: set[NodeId] = set()
         """Suspect or dead nodes whose host has responded."""
         self._silent: set[NodeId] = set()
         """Suspect or dead nodes whose host is silent."""
-        self._judged = HostsJudged()
+        self._judged = HostsClassified()
         self._given_up: set[NodeId] = set()
         """Lost nodes with no assignments left. They get none until they return."""
         self._leased_at: dict[NodeId, Instant] = {}
@@ -223,9 +223,9 @@ class Losses:
                 if state.index > self._state.index:
                     self._state, self._held = state, None
                     self._notice_commits()
-            case Looked(members=members):
+            case MembersObserved(members=members):
                 self._members = members
-            case HostTried():
+            case HostProbed():
                 self._tried(event, now)
             case LeaseAsked(node=node, serial=serial):
                 known = self._state.nodes.get(node)
@@ -289,7 +289,7 @@ class Losses:
         return node not in self._members or node in self._answering or node in self._silent
 
     def _judge_hosts(self) -> list[LossEffect]:
-        judged = HostsJudged(up=self._dead_of(self._answering), silent=self._dead_of(self._silent))
+        judged = HostsClassified(up=self._dead_of(self._answering), silent=self._dead_of(self._silent))
         if judged == self._judged:
             return []
         self._judged = judged
@@ -312,10 +312,10 @@ class Losses:
             doubt.asked = frozenset({self._own, *helpers[:HELPERS]})
             doubt.unanswered = set()
             doubt.try_at = Instant(now + TRY_INTERVAL)
-            wanted += [TryHost(node=node, by=by) for by in sorted(doubt.asked)]
+            wanted += [ProbeHost(node=node, by=by) for by in sorted(doubt.asked)]
         return wanted
 
-    def _tried(self, tried: HostTried, now: Instant) -> None:
+    def _tried(self, tried: HostProbed, now: Instant) -> None:
         doubt = self._doubts.get(tried.node)
         if doubt is None:
             return
@@ -357,11 +357,13 @@ class Losses:
                 f"went silent within {format_duration(BRAKE_WINDOW)}, which may be a network partition; "
                 f"afterwards, one node fails over every {format_duration(BRAKED_INTERVAL)}"
             )
-            return [Braked(is_on=True, text=text)]
+            return [FailoverPauseChanged(is_on=True, text=text)]
         if self._braked_until is not None and self._braked_until <= now and not self._doubts:
             self._braked_until = None
             return [
-                Braked(is_on=False, text="failover is back to normal: every node has returned or was declared lost")
+                FailoverPauseChanged(
+                    is_on=False, text="failover is back to normal: every node has returned or was declared lost"
+                )
             ]
         return []
 
@@ -414,7 +416,7 @@ class Losses:
 
     def _lost_without_lease(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
         if doubt.silent_since != NEVER:
-            return Instant(doubt.silent_since + (spec.patience_with_silence if spec is not None else 0.0))
+            return Instant(doubt.silent_since + (spec.silent_host_grace_seconds if spec is not None else 0.0))
         return Instant(self._last_word(node) + (spec.lost_after_seconds if spec is not None else LOST_AFTER_SECONDS))
 
     def _proposals(self, node: NodeId, doubt: _Suspect, due: Iterable[Assignment], now: Instant) -> list[LossEffect]:
@@ -424,7 +426,7 @@ class Losses:
         quiet = format_duration(max(1, round(now - self._last_word(node))))
         what = "the host is not responding" if doubt.silent_since != NEVER else "the daemon is down"
         why = Reason(code="node_lost", text=f"{known.name} unreachable for {quiet} ({what})")
-        reports, command = given_up(known, due, outcomes, why)
+        reports, command = loss_commands(known, due, outcomes, why)
         self._in_flight[node] = command
         return [*(Propose(command=report) for report in reports), Propose(command=command)]
 

@@ -163,7 +163,7 @@ class Rollouts:
         if serving and waiting and not self._fits_instead(job, waiting[:1]):
             under_way -= len(waiting)
         begin = idle + serving[: max(0, rollout.max_unavailable - under_way - len(idle))]
-        if any(job.spec_of(replica.assignment.revision).runs_alone for replica in turn if replica.assignment):
+        if any(job.spec_of(replica.assignment.revision).is_at_most_once for replica in turn if replica.assignment):
             # Such an instance stops as soon as its turn comes.
             begin = [index for index in begin if not self._is_missed(job, index, now)]
             begin = begin if self._fits_instead(job, begin) else []

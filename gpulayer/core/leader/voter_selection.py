@@ -26,7 +26,7 @@ Crowding: TypeAlias = tuple[int, ...]
 
 STANDBYS_MAX = 2
 # Follower progress changes with every heartbeat, so it is polled at least this often.
-LOOK_INTERVAL = Duration(1.0)
+POLL_INTERVAL = Duration(1.0)
 # Ten heartbeats.
 ANSWERS_WITHIN = Duration(1.0)
 CAUGHT_UP_FOR = Duration(2.0)
@@ -92,7 +92,7 @@ class View(Struct, frozen=True, kw_only=True):
     """Every member except the leader."""
 
 
-class Looked(Struct, frozen=True, kw_only=True):
+class ViewObserved(Struct, frozen=True, kw_only=True):
     """A new view. Sent on every change, and no later than the deadline."""
 
     view: View
@@ -106,7 +106,7 @@ class ChangeDeclined(Struct, frozen=True, kw_only=True):
     """The last ChangeVoters was not applied."""
 
 
-VotersEvent: TypeAlias = Looked | ChangeCommitted | ChangeDeclined
+VotersEvent: TypeAlias = ViewObserved | ChangeCommitted | ChangeDeclined
 
 
 class ChangeVoters(Struct, frozen=True, kw_only=True):
@@ -145,10 +145,10 @@ def _domains(node: Candidate) -> tuple[tuple[str, ...], ...]:
     return ((zone,), (zone, labels.get("rack", "")), (zone, labels.get("power", "")))
 
 
-class Voters:
+class VoterSelector:
     """The voter selection state machine. Created anew for each term, so its timers never fire early.
 
-    At its deadline it needs a Looked rather than a Tick, because an old view does not show who responds now.
+    At its deadline it needs a ViewObserved rather than a Tick, because an old view does not show who responds now.
     """
 
     def __init__(self, own: NodeId, now: Instant) -> None:
@@ -174,7 +174,7 @@ class Voters:
     def step(self, event: VotersEvent, now: Instant) -> list[ChangeVoters]:
         self._now = now
         match event:
-            case Looked(view=view):
+            case ViewObserved(view=view):
                 self._remember(view)
                 if not view.has_majority or view.is_changing or self._asked is not None or now < self._retry_at:
                     return []
@@ -218,7 +218,7 @@ class Voters:
         assert view.followers.keys() >= view.config.members - {self._own}, "the view lacks a member's progress"
         now, is_first, voters = self._now, self._view is None, view.config.voters
         self._view = view
-        self._look_at = Instant(now + LOOK_INTERVAL)
+        self._look_at = Instant(now + POLL_INTERVAL)
         self._nodes = {node.id: node for node in view.nodes}
         self._degraded_since = {
             node.id: self._degraded_since.get(node.id, now) for node in view.nodes if DEGRADING & {*node.conditions}

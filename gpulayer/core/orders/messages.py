@@ -131,7 +131,7 @@ NodeToLeader: TypeAlias = OrdersAsked | OrdersHeard | Reported | Returned
 LeaderToNode: TypeAlias = Orders | OrdersDelta | OrdersConfirmed | OrdersDenied | ReportAnswered | ReturnWanted
 
 
-class HeardOrders(Struct, frozen=True, kw_only=True):
+class ReceivedOrders(Struct, frozen=True, kw_only=True):
     """The orders that a node persists. Unless `is_whole`, they were damaged and only the stamp is reliable."""
 
     stamp: OrderStamp
@@ -169,7 +169,7 @@ class Paused(Struct, frozen=True, kw_only=True):
     seconds: float
 
 
-FollowerEvent: TypeAlias = LeaderReached | LeaderUnreached | FromLeader | OrdersPersisted | Paused | Tick
+SubscriberEvent: TypeAlias = LeaderReached | LeaderUnreached | FromLeader | OrdersPersisted | Paused | Tick
 
 
 class ToLeader(Struct, frozen=True, kw_only=True):
@@ -202,4 +202,4 @@ class RegistryLearned(Struct, frozen=True, kw_only=True):
     """Its log position. A local log may be newer or older."""
 
 
-FollowerEffect: TypeAlias = ToLeader | Persist | FollowOrders | RegistryLearned
+SubscriberEffect: TypeAlias = ToLeader | Persist | FollowOrders | RegistryLearned

@@ -43,7 +43,7 @@ MESSAGE_BYTES = 512 * 1024
 NODE_BYTES = 20
 
 
-class Led(Struct, frozen=True, kw_only=True):
+class TermStarted(Struct, frozen=True, kw_only=True):
     """This node leads in `term`, and has applied its log up to the election."""
 
     term: int
@@ -55,14 +55,14 @@ class LeadershipLost(Struct, frozen=True, kw_only=True):
     leader: NodeId | None = None
 
 
-class Asked(Struct, frozen=True, kw_only=True):
+class OrdersRequested(Struct, frozen=True, kw_only=True):
     """An authenticated node requests its orders. The latest StateAdvanced must precede this event."""
 
     node: NodeId
     message: OrdersAsked
 
 
-class Heard(Struct, frozen=True, kw_only=True):
+class OrdersAcknowledged(Struct, frozen=True, kw_only=True):
     """A node acknowledges that its orders are durable."""
 
     node: NodeId
@@ -75,7 +75,9 @@ class NodeGone(Struct, frozen=True, kw_only=True):
     node: NodeId
 
 
-BookEvent: TypeAlias = Led | LeadershipLost | StateAdvanced | Asked | Heard | NodeGone | Tick
+PublisherEvent: TypeAlias = (
+    TermStarted | LeadershipLost | StateAdvanced | OrdersRequested | OrdersAcknowledged | NodeGone | Tick
+)
 
 
 class ToNode(Struct, frozen=True, kw_only=True):
@@ -96,7 +98,7 @@ class _Subscription:
     heard: OrderStamp
 
 
-class OrderBook:
+class OrderPublisher:
     """The publisher's state machine: events in, messages to nodes out."""
 
     def __init__(self) -> None:
@@ -118,9 +120,9 @@ class OrderBook:
         line = self._lines.get(node)
         return line.heard if line is not None else None
 
-    def step(self, event: BookEvent, now: Instant) -> list[ToNode]:
+    def step(self, event: PublisherEvent, now: Instant) -> list[ToNode]:
         match event:
-            case Led(term=term):
+            case TermStarted(term=term):
                 self._lines.clear()
                 self._due.clear()
                 self._term, self._leader = term, None
@@ -130,9 +132,9 @@ class OrderBook:
                 return self._lost(leader)
             case StateAdvanced(state=state):
                 return self._advanced(state)
-            case Asked(node=node, message=message):
+            case OrdersRequested(node=node, message=message):
                 return [ToNode(node=node, message=each) for each in self._answers(node, message, now)]
-            case Heard(node=node, message=OrdersHeard(stamp=stamp)):
+            case OrdersAcknowledged(node=node, message=OrdersHeard(stamp=stamp)):
                 if (line := self._lines.get(node)) is not None:
                     line.heard = max(line.heard, stamp)
                 return []

@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded, ReplicaRefused, ReplicaReleased
 from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted, ReportRefused, ReportReleased
-from gpulayer.model.replica import CAUSES_OF_THE_HOST
+from gpulayer.model.replica import HOST_FAULT_REASONS
 
 LogReport: TypeAlias = ReplicaEnded | ReplicaReleased | ReplicaRefused | ReplicaAccepted
 
@@ -22,7 +22,7 @@ def report_of(effect: AttemptEffect) -> LogReport | None:
                 attempt=attempt,
                 outcome=outcome,
                 released=released,
-                start_failed=outcome.result == "failed" and outcome.reason.code in CAUSES_OF_THE_HOST,
+                start_failed=outcome.result == "failed" and outcome.reason.code in HOST_FAULT_REASONS,
             )
         case ReportReleased():
             return ReplicaReleased(job=job, replica=replica, attempt=attempt)

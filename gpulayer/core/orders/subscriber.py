@@ -32,24 +32,24 @@ ASK_AGAIN_SECONDS = Duration(1.0)
 PAUSE_SECONDS_MAX = Duration(1.0)
 HISTORY_MAX = 200
 
-NOTHING_HEARD = msg.HeardOrders(stamp=msg.BEFORE_ALL)
+NOTHING_HEARD = msg.ReceivedOrders(stamp=msg.BEFORE_ALL)
 _LONG_AGO = Instant(-NEVER)
 
 
-class Follower:
+class OrderSubscriber:
     """The subscriber's state machine. Its first Tick is due at once, and emits the stored orders."""
 
-    def __init__(self, kept: msg.HeardOrders | None = None) -> None:
+    def __init__(self, kept: msg.ReceivedOrders | None = None) -> None:
         """`kept` is the stored orders, or None if the node has never received any."""
         self._durable = kept or NOTHING_HEARD
         self._heard = self._durable
         """The latest orders. Once they are persisted, this is the same object as `_durable`."""
-        self._writing: msg.HeardOrders | None = None
+        self._writing: msg.ReceivedOrders | None = None
         self._leader: NodeId | None = None
         self._serial = 0
         self._ask_at = NEVER
         self._is_answered = False
-        self._answer: msg.HeardOrders | None = None
+        self._answer: msg.ReceivedOrders | None = None
         """The latest response, until it is durable. Older orders are not current in the meantime."""
         self._current_until = _LONG_AGO
         self._told: msg.FollowOrders | None = None
@@ -82,7 +82,7 @@ class Follower:
     def history(self) -> tuple[tuple[Instant, str], ...]:
         return tuple(self._history)
 
-    def step(self, event: msg.FollowerEvent, now: Instant) -> list[msg.FollowerEffect]:
+    def step(self, event: msg.SubscriberEvent, now: Instant) -> list[msg.SubscriberEffect]:
         effects = self._begin() if self._told is None else []
         match event:
             case msg.LeaderReached(node=node):
@@ -132,12 +132,12 @@ class Follower:
         self._current_until = _LONG_AGO
         self._ask(now, why)
 
-    def _begin(self) -> list[msg.FollowerEffect]:
+    def _begin(self) -> list[msg.SubscriberEffect]:
         self._told = msg.FollowOrders(orders=self._durable.orders, is_current=False)
         return [*_learned(self._durable), self._told]
 
-    def _proceed(self, now: Instant) -> list[msg.FollowerEffect]:
-        effects: list[msg.FollowerEffect] = []
+    def _proceed(self, now: Instant) -> list[msg.SubscriberEffect]:
+        effects: list[msg.SubscriberEffect] = []
         if self._is_answered and self._current_until <= now:
             self._ask(now, f"no confirmation for {CURRENT_SECONDS:g} s")
         if self._ask_at <= now:
@@ -168,7 +168,7 @@ class Follower:
         self,
         message: msg.Orders | msg.OrdersDelta | msg.OrdersConfirmed | msg.OrdersDenied | msg.ReturnWanted,
         now: Instant,
-    ) -> list[msg.FollowerEffect]:
+    ) -> list[msg.SubscriberEffect]:
         match message:
             case msg.Orders():
                 return self._part(message, now) if message.serial == self._serial else []
@@ -195,7 +195,7 @@ class Follower:
             case _:
                 assert_never(message)
 
-    def _part(self, part: msg.Orders, now: Instant) -> list[msg.FollowerEffect]:
+    def _part(self, part: msg.Orders, now: Instant) -> list[msg.SubscriberEffect]:
         """Collect one part of a response. Parts arrive in order, so a misfit belongs to a lost response."""
         if part.part == 0:
             self._parts = []
@@ -210,7 +210,7 @@ class Follower:
         self._parts = []
         return self._answered(replace(first, orders=orders), now)
 
-    def _answered(self, answer: msg.Orders, now: Instant) -> list[msg.FollowerEffect]:
+    def _answered(self, answer: msg.Orders, now: Instant) -> list[msg.SubscriberEffect]:
         if answer.stamp < self.stamp:
             text = (
                 f"ignoring assignments at {_text(answer.stamp)} from {self._leader}: already received "
@@ -224,12 +224,12 @@ class Follower:
         self._is_answered, self._ask_at = True, NEVER
         self._current_until = Instant(now + CURRENT_SECONDS)
         before = self._heard
-        self._hear(msg.HeardOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
+        self._hear(msg.ReceivedOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
         self._answer = self._heard if self._heard is not self._durable else None
         # Report even an unchanged registry, because a node may have joined and left in between.
         return _learned(self._heard) if self._heard is not before else []
 
-    def _changed(self, delta: msg.OrdersDelta, now: Instant) -> list[msg.FollowerEffect]:
+    def _changed(self, delta: msg.OrdersDelta, now: Instant) -> list[msg.SubscriberEffect]:
         if delta.stamp <= self.stamp:
             return []  # duplicate
         if delta.after != self.stamp:
@@ -243,10 +243,10 @@ class Follower:
         registry = self._heard.registry
         if delta.admitted or delta.removed:
             registry = tuple(sorted({*registry, *delta.admitted} - set(delta.removed)))
-        self._hear(msg.HeardOrders(stamp=delta.stamp, orders=tuple(orders.values()), registry=registry), now)
+        self._hear(msg.ReceivedOrders(stamp=delta.stamp, orders=tuple(orders.values()), registry=registry), now)
         return _learned(self._heard) if delta.admitted or delta.removed else []
 
-    def _hear(self, heard: msg.HeardOrders, now: Instant) -> None:
+    def _hear(self, heard: msg.ReceivedOrders, now: Instant) -> None:
         before = self._heard
         if _same(heard.orders, before.orders):
             # Reuse the object, so that the agent sees no change. If the stamp is the same too, skip the disk write.
@@ -256,7 +256,7 @@ class Follower:
         self._heard = heard
         self._note(now, f"received {len(heard.orders)} assignments at {_text(heard.stamp)}")
 
-    def _persisted(self, stamp: msg.OrderStamp) -> list[msg.FollowerEffect]:
+    def _persisted(self, stamp: msg.OrderStamp) -> list[msg.SubscriberEffect]:
         if self._writing is None or self._writing.stamp != stamp:
             return []
         self._durable, self._writing = self._writing, None
@@ -271,7 +271,7 @@ class Follower:
         self._history.append((now, text))
 
 
-def _learned(heard: msg.HeardOrders) -> list[msg.FollowerEffect]:
+def _learned(heard: msg.ReceivedOrders) -> list[msg.SubscriberEffect]:
     """Report the registry without waiting for the disk. If it is lost, the leader sends it again."""
     return [msg.RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp)] if heard.registry else []
 

@@ -13,7 +13,7 @@ from gpulayer.core.placement.fit import Free, idle_milli_of, left_of
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Accelerator, Capabilities, Node
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.replica import Assignment
 
 _NOTHING = Capabilities(cpus_milli=0, memory_mib=0)
@@ -26,10 +26,10 @@ class Holder(Struct, frozen=True, kw_only=True):
     assignment: Assignment
 
 
-class NodeStock(Struct, frozen=True, kw_only=True):
+class NodeUsage(Struct, frozen=True, kw_only=True):
     """One node's liveness, resources and holders."""
 
-    seen: NodeSeen
+    seen: NodeView
     node: Node
     """Its capabilities are empty while they are unknown."""
     free: Free
@@ -40,13 +40,13 @@ class NodeStock(Struct, frozen=True, kw_only=True):
     """Whether the node accepts new replicas: it is alive, healthy and not cordoned."""
 
     @property
-    def is_here(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether the node counts towards the cluster's current capacity."""
         return self.seen.state == "alive"
 
     @property
     def marks(self) -> tuple[str, ...]:
-        return self.node.marks_told(is_empty=not self.holders and self.node.capabilities is not _NOTHING)
+        return self.node.displayed_marks(is_empty=not self.holders and self.node.capabilities is not _NOTHING)
 
     @property
     def cpus_idle_milli(self) -> int:
@@ -65,31 +65,31 @@ class NodeStock(Struct, frozen=True, kw_only=True):
         return tuple(device for device in self.node.capabilities.accelerators if device.kind != "cpu")
 
 
-def stock_of(table: Table, state: ClusterState | None) -> list[NodeStock]:
+def capacities_of(table: Table, state: ClusterState | None) -> list[NodeUsage]:
     """Return the capacity of every known node, sorted by name.
 
     `state` must have the nodes' current capabilities. Without it, the node records are used.
     """
     if state is None:
-        found = [make_stock(seen, _node_of_record(seen), _holders_of_record(seen)) for seen in table.nodes.values()]
+        found = [node_capacity(seen, _node_of_record(seen), _holders_of_record(seen)) for seen in table.nodes.values()]
     else:
         holders = _holders_of_log(state)
         seen_of = {**{node.id: _not_seen(node) for node in state.nodes.values()}, **table.nodes}
         found = [
-            make_stock(seen, state.nodes.get(id) or _node_of_record(seen), holders.get(id, ()))
+            node_capacity(seen, state.nodes.get(id) or _node_of_record(seen), holders.get(id, ()))
             for id, seen in seen_of.items()
         ]
-    return sorted(found, key=lambda stock: (stock.node.name, stock.node.id))
+    return sorted(found, key=lambda usage: (usage.node.name, usage.node.id))
 
 
-def make_stock(seen: NodeSeen, node: Node, holders: Iterable[Holder]) -> NodeStock:
+def node_capacity(seen: NodeView, node: Node, holders: Iterable[Holder]) -> NodeUsage:
     holders = tuple(holders)
     free = left_of(node, (holder.assignment for holder in holders))
     idle = idle_milli_of(node, free)
     is_open = seen.state == "alive" and not node.shown_marks and not seen.troubles
     if not is_open:
         idle = dict.fromkeys(idle, 0)
-    return NodeStock(seen=seen, node=node, free=free, holders=holders, idle_milli=idle, is_open=is_open)
+    return NodeUsage(seen=seen, node=node, free=free, holders=holders, idle_milli=idle, is_open=is_open)
 
 
 def _holders_of_log(state: ClusterState) -> dict[NodeId, list[Holder]]:
@@ -104,7 +104,7 @@ def _holders_of_log(state: ClusterState) -> dict[NodeId, list[Holder]]:
     return found
 
 
-def _holders_of_record(seen: NodeSeen) -> list[Holder]:
+def _holders_of_record(seen: NodeView) -> list[Holder]:
     return [
         Holder(
             job_name=said.job_name,
@@ -123,7 +123,7 @@ def _holders_of_record(seen: NodeSeen) -> list[Holder]:
     ]
 
 
-def _node_of_record(seen: NodeSeen) -> Node:
+def _node_of_record(seen: NodeView) -> Node:
     facts = seen.facts
     return Node(
         id=seen.id,
@@ -136,6 +136,6 @@ def _node_of_record(seen: NodeSeen) -> Node:
     )
 
 
-def _not_seen(node: Node) -> NodeSeen:
+def _not_seen(node: Node) -> NodeView:
     """Return a placeholder for a node that was just admitted."""
-    return NodeSeen(id=node.id, name=node.name, state="silent", reason="not seen yet", age_seconds=0.0, facts=None)
+    return NodeView(id=node.id, name=node.name, state="silent", reason="not seen yet", age_seconds=0.0, facts=None)

@@ -12,7 +12,7 @@ from msgspec import Struct
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId
 from gpulayer.model.job import JobSpec
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.record import ReplicaRecord
 
 
@@ -24,7 +24,7 @@ class KnownReplica(Struct, frozen=True, kw_only=True):
     """
 
     attempt: int
-    node: NodeSeen
+    node: NodeView
     said: ReplicaRecord
 
     @property
@@ -65,7 +65,7 @@ def known_jobs(table: Table) -> dict[JobId, KnownJob]:
     return {job: KnownJob(id=job, name=names[job], replicas=replicas) for job, replicas in found.items()}
 
 
-def as_agreed(jobs: Mapping[JobId, KnownJob]) -> ClusterState:
+def as_cluster_state(jobs: Mapping[JobId, KnownJob]) -> ClusterState:
     """Return a stub ClusterState that is sufficient to locate these jobs' replicas. Records carry no job specs."""
     return ClusterState(jobs={id: _as_agreed(known) for id, known in jobs.items()})
 

@@ -22,10 +22,10 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.inventory import CONFIRM_SECONDS
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Node
-from gpulayer.model.node_view import NodeSeen, NodeState
+from gpulayer.model.node_view import NodeState, NodeView
 from gpulayer.model.replica import (
-    CAUSES_OF_THE_HOST,
     CRASH_LOOP_RUNS,
+    HOST_FAULT_REASONS,
     STEADY_SECONDS,
     DeviceShare,
     Endpoint,
@@ -58,7 +58,7 @@ _CODE_BY_NODE_STATE: Mapping[NodeState, str] = {
     "silent": "node_silent",
 }
 # Reasons for an ended or failed run that are caused by the host, the daemon or a user.
-_NOT_THE_PROGRAMS_FAULT = (*CAUSES_OF_THE_HOST, "interrupted", "restart_requested", "no_current_orders")
+_NOT_THE_PROGRAMS_FAULT = (*HOST_FAULT_REASONS, "interrupted", "restart_requested", "no_current_orders")
 WaitingReasons: TypeAlias = Callable[[int], Reason | None]
 
 
@@ -156,7 +156,7 @@ def job_view(
     *,
     node_names: Mapping[NodeId, str],
     nodes: Mapping[NodeId, Node] = MappingProxyType({}),
-    seen: Mapping[NodeId, NodeSeen] = MappingProxyType({}),
+    seen: Mapping[NodeId, NodeView] = MappingProxyType({}),
     now_utc: float,
     suggest_explain: bool = True,
 ) -> JobView:
@@ -321,7 +321,7 @@ def _successor(
 
 
 def _with_node_warning(
-    view: ReplicaView, job: Job, replica: Replica, seen: Mapping[NodeId, NodeSeen], now_utc: float
+    view: ReplicaView, job: Job, replica: Replica, seen: Mapping[NodeId, NodeView], now_utc: float
 ) -> ReplicaView:
     """Add a warning if the replica's node is unreachable.
 
@@ -439,7 +439,7 @@ def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_na
     found = reasons(replica.index)
     if found is not None:
         return found
-    left = job.in_the_way_of(replica)
+    left = job.blocking_instance(replica)
     if left is None:
         return Reason(code="queued", text="queued for placement")
     node, index = node_names.get(left.node, left.node), left.replica.index
@@ -485,7 +485,7 @@ def why_restarted(status: ReplicaStatus) -> Reason | None:
     """Return why an attempt's last run ended or failed to start, or None if the program was not at fault."""
     if status.state == "backing_off" and status.reason is not None:
         return None if status.reason.code in _NOT_THE_PROGRAMS_FAULT else status.reason
-    if status.last_exit is None or not status.restarts or not status.last_exit.is_its_own:
+    if status.last_exit is None or not status.restarts or not status.last_exit.is_own_fault:
         return None
     if status.last_exit.ended_by == "stop:unhealthy":
         return Reason(code="unhealthy", text="the health check kept failing")

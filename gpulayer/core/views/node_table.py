@@ -11,7 +11,7 @@ from types import MappingProxyType
 
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DISK_LOW, DUPLICATE, IMPAIRED, RESTARTING, SLUGGISH, TCP_IMPAIRED, Member
-from gpulayer.model.node_view import NodeSeen, NodeState, Table
+from gpulayer.model.node_view import NodeState, NodeView, Table
 from gpulayer.model.record import NodeRecord
 from gpulayer.model.units import format_duration
 
@@ -57,7 +57,7 @@ def make_table(
     leading = records.get(leader, _NO_RECORD).facts if leader is not None else None
     marked = {marked.node: marked for marked in leading.marked} if leading is not None else {}
     hosts_up, hosts_silent = (leading.hosts_up, leading.hosts_silent) if leading is not None else ((), ())
-    nodes: dict[NodeId, NodeSeen] = {}
+    nodes: dict[NodeId, NodeView] = {}
     for node in sorted({own, *members, *names}):
         member = members.get(node)
         record = records.get(node, _NO_RECORD)
@@ -85,7 +85,7 @@ def make_table(
             age = now - (_quiet_since(member) if member else entered.get(node, listening_since))
         conditions = _conditions_of(member)
         facts = record.facts
-        nodes[node] = NodeSeen(
+        nodes[node] = NodeView(
             id=node,
             name=facts.name if facts else names.get(node, node),
             state=state,
@@ -109,7 +109,7 @@ def make_table(
     return Table(seen_by=own, nodes=nodes, leader=leader if _is_there(nodes.get(leader) if leader else None) else None)
 
 
-def why_closed(node: NodeSeen) -> str:
+def why_closed(node: NodeView) -> str:
     """Return why a node is unschedulable, if it is. It has no durations, since a change triggers a new plan."""
     if node.state != "alive":
         return node.state
@@ -165,5 +165,5 @@ def _conditions_of(member: Member | None) -> tuple[str, ...]:
     return tuple(word for flag, word in _CONDITIONS if member.flags & flag)
 
 
-def _is_there(seen: NodeSeen | None) -> bool:
+def _is_there(seen: NodeView | None) -> bool:
     return seen is not None and seen.state in ("alive", "suspect")

@@ -23,20 +23,20 @@ from gpulayer.core.leader.core import (
     ProposalFailed,
     Propose,
     StateAdvanced,
-    said_by,
+    node_report,
 )
 from gpulayer.core.leader.node_loss import (
-    Braked,
+    FailoverPauseChanged,
     GiveLease,
-    HostsJudged,
-    HostTried,
+    HostProbed,
+    HostsClassified,
     LeaseAsked,
-    Looked,
+    LossDetector,
     LossEffect,
-    Losses,
     LossEvent,
-    Sight,
-    TryHost,
+    MembersObserved,
+    MemberView,
+    ProbeHost,
 )
 from gpulayer.core.membership.joining import renewal_names
 from gpulayer.core.orders.messages import (
@@ -63,7 +63,7 @@ from gpulayer.node.raft.reconfigure import VoterManager
 from gpulayer.node.worker.orders import AssignmentPublisher
 from gpulayer.runtime.drive import Inbox, drive, now
 from gpulayer.runtime.pki import x509
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.peer.messages import (
     CertificateGiven,
     CertificateWanted,
@@ -109,12 +109,12 @@ class LeaderCallbacks(Struct, frozen=True, kw_only=True):
     """Returns whether the node is currently alive."""
     keys_held: Callable[[], Mapping[NodeId, tuple[int, ...]]]
     """Returns the gossip key ids of each live member."""
-    sights: Callable[[], Mapping[NodeId, Sight]]
+    sights: Callable[[], Mapping[NodeId, MemberView]]
     host_answers: Callable[[NodeId], Awaitable[bool]]
     """Probes whether anything on the node's host responds."""
     daemon_answers: Callable[[NodeId], Awaitable[bool]]
     """Probes whether the node's daemon responds."""
-    report_throttle: Callable[[Braked], None]
+    report_throttle: Callable[[FailoverPauseChanged], None]
     on_hosts_changed: Callable[[], None]
     """Called when `hosts` has changed."""
 
@@ -138,7 +138,7 @@ class LeaderLoop:
             log_end=raft.state.value.index, observed_interval=Duration(observed_seconds), planner=planner
         )
         self._inbox: Inbox[LeaderEvent] = Inbox()
-        self._losses = Losses(raft.own, now())
+        self._losses = LossDetector(raft.own, now())
         self._losses_inbox: Inbox[LossEvent] = Inbox()
         self._given = AssignmentPublisher(
             send=callbacks.send, propose=raft.propose_nowait, state=lambda: raft.state.value
@@ -151,7 +151,7 @@ class LeaderLoop:
         self._plan_trouble = ""
         """The code of the last failure to commit a plan, so that it is logged only once."""
         self._nursery: trio.Nursery | None = None
-        self.hosts = HostsJudged()
+        self.hosts = HostsClassified()
         self.scope = trio.CancelScope()
         """Cancels the whole loop."""
 
@@ -161,11 +161,11 @@ class LeaderLoop:
         self, node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_heard: bool
     ) -> None:
         """Take a node's current record and liveness. This node's own record comes this way too."""
-        self._inbox.put_nowait(said_by(node, facts, replicas, is_heard=is_heard))
+        self._inbox.put_nowait(node_report(node, facts, replicas, is_heard=is_heard))
 
     def members_changed(self) -> None:
         """Take note that a member's gossip state has changed."""
-        self._losses_inbox.put_nowait(Looked(members=self._callbacks.sights()))
+        self._losses_inbox.put_nowait(MembersObserved(members=self._callbacks.sights()))
 
     def host_answers(self, node: NodeId) -> bool:
         """Return whether the host of a suspect or dead node has responded to a probe since."""
@@ -199,7 +199,7 @@ class LeaderLoop:
                 assert self._nursery is not None, "the loop is running"
                 self._nursery.start_soon(self._lease, node, serial)
             case HostTryAnswered(node=tried, has_answered=has_answered):
-                self._losses_inbox.put_nowait(HostTried(node=tried, by=node, has_answered=has_answered))
+                self._losses_inbox.put_nowait(HostProbed(node=tried, by=node, has_answered=has_answered))
             case _:
                 return False
         return True
@@ -301,21 +301,24 @@ class LeaderLoop:
     def _perform_loss(self, effect: LossEffect) -> None:
         assert self._nursery is not None
         match effect:
-            case TryHost(node=node, by=by) if by == self.raft.own:
+            case ProbeHost(node=node, by=by) if by == self.raft.own:
                 self._nursery.start_soon(self._try_host, node)
-            case TryHost(node=node, by=by):
+            case ProbeHost(node=node, by=by):
                 self._callbacks.send(by, HostTryWanted(node=node))
             case Propose(command=command):
                 if isinstance(command, MarkLost):
                     log.warning(
-                        "node.given_up", node=command.node, attempts=len(command.attempts), reason=command.reason.text
+                        "node.loss_commands",
+                        node=command.node,
+                        attempts=len(command.attempts),
+                        reason=command.reason.text,
                     )
                 self._nursery.start_soon(self._loss_answered, self.raft.propose_nowait(command))
             case GiveLease(node=node, serial=serial):
                 self._callbacks.send(node, LeaseGiven(serial=serial))
-            case Braked():
+            case FailoverPauseChanged():
                 self._callbacks.report_throttle(effect)
-            case HostsJudged():
+            case HostsClassified():
                 self.hosts = effect
                 self._callbacks.on_hosts_changed()
             case _:
@@ -332,7 +335,7 @@ class LeaderLoop:
 
     async def _try_host(self, node: NodeId) -> None:
         has_answered = await self._callbacks.host_answers(node)
-        self._losses_inbox.put_nowait(HostTried(node=node, by=self.raft.own, has_answered=has_answered))
+        self._losses_inbox.put_nowait(HostProbed(node=node, by=self.raft.own, has_answered=has_answered))
 
     async def _loss_answered(self, proposal: Proposal) -> None:
         try:
@@ -381,7 +384,7 @@ class LeaderLoop:
                     await self.raft.propose(command)
                 except GpulayerError as error:
                     log.warning("mark.not_ended", command=type(command).__name__, reason=error.message)
-            await next_look(MARK_LOOKS_SECONDS)
+            await next_tick(MARK_LOOKS_SECONDS)
 
     # --- gossip keys ----------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from gpulayer.core.views.node_table import why_closed
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.node.node_context import NodeContext
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 
 LOOKS_SECONDS = 1.0
 
@@ -59,7 +59,7 @@ class Placeable:
     async def run(self) -> None:
         """Expire the exclusions of nodes that did not leave after all."""
         while True:
-            await next_look(LOOKS_SECONDS)
+            await next_tick(LOOKS_SECONDS)
             now = trio.current_time()
             self._kept_empty = {node: until for node, until in self._kept_empty.items() if until > now}
             self.look()

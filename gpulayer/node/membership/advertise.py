@@ -21,7 +21,7 @@ from gpulayer.model.address import Address, shares_family
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.node.config import Config
 from gpulayer.node.membership.join import RESOLVE_SECONDS, resolved, shown_to
-from gpulayer.runtime.net.source_address import default_source, is_here
+from gpulayer.runtime.net.source_address import default_source, is_local_address
 from gpulayer.runtime.storage.data_dir import atomic_write
 from gpulayer.runtime.storage.peer_cache import PeerCache
 
@@ -38,7 +38,7 @@ async def own_address(config: Config, data_dir: Path) -> str:
     last, is_guess = _noted(data_dir)
     if not last or not Address(last, 1).is_usable_elsewhere or not shares_family(config.bind, last):
         last = ""
-    if last and not is_guess and is_here(last):
+    if last and not is_guess and is_local_address(last):
         return last
     # Seeds come first: if every node's address has changed, only they are current.
     found = _on_the_way_to(await _seeds(config), config.bind) or _on_the_way_to(_known(data_dir), config.bind)

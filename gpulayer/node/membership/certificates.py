@@ -20,7 +20,7 @@ from gpulayer.node.config import Config
 from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.pki import x509
 from gpulayer.runtime.pki.keystore import TrustFiles
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.peer.messages import CertificateGiven, CertificateWanted
 
 log = structlog.get_logger()
@@ -79,7 +79,7 @@ class Certificates:
     async def _ask(self) -> None:
         """Request a new certificate as soon as there is a leader."""
         while (leader := self._context.leader) is None:
-            await next_look(ASKED_AGAIN_SECONDS)
+            await next_tick(ASKED_AGAIN_SECONDS)
         self._context.send(leader, CertificateWanted(public_key_pem=self.files.public_key_pem(), names=self.names))
 
     def certify_self(self, state: ClusterState) -> None:

@@ -39,7 +39,7 @@ from gpulayer.runtime.net.peer_links import PeerLinks
 from gpulayer.runtime.net.peer_sockets import PeerSockets
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.storage.peer_cache import PeerCache
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.codec import DecodeError, EncodeError
 from gpulayer.wire.peer.datagram import OVERHEAD
 from gpulayer.wire.peer.gossip import HEAD_BYTES, decode, encode, size_of
@@ -56,7 +56,7 @@ from gpulayer.wire.peer.messages import (
     PeerFrame,
     Use,
 )
-from gpulayer.wire.peer.packet_filter import PacketGate
+from gpulayer.wire.peer.packet_filter import PacketFilter
 
 log = structlog.get_logger()
 
@@ -137,7 +137,7 @@ class Mesh:
             members_max=profile.members_max,
         )
         self.keys = KeySync(ring, self.links, self.peers, access, self._use_ring)
-        self._gate = PacketGate(own, cluster_id, ring, entropy[:32], packet_bytes_max=profile.packet_bytes_max)
+        self._gate = PacketFilter(own, cluster_id, ring, entropy[:32], packet_bytes_max=profile.packet_bytes_max)
         self._gate.set_allowed(lambda node: access.accepts_datagrams(node, is_leader=self._is_leader))
         self._socket = GossipSocket(
             sockets.datagrams,
@@ -308,7 +308,7 @@ class Mesh:
 
     async def _expire_removals(self) -> None:
         while True:
-            await next_look(1.0)
+            await next_tick(1.0)
             self._enforce(self._access.expire(trio.current_time()))
 
     def _enforce(self, effects: Sequence[AccessEffect]) -> None:

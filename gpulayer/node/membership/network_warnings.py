@@ -19,9 +19,9 @@ from gpulayer.model.units import format_duration
 from gpulayer.node.active_warnings import LASTS_SECONDS, ActiveWarnings
 from gpulayer.node.membership.peer_directory import PeerDirectory
 from gpulayer.runtime.net.handshake import Refusal
-from gpulayer.runtime.net.source_address import is_here
-from gpulayer.runtime.net.tcp_probe import is_anybody_there
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.net.source_address import is_local_address
+from gpulayer.runtime.net.tcp_probe import any_responds
+from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
 
@@ -89,7 +89,7 @@ class NetworkWarnings:
         """Detect that the host lost its advertised address (DHCP). Open links would hide that from the peers."""
         while True:
             own = self._gossip.own.addresses[0]
-            is_lost = not is_here(own.host) and not await is_anybody_there(
+            is_lost = not is_local_address(own.host) and not await any_responds(
                 [(own.host, own.port)], FORWARDED_SECONDS, refusals_count=False
             )
             if is_lost != bool(self._lost_address):
@@ -97,7 +97,7 @@ class NetworkWarnings:
                 self._lost_address = own.host if is_lost else ""
                 self._set_flag(IMPAIRED, is_lost)
                 self._peers.changed()
-            await next_look(ADDRESS_POLL_SECONDS)
+            await next_tick(ADDRESS_POLL_SECONDS)
 
     def connect_timed_out(self, node: NodeId, address: Address, began: float) -> None:
         """Warn about a peer that is alive but accepts no connections. The links that it opens would hide that."""

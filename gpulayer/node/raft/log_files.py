@@ -18,7 +18,7 @@ from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.log import Base
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import StoredLog, initial_voters, resume
-from gpulayer.core.replicated_state import Agreement, base_of
+from gpulayer.core.replicated_state import ReplicatedState, base_of
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
@@ -39,7 +39,7 @@ REPLAYED_AT_ONCE = 100
 class LoadedLog(Struct, frozen=True, kw_only=True):
     """A log that was read and replayed."""
 
-    agreement: Agreement
+    agreement: ReplicatedState
     generation: int
     cluster_id: str
     missing: str
@@ -76,7 +76,7 @@ async def load_log(
     )
     random = Random(secrets.randbits(64))
     resumed = resume(own, stored, cluster_generation=generation, profile=profile, random=random, now=now())
-    agreement = Agreement(resumed.consensus, state, write=encode_command, read=partial(decode, LogEntry))
+    agreement = ReplicatedState(resumed.consensus, state, write=encode_command, read=partial(decode, LogEntry))
     try:
         await replay(agreement)
     except DecodeError as error:
@@ -97,7 +97,7 @@ async def load_log(
     return LoadedLog(agreement=agreement, generation=resumed.generation, cluster_id=cluster_id, missing=missing)
 
 
-async def replay(agreement: Agreement) -> None:
+async def replay(agreement: ReplicatedState) -> None:
     """Apply every entry, committed or not, to `agreement.tip`."""
     while agreement.look_ahead(REPLAYED_AT_ONCE):
         await trio.lowlevel.checkpoint()

@@ -9,7 +9,7 @@ from pathlib import Path
 import trio
 from msgspec import Struct
 
-from gpulayer.core.cluster.recovery import gone_on_from
+from gpulayer.core.cluster.recovery import recovered_state
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError, Refused
 from gpulayer.model.ids import NodeId
@@ -111,7 +111,7 @@ async def _restore(path: Path, backup: Backup, name: str) -> NodeId:
     with open_data_dir(path, successor_of=lost) as data:
         forget_cluster_if_left(path)
         pin_level(path, backup.state.feature_level)
-        state = gone_on_from(backup.state, data.node_id, backup.state.generation + GENERATIONS)
+        state = recovered_state(backup.state, data.node_id, backup.state.generation + GENERATIONS)
         store, _ = await open_store(path / "log.db", node_id=data.node_id, disk_free_min_bytes=0)
         try:
             hard = HardState(cluster_id=state.cluster_id, generation=state.generation, term=state.term + 1)

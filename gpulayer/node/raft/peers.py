@@ -24,10 +24,10 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.net.frame_stream import FrameStream
-from gpulayer.runtime.net.raft_links import Outside, VoterLinks
+from gpulayer.runtime.net.raft_links import RaftLinkCallbacks, RaftLinks
 from gpulayer.runtime.storage.data_dir import atomic_write
-from gpulayer.runtime.ticks import next_look
-from gpulayer.wire.peer.messages import SnapshotTold
+from gpulayer.runtime.ticks import next_tick
+from gpulayer.wire.peer.messages import SnapshotOffer
 
 log = structlog.get_logger()
 
@@ -96,8 +96,8 @@ class RaftPeers:
         """The epoch of each peer's latest run."""
         self._runs = trio.Event()
         self._nursery: trio.Nursery | None = None
-        self.links = VoterLinks(
-            Outside(
+        self.links = RaftLinks(
+            RaftLinkCallbacks(
                 open_stream=open_stream,
                 disk=self._disk,
                 objection=self._objection,
@@ -117,7 +117,7 @@ class RaftPeers:
             self._runs.set()
             task_status.started()
             while True:
-                await next_look(LOOKS_SECONDS)
+                await next_tick(LOOKS_SECONDS)
                 await self._remember()
                 self._looks_unheard = self._looks_unheard + 1 if self._has_leader() else 0
                 self._looks_unled = 0 if self._has_leader() else self._looks_unled + 1
@@ -222,11 +222,11 @@ class RaftPeers:
         finally:
             self._is_opening = False
 
-    async def _snapshot(self, run: Run, told: SnapshotTold, blob: bytes) -> bool:
+    async def _snapshot(self, run: Run, told: SnapshotOffer, blob: bytes) -> bool:
         return await self._raft.take_snapshot(run.node, told.term, told.session, blob)
 
     async def send_snapshot(self, wanted: SendSnapshot, blob: bytes) -> bool:
-        told = SnapshotTold(term=wanted.term, session=wanted.session, size=len(blob))
+        told = SnapshotOffer(term=wanted.term, session=wanted.session, size=len(blob))
         return await self.links.send_snapshot(wanted.to, told, blob)
 
     async def _remember(self) -> None:

@@ -20,7 +20,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.apply import check
 from gpulayer.core.cluster.commands import Command, ForgetJobs
-from gpulayer.core.cluster.recovery import gone_on_from
+from gpulayer.core.cluster.recovery import recovered_state
 from gpulayer.core.consensus import messages as raft
 from gpulayer.core.consensus.configuration import Config
 from gpulayer.core.consensus.rollback_guard import DiskHeld
@@ -29,14 +29,14 @@ from gpulayer.core.consensus.startup import recovery_generation
 from gpulayer.core.placement.plan import Verdict
 from gpulayer.core.replicated_state import (
     Advanced,
-    Agreement,
-    AgreementEffect,
-    AgreementEvent,
     CommandsWanted,
     CommandWanted,
     Decided,
     NotDecided,
     PlanMade,
+    ReplicatedState,
+    ReplicatedStateEffect,
+    ReplicatedStateEvent,
     StateArrived,
 )
 from gpulayer.model.cluster import ClusterState
@@ -50,7 +50,7 @@ from gpulayer.node.raft.snapshots import TRAILING_ENTRIES, Snapshots
 from gpulayer.runtime.drive import Inbox, drive, now
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.storage.raft_store import HardState, LogStore, open_store
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 from gpulayer.runtime.watch import Watch
 from gpulayer.wire.codec import DecodeError, digest, encode_large
 
@@ -110,7 +110,7 @@ class RaftServer:
         self.status: Watch[RaftStatus] = Watch(RaftStatus())
         self.failed: StorageFailed | None = None
         self.store: LogStore | None = None
-        self.agreement: Agreement | None = None
+        self.agreement: ReplicatedState | None = None
         self.disk = DiskHeld(epoch=epoch, generation=0, term=0, last_index=0)
         """What the disk held at the start of this run."""
         self.objections: dict[NodeId, str] = {}
@@ -120,7 +120,7 @@ class RaftServer:
         self._path, self._cluster_id = path, cluster_id
         self._profile = profile or Profile(trailing=TRAILING_ENTRIES)
         self._disk_free_min_mib = disk_free_min_mib
-        self._inbox: Inbox[AgreementEvent] = Inbox()
+        self._inbox: Inbox[ReplicatedStateEvent] = Inbox()
         self._changing = trio.Lock()
         """Held while the log is opened, discarded or recovered."""
         self._wanted: list[CommandWanted] = []
@@ -238,7 +238,7 @@ class RaftServer:
         self.status.set(RaftStatus(term=agreement.consensus.term, why="the cluster is being recovered"))
         await replay(agreement)
         generation = recovery_generation(self.disk.generation, secrets.SystemRandom())
-        state = gone_on_from(agreement.tip, self.own, generation)
+        state = recovered_state(agreement.tip, self.own, generation)
         try:
             blob = await trio.to_thread.run_sync(encode_large, state)
             # One atomic write sets both the generation and the voter.
@@ -349,7 +349,7 @@ class RaftServer:
         if self.agreement is not None:
             self._inbox.put_nowait(raft.TransferWanted(id=self._pending.next_id(), to=to))
 
-    async def _ask(self, event: Callable[[int], AgreementEvent]) -> None:
+    async def _ask(self, event: Callable[[int], ReplicatedStateEvent]) -> None:
         if self.failed is not None:
             raise _again(self.failed)
         if self.store is None:
@@ -408,7 +408,7 @@ class RaftServer:
         """Treat a long disk hang as a failure: the disk's content is then untrusted until a restart reads it."""
         late = 0
         while self.failed is None:
-            await next_look(DISK_LOOKS_SECONDS)
+            await next_tick(DISK_LOOKS_SECONDS)
             is_late = self.store is not None and self.store.stats().oldest_pending_seconds > HUNG_SECONDS
             # A single late poll may mean that this process was paused.
             late = late + 1 if is_late else 0
@@ -427,7 +427,7 @@ class RaftServer:
     def deadline(self) -> Instant:
         return self.agreement.deadline if self.agreement is not None and self.failed is None else NEVER
 
-    def step(self, event: AgreementEvent | Tick, now: Instant) -> list[AgreementEffect]:
+    def step(self, event: ReplicatedStateEvent | Tick, now: Instant) -> list[ReplicatedStateEffect]:
         agreement = self.agreement
         if agreement is None or self.failed is not None:
             self._wanted = []
@@ -436,7 +436,7 @@ class RaftServer:
             event, self._wanted = CommandsWanted(commands=tuple(self._wanted)), []
         return agreement.step(event, now)
 
-    def _do(self, event: AgreementEvent) -> None:
+    def _do(self, event: ReplicatedStateEvent) -> None:
         """Step at once unless events are queued. This saves a 0.1 ms loop turn on every node for each commit."""
         if len(self._inbox) or self._nursery is None:
             self._inbox.put_nowait(event)
@@ -447,7 +447,7 @@ class RaftServer:
         if self.deadline < before:
             self._inbox.wake()
 
-    def _perform(self, effect: AgreementEffect) -> None:
+    def _perform(self, effect: ReplicatedStateEffect) -> None:
         match effect:
             case raft.Persist():
                 self._persist(effect)
@@ -534,7 +534,7 @@ class RaftServer:
         )
 
     def _write(
-        self, begin: Callable[[Callable[[StorageFailed | ValueError | None], None]], None], then: AgreementEvent
+        self, begin: Callable[[Callable[[StorageFailed | ValueError | None], None]], None], then: ReplicatedStateEvent
     ) -> None:
         def done(error: StorageFailed | ValueError | None) -> None:
             if isinstance(error, ValueError):

@@ -10,25 +10,25 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.core.leader.voter_selection import (
-    LOOK_INTERVAL,
+    POLL_INTERVAL,
     Candidate,
     ChangeCommitted,
     ChangeDeclined,
     ChangeVoters,
     Follower,
-    Looked,
     View,
-    Voters,
+    ViewObserved,
+    VoterSelector,
     VotersEvent,
     VoterWish,
 )
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import MemberState
-from gpulayer.model.node_view import NodeSeen, NodeState, Table
+from gpulayer.model.node_view import NodeState, NodeView, Table
 from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.runtime.drive import now
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
 
@@ -58,22 +58,22 @@ class VoterManager:
     ) -> None:
         """`leaving` returns the nodes about to leave, and `distrusted` those whose disk was wiped or rolled back."""
         self._raft, self._table, self._leaving, self._distrusted = raft, table, leaving, distrusted
-        self._core: Voters | None = None
+        self._core: VoterSelector | None = None
 
     def explain(self) -> Mapping[NodeId, str]:
         """Return why each non-voter does not vote, and why each unwanted voter still does."""
         return self._core.explain() if self._core is not None else {}
 
     async def run(self) -> None:
-        self._core = core = Voters(self._raft.own, now())
+        self._core = core = VoterSelector(self._raft.own, now())
         while True:
             view = self._view()
             if view is not None:
-                for change in core.step(Looked(view=view), now()):
+                for change in core.step(ViewObserved(view=view), now()):
                     core.step(await self._changed(change), now())
                 self._hand_over_if_in_trouble(view)
             if core.deadline - now() > LOOKS_SECONDS_MIN:
-                await next_look(LOOK_INTERVAL)
+                await next_tick(POLL_INTERVAL)
             else:
                 await trio.sleep(LOOKS_SECONDS_MIN)
 
@@ -133,7 +133,7 @@ class VoterManager:
         )
 
 
-def _candidate(id: NodeId, name: str, seen: NodeSeen | None) -> Candidate:
+def _candidate(id: NodeId, name: str, seen: NodeView | None) -> Candidate:
     if seen is None:
         return Candidate(id=id, name=name, state=None)
     facts = seen.facts

@@ -12,7 +12,7 @@ import trio
 from gpulayer.core.cluster.commands import LogEntry
 from gpulayer.core.leader.plan_check import when_placed
 from gpulayer.core.placement.plan import Verdict
-from gpulayer.core.replicated_state import Agreement
+from gpulayer.core.replicated_state import ReplicatedState
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.storage.raft_store import LogStore
@@ -68,7 +68,9 @@ class Snapshots:
         log.info("voter.snapshot", index=state.index, jobs=len(state.jobs))
         return True
 
-    async def when_placed(self, attempt: AttemptId, agreement: Agreement, up_to: int) -> tuple[Verdict, ...] | None:
+    async def when_placed(
+        self, attempt: AttemptId, agreement: ReplicatedState, up_to: int
+    ) -> tuple[Verdict, ...] | None:
         entries = agreement.consensus.log.slice(agreement.consensus.log.first, up_to)
         if not entries:
             return None

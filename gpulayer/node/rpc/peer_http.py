@@ -16,7 +16,7 @@ import trio
 from msgspec import Struct
 from starlette.types import ASGIApp, Message, Scope
 
-from gpulayer.api.http.request_context import ASKED_BY_PEER
+from gpulayer.api.http.request_context import PEER_REQUEST
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
@@ -207,7 +207,7 @@ class PeerApi:
 
     async def serve(self, run: Run, stream: FrameStream) -> None:
         """Serve one link until it closes or the daemon stops. The caller must have admitted the peer."""
-        stream.give_up_after(READER_RESTS_SECONDS_MAX)
+        stream.set_write_timeout(READER_RESTS_SECONDS_MAX)
         # One request may arrive while the previous response is ending. More is a protocol violation.
         sender, heads = trio.open_memory_channel[RequestHead](1)
         gone = trio.Event()
@@ -271,7 +271,7 @@ class _Exchange:
             "client": (str(self._run.node), 0),
             "server": None,
             "state": {"shutdown": shutdown},
-            ASKED_BY_PEER: head,
+            PEER_REQUEST: head,
         }
 
     async def _receive(self) -> Message:

@@ -18,9 +18,9 @@ from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.wire.peer.messages import (
     CertificateGiven,
     CertificateWanted,
-    EventsKept,
+    EventBatch,
+    EventsAck,
     EventsOffered,
-    EventsTold,
     HostTryAnswered,
     HostTryWanted,
     JoinForwarded,
@@ -57,10 +57,10 @@ class PeerRouter:
         match frame:
             case CertificateGiven() if is_of_leader:
                 self._nursery.start_soon(self._certificates.take, frame)
-            case EventsOffered() | EventsTold():
+            case EventsOffered() | EventBatch():
                 if self._context.leads:
                     self._context.send(run.node, keep_events(self._events, run.node, frame))
-            case EventsKept():
+            case EventsAck():
                 if self._context.relay is not None and is_of_leader:
                     self._context.relay.kept(frame)
             case HostTryWanted(node=node):
@@ -86,7 +86,7 @@ class PeerRouter:
         has_answered = await self._context.host_answers(node)
         self._context.send(leader, HostTryAnswered(node=node, has_answered=has_answered))
 
-    def send_events(self, frame: EventsOffered | EventsTold) -> None:
+    def send_events(self, frame: EventsOffered | EventBatch) -> None:
         leader = self._context.leader
         if leader is not None and leader != self._node:
             self._context.send(leader, frame)

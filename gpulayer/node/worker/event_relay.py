@@ -15,7 +15,7 @@ from gpulayer.model.errors import StorageFailed
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.storage.event_store import EventStore, is_event
-from gpulayer.wire.peer.messages import EventsKept, EventsOffered, EventsTold
+from gpulayer.wire.peer.messages import EventBatch, EventsAck, EventsOffered
 
 log = structlog.get_logger()
 
@@ -28,7 +28,7 @@ ANSWER_SECONDS = 5.0
 class EventRelay:
     """The sending side. Only `run` blocks."""
 
-    def __init__(self, events: EventStore, own: NodeId, send: Callable[[EventsOffered | EventsTold], None]) -> None:
+    def __init__(self, events: EventStore, own: NodeId, send: Callable[[EventsOffered | EventBatch], None]) -> None:
         """`send` delivers to the leader, and may drop the frame."""
         self._events, self._own, self._send = events, own, send
         self._kept: tuple[int, int] | None = None
@@ -41,7 +41,7 @@ class EventRelay:
         self._is_linked, self._kept = is_up, None
         self._turn.cancel()
 
-    def kept(self, answer: EventsKept) -> None:
+    def kept(self, answer: EventsAck) -> None:
         self._kept = answer.epoch, answer.seq
         self._turn.cancel()
 
@@ -59,21 +59,21 @@ class EventRelay:
                     self._send(told)
                 await trio.sleep(ANSWER_SECONDS)
 
-    async def _next_batch(self, kept: tuple[int, int]) -> EventsTold:
+    async def _next_batch(self, kept: tuple[int, int]) -> EventBatch:
         """Wait for events after `kept`, and return a batch."""
         while True:
             written = self._events.written
             if batch := await self._events.read_source(self._own, kept, BATCH_EVENTS):
-                return EventsTold(events=batch)
+                return EventBatch(events=batch)
             await self._events.wait_for_more(written)
 
 
-def keep_events(events: EventStore, node: NodeId, told: EventsOffered | EventsTold) -> EventsKept:
+def keep_events(events: EventStore, node: NodeId, told: EventsOffered | EventBatch) -> EventsAck:
     """Store a node's events on the leader and return the acknowledgement. Events of other sources are ignored."""
-    if isinstance(told, EventsTold):
+    if isinstance(told, EventBatch):
         events.add(_own(told.events, node))
     epoch, seq = events.last(node)
-    return EventsKept(epoch=epoch, seq=seq)
+    return EventsAck(epoch=epoch, seq=seq)
 
 
 def _own(told: tuple[Event, ...], node: NodeId) -> list[Event]:

@@ -15,12 +15,12 @@ from msgspec import Struct
 from gpulayer.core.orders.leader_discovery import LeaderSearch
 from gpulayer.core.orders.messages import (
     FollowOrders,
-    HeardOrders,
     LeaseGiven,
     Orders,
     OrdersConfirmed,
     OrdersDelta,
     OrdersDenied,
+    ReceivedOrders,
     RegistryLearned,
     ReportAnswered,
     ReturnWanted,
@@ -70,7 +70,7 @@ class LeaderSession:
     def __init__(
         self,
         store: OrderStore,
-        heard: HeardOrders | None,
+        heard: ReceivedOrders | None,
         *,
         own: NodeId,
         first: NodeId | None,

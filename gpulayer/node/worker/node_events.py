@@ -9,7 +9,7 @@ import structlog
 from msgspec.structs import replace
 
 from gpulayer.core.gossip.messages import MemberChanged
-from gpulayer.core.leader.node_loss import Braked
+from gpulayer.core.leader.node_loss import FailoverPauseChanged
 from gpulayer.core.replica.messages import Announce
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NODE_ID_PATTERN, AttemptId, NodeId
@@ -73,7 +73,7 @@ class NodeEvents:
             "leader.elected", f"node {self._name} is the leader for term {term}", self._name, (("term", str(term)),)
         )
 
-    def report_throttle(self, said: Braked) -> None:
+    def report_throttle(self, said: FailoverPauseChanged) -> None:
         """Report that failover is throttled because many nodes are silent at once, or that it has resumed."""
         kind = "losses.held" if said.is_on else "losses.resumed"
         log.warning(kind, text=said.text)

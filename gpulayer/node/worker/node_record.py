@@ -15,7 +15,7 @@ import trio
 
 from gpulayer import __version__
 from gpulayer.core.cluster.feature_levels import level_to_pin
-from gpulayer.core.leader.node_loss import HostsJudged
+from gpulayer.core.leader.node_loss import HostsClassified
 from gpulayer.model.address import Address
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
@@ -30,9 +30,9 @@ from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.accelerators.nvml import PciGpu
 from gpulayer.runtime.accelerators.survey import cards_of_other_vendors
 from gpulayer.runtime.host.detect import Host
-from gpulayer.runtime.host.load import DiskRoom, LoadMeter, disk_free_mib
+from gpulayer.runtime.host.load import DiskBudget, LoadMeter, disk_free_mib
 from gpulayer.runtime.storage.data_dir import pin_level, pinned_level
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 from gpulayer.runtime.watch import Watch
 from gpulayer.wire.peer.record import changes, entries_of
 
@@ -73,7 +73,7 @@ class OwnRecord:
         self._host, self._cards, self._devices = host, cards, devices
         self._statuses, self._context, self._on_said = statuses, context, on_said
         self._load: Load | None = None
-        self._room = DiskRoom(host.disk_free_mib)
+        self._room = DiskBudget(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
         self._looks = trio.CapacityLimiter(VOLUME_LOOKS_MAX)
         self._volumes: tuple[tuple[str, str], ...] = ()
@@ -100,7 +100,7 @@ class OwnRecord:
             except StorageFailed as error:
                 log.warning("feature_level.not_pinned", reason=error.message, hint=error.hint)
                 await trio.sleep(PIN_RETRY_SECONDS)
-            await next_look(PIN_POLL_SECONDS)
+            await next_tick(PIN_POLL_SECONDS)
 
     def say(self) -> None:
         """Schedule the record for publication."""
@@ -130,7 +130,7 @@ class OwnRecord:
         )
 
     def facts(self) -> NodeFacts:
-        hosts = self._context.leader_loop.hosts if self._context.leader_loop is not None else HostsJudged()
+        hosts = self._context.leader_loop.hosts if self._context.leader_loop is not None else HostsClassified()
         return NodeFacts(
             name=self._config.name,
             advertise=self._config.advertise,
@@ -205,7 +205,7 @@ class OwnRecord:
     async def _measure_load(self) -> None:
         meter = LoadMeter(self._data_dir)
         while True:
-            await next_look(LOAD_SECONDS)
+            await next_tick(LOAD_SECONDS)
             self._load = meter.look()
             free_mib = disk_free_mib(self._data_dir)
             if free_mib is not None:

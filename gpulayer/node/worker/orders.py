@@ -19,18 +19,18 @@ from gpulayer.core.leader.core import StateAdvanced
 from gpulayer.core.orders import messages as msg
 from gpulayer.core.orders.lease import Leases
 from gpulayer.core.orders.publisher import (
-    Asked,
-    BookEvent,
-    Heard,
     LeadershipLost,
-    Led,
     NodeGone,
-    OrderBook,
+    OrderPublisher,
+    OrdersAcknowledged,
+    OrdersRequested,
+    PublisherEvent,
+    TermStarted,
     ToNode,
     whose_report,
 )
 from gpulayer.core.orders.reports import LogReport
-from gpulayer.core.orders.subscriber import PAUSE_SECONDS_MAX, Follower
+from gpulayer.core.orders.subscriber import PAUSE_SECONDS_MAX, OrderSubscriber
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import BY_CODE, GpulayerError, Refused, StorageFailed, Unreachable
@@ -39,7 +39,7 @@ from gpulayer.model.replica import DeviceShare
 from gpulayer.runtime.drive import Inbox, drive, uptime
 from gpulayer.runtime.drive import now as clock
 from gpulayer.runtime.storage.order_store import OrderStore
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 
 log = structlog.get_logger()
 
@@ -94,7 +94,7 @@ class AssignmentSubscriber:
     def __init__(
         self,
         store: OrderStore,
-        heard: msg.HeardOrders | None,
+        heard: msg.ReceivedOrders | None,
         *,
         send: Callable[[NodeId, msg.NodeToLeader | msg.LeaseWanted], None],
         on_orders: Callable[[msg.FollowOrders], None],
@@ -108,10 +108,10 @@ class AssignmentSubscriber:
         self._send, self._on_orders, self._on_registry = send, on_orders, on_registry
         self._found, self._on_lease, self._uptime = found, on_lease, uptime
         self._leases = Leases()
-        self._follower = Follower(heard)
-        self._inbox: Inbox[msg.FollowerEvent] = Inbox()
+        self._follower = OrderSubscriber(heard)
+        self._inbox: Inbox[msg.SubscriberEvent] = Inbox()
         self._orders: Mapping[AttemptId, Order] = _by_attempt(heard.orders if heard is not None else ())
-        self._to_write, self._write_wanted = trio.open_memory_channel[msg.HeardOrders](1)
+        self._to_write, self._write_wanted = trio.open_memory_channel[msg.ReceivedOrders](1)
         self._leader: NodeId | None = None
         self._serial = 0
         self._reports: dict[int, SentReport] = {}
@@ -182,7 +182,7 @@ class AssignmentSubscriber:
 
     async def _keep_leases(self) -> None:
         while True:
-            await next_look(LEASE_SECONDS)
+            await next_tick(LEASE_SECONDS)
             if self._leader is not None and (wanted := self._leases.ask(self._orders.values(), self._uptime())):
                 self._send(self._leader, wanted)
 
@@ -219,13 +219,13 @@ class AssignmentSubscriber:
             nursery.start_soon(drive, self._follower, self._inbox, self._perform)
             task_status.started()
 
-    def _perform(self, effect: msg.FollowerEffect) -> None:
+    def _perform(self, effect: msg.SubscriberEffect) -> None:
         match effect:
             case msg.ToLeader(node=node, message=message):
                 self._send(node, message)
             case msg.Persist(stamp=stamp, orders=orders, registry=registry):
                 # Only one write is pending at a time, so the channel has room.
-                self._to_write.send_nowait(msg.HeardOrders(stamp=stamp, orders=orders, registry=registry))
+                self._to_write.send_nowait(msg.ReceivedOrders(stamp=stamp, orders=orders, registry=registry))
             case msg.FollowOrders(orders=orders):
                 self._orders = _by_attempt(orders)
                 self._on_orders(effect)
@@ -255,7 +255,7 @@ class AssignmentSubscriber:
 
     async def _watch_clock(self) -> None:
         while True:
-            await next_look(BEAT_SECONDS)
+            await next_tick(BEAT_SECONDS)
             self._check_for_pause()
 
     def _check_for_pause(self) -> None:
@@ -300,8 +300,8 @@ class AssignmentPublisher:
         state: Callable[[], ClusterState],
     ) -> None:
         self._send, self._propose, self._state = send, propose, state
-        self._book = OrderBook()
-        self._inbox: Inbox[BookEvent] = Inbox()
+        self._book = OrderPublisher()
+        self._inbox: Inbox[PublisherEvent] = Inbox()
         self._is_leading = False
         self._waiting: Counter[NodeId] = Counter()
         self._nursery: trio.Nursery | None = None
@@ -310,7 +310,7 @@ class AssignmentPublisher:
         """Start publishing. The log must be applied up to this node's election."""
         self._is_leading = True
         self._inbox.put_nowait(StateAdvanced(state=self._state()))
-        self._inbox.put_nowait(Led(term=term))
+        self._inbox.put_nowait(TermStarted(term=term))
 
     def leadership_lost(self, leader: NodeId | None = None) -> None:
         """Notify every node at once, so that `run` can be cancelled afterwards."""
@@ -332,9 +332,9 @@ class AssignmentPublisher:
             case msg.OrdersAsked():
                 # The response must not be older than the request.
                 self._inbox.put_nowait(StateAdvanced(state=self._state()))
-                self._inbox.put_nowait(Asked(node=node, message=message))
+                self._inbox.put_nowait(OrdersRequested(node=node, message=message))
             case msg.OrdersHeard():
-                self._inbox.put_nowait(Heard(node=node, message=message))
+                self._inbox.put_nowait(OrdersAcknowledged(node=node, message=message))
             case msg.Reported():
                 self._reported(node, message)
             case msg.Returned(generation=generation, found=found):

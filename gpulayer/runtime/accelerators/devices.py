@@ -17,10 +17,10 @@ from gpulayer.core.agent.gpu_health import (
     PROCESSES_NAMED,
     DevicesRead,
     Elsewhere,
-    ElsewhereSeen,
+    ExternalLocksChecked,
     GpuProcess,
     Inventory,
-    LockTrouble,
+    LockFailure,
     NotConfirmed,
     SeenProcess,
 )
@@ -150,7 +150,7 @@ class Devices:
         while self._readings < wanted:
             await self._polled.park()
 
-    async def first_look(self) -> bool:
+    async def wait_for_first_poll(self) -> bool:
         """Wait a bounded time for the first poll, and return whether it has finished."""
         with trio.move_on_after(FIRST_READING_SECONDS_MAX):
             while self._readings == 0:
@@ -283,8 +283,8 @@ class Devices:
         self._left = {uuid: left for uuid, left in self._left.items() if uuid in elsewhere}
         self._elsewhere = elsewhere
         now = Instant(trio.current_time())
-        self.inventory.step(ElsewhereSeen(elsewhere=elsewhere), now)
-        self.inventory.step(LockTrouble(troubles=troubles), now)
+        self.inventory.step(ExternalLocksChecked(elsewhere=elsewhere), now)
+        self.inventory.step(LockFailure(troubles=troubles), now)
 
     def _milli_elsewhere(self, uuid: str) -> int:
         """Return the milli-GPUs of the device that other processes have locked. Raises StorageFailed."""
@@ -308,7 +308,7 @@ class Devices:
             if uuid in self._elsewhere:  # unless it was released meanwhile
                 self._elsewhere[uuid] = replace(self._elsewhere[uuid], text=text)
         if unnamed:
-            self.inventory.step(ElsewhereSeen(elsewhere=self._elsewhere), Instant(trio.current_time()))
+            self.inventory.step(ExternalLocksChecked(elsewhere=self._elsewhere), Instant(trio.current_time()))
 
     def _renew(self, attempt: AttemptId, hold: Hold) -> None:
         """Retake a lock whose file was removed. If another process has locked the new file, both use the device."""
@@ -358,7 +358,7 @@ class Devices:
     async def _take(
         self, attempt: AttemptId, shares: Sequence[DeviceShare], missing: Sequence[DeviceShare]
     ) -> AcquireFailure | None:
-        if not await self.first_look():
+        if not await self.wait_for_first_poll():
             return self._failure(shares, "the driver has not responded yet")
         if obstacle := self._obstacle(missing):
             return self._failure(shares, obstacle)
@@ -400,7 +400,7 @@ class Devices:
             if now >= deadline or (milli and not was_just_released):
                 text = await trio.to_thread.run_sync(_text_of, held)  # scans /proc
                 seen = {share.uuid: Elsewhere(milli=milli, text=text)} if milli else {}
-                self.inventory.step(ElsewhereSeen(elsewhere=seen, only=frozenset((share.uuid,))), Instant(now))
+                self.inventory.step(ExternalLocksChecked(elsewhere=seen, only=frozenset((share.uuid,))), Instant(now))
                 return self._failure(shares, f"{self._label(share.uuid)} is {text}")
             await trio.sleep(ACQUIRE_PAUSE_SECONDS)
 

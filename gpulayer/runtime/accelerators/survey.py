@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from gpulayer.core.agent.gpu_health import (
     DevicesRead,
     Elsewhere,
-    ElsewhereSeen,
+    ExternalLocksChecked,
     Inventory,
-    LockTrouble,
+    LockFailure,
     SeenProcess,
     facts_of,
 )
@@ -62,7 +62,7 @@ class User(Struct, frozen=True, kw_only=True):
     kind: Literal["managed", "foreign", "gone"]
 
 
-class Surveyed(Struct, frozen=True, kw_only=True):
+class SurveyedDevice(Struct, frozen=True, kw_only=True):
     """The state of one device."""
 
     device: Accelerator
@@ -71,7 +71,7 @@ class Surveyed(Struct, frozen=True, kw_only=True):
     """The share that could be allocated."""
     why_not: str = ""
     """Why the device is not fully allocatable; empty if it is."""
-    is_told_by_users: bool = False
+    is_explained_by_users: bool = False
     """Whether `why_not` only repeats `users`."""
     users: tuple[User, ...] | None = None
     """None if no driver lists the processes."""
@@ -82,7 +82,7 @@ class Surveyed(Struct, frozen=True, kw_only=True):
 class Survey(Struct, frozen=True, kw_only=True):
     node_id: NodeId
     """The id used in the UUIDs of declared devices."""
-    devices: tuple[Surveyed, ...]
+    devices: tuple[SurveyedDevice, ...]
     """In the driver's order, each GPU followed by its instances; then the declared devices."""
     gpu_detect: GpuDetect
     drivers: tuple[tuple[str, str], ...]
@@ -91,7 +91,7 @@ class Survey(Struct, frozen=True, kw_only=True):
     """Warnings about the configuration."""
 
 
-class DriverAsked:
+class DriverQuery:
     """A query to the NVIDIA driver that runs in a background thread."""
 
     def __init__(self, *, root: str = "/") -> None:
@@ -113,7 +113,7 @@ class DriverAsked:
 
 
 def survey(
-    asked: DriverAsked,
+    asked: DriverQuery,
     *,
     data_dir: Path,
     declared: Sequence[Mapping[str, Any]],
@@ -200,8 +200,8 @@ def _check_locks(inventory: Inventory, data_dir: Path) -> None:
             continue
         if milli:
             elsewhere[device.uuid] = Elsewhere(milli=milli, text=Held(milli_free=0, path=path, parent=parent).text)
-    inventory.step(ElsewhereSeen(elsewhere=elsewhere), Instant(0.0))
-    inventory.step(LockTrouble(troubles=troubles), Instant(0.0))
+    inventory.step(ExternalLocksChecked(elsewhere=elsewhere), Instant(0.0))
+    inventory.step(LockFailure(troubles=troubles), Instant(0.0))
 
 
 def _surveyed(
@@ -210,7 +210,7 @@ def _surveyed(
     processes: Mapping[int, SeenProcess],
     excluded: Sequence[str],
     foreign_processes: Literal["skip", "allow"],
-) -> tuple[Surveyed, ...]:
+) -> tuple[SurveyedDevice, ...]:
     judged = {device.uuid: device for device in inventory.accelerators}
     put_aside = {device.uuid: device for device in inventory.excluded}
     read = reading.devices if isinstance(reading, Reading) else ()
@@ -220,29 +220,29 @@ def _surveyed(
         if (device := judged.pop(seen.uuid, None)) is not None:
             one = _classify(device)
             is_foreign = any(user.kind != "managed" for user in users or ()) and foreign_processes == "skip"
-            one = replace(one, is_told_by_users=one.state == "in_use" and is_foreign)
+            one = replace(one, is_explained_by_users=one.state == "in_use" and is_foreign)
         elif (device := put_aside.get(seen.uuid)) is not None:
             pattern = exclusion_of(device, excluded) or exclusion_of(put_aside[device.parent], excluded)
             why_not = f"by {pattern!r} in [devices] exclude"
-            one = Surveyed(device=device, state="excluded", usable_milli=0, why_not=why_not)
+            one = SurveyedDevice(device=device, state="excluded", usable_milli=0, why_not=why_not)
         elif seen.uuid:
             has_instances = any(each.parent == seen.uuid for each in read)
             why_not = _SPLIT if has_instances else _SPLIT_INTO_NOTHING
-            one = Surveyed(device=facts_of(seen), state="split", usable_milli=0, why_not=why_not)
+            one = SurveyedDevice(device=facts_of(seen), state="split", usable_milli=0, why_not=why_not)
         else:
             continue  # it has no UUID; its problems are listed under `undetected`
         found.append(replace(one, users=users, user_count=seen.process_count))
     return (*found, *(_classify(device) for device in judged.values()))
 
 
-def _classify(device: Accelerator) -> Surveyed:
+def _classify(device: Accelerator) -> SurveyedDevice:
     state: DeviceState = "usable"
     why_not = ""
     if device.unhealthy:
         state, why_not = "unhealthy", device.unhealthy
     elif device.foreign:
         state, why_not = "in_use", device.foreign
-    return Surveyed(device=device, state=state, usable_milli=device.usable_milli, why_not=why_not)
+    return SurveyedDevice(device=device, state=state, usable_milli=device.usable_milli, why_not=why_not)
 
 
 def _users(seen: DeviceReading, processes: Mapping[int, SeenProcess]) -> tuple[User, ...] | None:

@@ -33,7 +33,7 @@ class LoadMeter:
         return self._reported
 
 
-class DiskRoom:
+class DiskBudget:
     """The disk space that replicas may request: the free space, measured while none of them holds any.
 
     While replicas hold space, their files count against their reservations and are not measured.

@@ -182,7 +182,7 @@ class FrameStream:
         if not is_sent:
             raise LinkEnded("timeout", f"{self.remote} has read nothing for {self._write_seconds:g} s")
 
-    def give_up_after(self, write_seconds: float) -> None:
+    def set_write_timeout(self, write_seconds: float) -> None:
         """Set the write timeout: longer if the reader may legitimately pause, shorter if reconnecting is cheap."""
         self._write_seconds = write_seconds
         self._tls.plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(write_seconds * 1000))

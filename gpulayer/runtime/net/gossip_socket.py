@@ -27,7 +27,7 @@ from gpulayer.model.member import Run
 from gpulayer.runtime.checks.listening_port import owner_of
 from gpulayer.runtime.drive import uptime
 from gpulayer.wire.codec import EncodeError
-from gpulayer.wire.peer.packet_filter import PacketGate
+from gpulayer.wire.peer.packet_filter import PacketFilter
 
 log = structlog.get_logger()
 
@@ -189,7 +189,7 @@ class GossipSocket:
     def __init__(
         self,
         sockets: DatagramSockets,
-        gate: PacketGate,
+        gate: PacketFilter,
         *,
         on_unknown_key: Callable[[int], None] = lambda key_id: None,
         on_duplicate: Callable[[Run, Address], None] = lambda run, at: None,

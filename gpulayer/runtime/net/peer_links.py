@@ -31,7 +31,7 @@ from gpulayer.runtime.net.handshake import Acceptor, Dialer, HandshakeConfig, Is
 from gpulayer.runtime.net.inbound_streams import InboundStreams, OnBulk, OnJoin
 from gpulayer.runtime.net.send_queue import Outbox
 from gpulayer.runtime.pki.x509 import Contexts
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.codec import EncodeError
 from gpulayer.wire.peer.frames import encode_frame
 from gpulayer.wire.peer.messages import Goodbye, GossipFrame, Hello, JoinRequest, PeerFrame, Use
@@ -576,7 +576,7 @@ class PeerLinks:
 
     async def _close_idle_links(self) -> None:
         while True:
-            await next_look(min(self._limits.idle_seconds / 4, IDLE_POLL_SECONDS_MAX))
+            await next_tick(min(self._limits.idle_seconds / 4, IDLE_POLL_SECONDS_MAX))
             late = trio.current_time() - self._limits.idle_seconds
             for node, peer in list(self._peers.items()):
                 if peer.link is not None and peer.link.active_at <= late and node not in self._kept and not peer.outbox:

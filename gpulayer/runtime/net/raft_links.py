@@ -23,7 +23,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.runtime.net.frame_stream import FrameStream, LinkEnded
 from gpulayer.wire.codec import EncodeError
-from gpulayer.wire.peer.messages import Goodbye, LogGreeting, Said, SnapshotPart, SnapshotTaken, SnapshotTold
+from gpulayer.wire.peer.messages import Goodbye, LogGreeting, RaftBatch, SnapshotOffer, SnapshotPart, SnapshotTaken
 
 log = structlog.get_logger()
 
@@ -46,7 +46,7 @@ SNAPSHOT_BYTES_MAX = 1024 * 1024 * 1024
 PART_SECONDS = 30.0
 
 
-class Outside(Struct, frozen=True, kw_only=True):
+class RaftLinkCallbacks(Struct, frozen=True, kw_only=True):
     """The callbacks into the Raft server. Only `open_stream` and `snapshot` block."""
 
     open_stream: Callable[[NodeId], Awaitable[FrameStream]]
@@ -60,7 +60,7 @@ class Outside(Struct, frozen=True, kw_only=True):
     """Called when the peer's host refuses the connection."""
     judged: Callable[[NodeId, str], None]
     """Called with the peer's reason for rejecting this node's disk, or ""."""
-    snapshot: Callable[[Run, SnapshotTold, bytes], Awaitable[bool]]
+    snapshot: Callable[[Run, SnapshotOffer, bytes], Awaitable[bool]]
     """Installs a complete snapshot, and returns whether it was readable."""
 
 
@@ -75,10 +75,10 @@ class _Outbound:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
-class VoterLinks:
+class RaftLinks:
     """The Raft transport. Call `run` once; `send` never blocks."""
 
-    def __init__(self, callbacks: Outside) -> None:
+    def __init__(self, callbacks: RaftLinkCallbacks) -> None:
         self._callbacks = callbacks
         self._lines: dict[NodeId, _Outbound] = {}
         self._kept: frozenset[NodeId] = frozenset()
@@ -114,7 +114,7 @@ class VoterLinks:
         if line.stream is None or line.outbox:
             return False
         try:
-            is_sent = line.stream.send_nowait(Said(messages=(message,)))
+            is_sent = line.stream.send_nowait(RaftBatch(messages=(message,)))
         except (LinkEnded, EncodeError):
             return False  # the link's task hits the same error and handles it
         if line.stream.has_unsent:
@@ -165,7 +165,7 @@ class VoterLinks:
             return False
         if stream is None:
             return False
-        stream.give_up_after(WRITE_TIMEOUT_SECONDS)
+        stream.set_write_timeout(WRITE_TIMEOUT_SECONDS)
         line.stream = stream
         try:
             async with trio.open_nursery() as nursery:
@@ -214,7 +214,7 @@ class VoterLinks:
             await stream.flush()
             while line.outbox:
                 try:
-                    await stream.send_frame(Said(messages=_next_batch(line.outbox)))
+                    await stream.send_frame(RaftBatch(messages=_next_batch(line.outbox)))
                 except EncodeError as error:
                     log.error("voters.message_not_sent", node=node, reason=str(error))
             line.news = trio.Event()
@@ -223,7 +223,7 @@ class VoterLinks:
                 continue
             return
 
-    async def send_snapshot(self, node: NodeId, header: SnapshotTold, blob: bytes) -> bool:
+    async def send_snapshot(self, node: NodeId, header: SnapshotOffer, blob: bytes) -> bool:
         """Send a snapshot on a separate link, so that heartbeats continue. Return whether the peer installed it."""
         try:
             stream = await self._greeted(node)
@@ -269,17 +269,17 @@ class VoterLinks:
         while True:
             frame = await stream.receive_frame()
             match frame:
-                case Said(messages=messages):
+                case RaftBatch(messages=messages):
                     for message in messages:
                         self._callbacks.heard(run, message)
-                case SnapshotTold():
+                case SnapshotOffer():
                     if await self._receive_snapshot(run, stream, frame):
                         await stream.send_frame(SnapshotTaken())
                     return
                 case _:
                     return
 
-    async def _receive_snapshot(self, run: Run, stream: FrameStream, header: SnapshotTold) -> bool:
+    async def _receive_snapshot(self, run: Run, stream: FrameStream, header: SnapshotOffer) -> bool:
         if not 0 < header.size <= SNAPSHOT_BYTES_MAX:
             log.warning("snapshot.refused", node=run.node, size=header.size)
             return False

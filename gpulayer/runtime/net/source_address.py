@@ -27,7 +27,7 @@ def source_towards(there: Address) -> str | None:
     return str(ip_address(host.partition("%")[0]))
 
 
-def is_here(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Return whether this host currently has the address, by trying to bind it."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:

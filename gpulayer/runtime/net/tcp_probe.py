@@ -10,7 +10,7 @@ import trio
 Found: TypeAlias = Literal["reached", "silent", "refused"]
 
 
-async def knock(address: str, port: int) -> Found:
+async def probe_tcp(address: str, port: int) -> Found:
     """Probe one address. The caller sets the timeout."""
     family = trio.socket.AF_INET6 if ":" in address else trio.socket.AF_INET
     with trio.socket.socket(family, trio.socket.SOCK_STREAM) as tried:
@@ -24,7 +24,7 @@ async def knock(address: str, port: int) -> Found:
         return "refused" if tried.getsockname()[:2] == tried.getpeername()[:2] else "reached"
 
 
-async def is_anybody_there(places: Iterable[tuple[str, int]], seconds: float, *, refusals_count: bool = True) -> bool:
+async def any_responds(places: Iterable[tuple[str, int]], seconds: float, *, refusals_count: bool = True) -> bool:
     """Return whether any address responds in time. With `refusals_count`, a refusal counts, as its host is up."""
     answers = ("reached", "refused") if refusals_count else ("reached",)
     has_answered = False
@@ -33,7 +33,7 @@ async def is_anybody_there(places: Iterable[tuple[str, int]], seconds: float, *,
 
             async def look(address: str, port: int) -> None:
                 nonlocal has_answered
-                if await knock(address, port) in answers:
+                if await probe_tcp(address, port) in answers:
                     has_answered = True
                     nursery.cancel_scope.cancel()
 

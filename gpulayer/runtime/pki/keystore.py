@@ -123,7 +123,7 @@ class TrustFiles:
         except OSError as error:
             raise self._cannot("write", error) from error
 
-    def key_to_join_with(self) -> KeyPair:
+    def joining_key(self) -> KeyPair:
         """Return a durable key pair that stays the same until `has_joined`. Raises StorageFailed.
 
         A node that crashes after being admitted retries with the same key, and so does not use its token twice.

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gpulayer.model.node import Accelerator
 from gpulayer.runtime.storage.data_dir import atomic_write
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.codec import DecodeError, decode, encode
 
 log = structlog.get_logger()
@@ -48,7 +48,7 @@ class KnownDevices:
         """Store the result of `now()` periodically, until cancelled."""
         while True:
             await self.keep(now())
-            await next_look(LOOK_SECONDS)
+            await next_tick(LOOK_SECONDS)
 
     async def keep(self, devices: Iterable[Accelerator]) -> None:
         """Durably store the devices if they have changed. A failure is logged, and the next call retries."""

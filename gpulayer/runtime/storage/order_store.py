@@ -30,7 +30,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.orders.changes import bytes_of
-from gpulayer.core.orders.messages import BEFORE_ALL, HeardOrders, OrderStamp
+from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp, ReceivedOrders
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
@@ -74,7 +74,7 @@ class OrdersRecord(Struct, frozen=True, kw_only=True):
 
 
 class Recovered(Struct, frozen=True, kw_only=True):
-    heard: HeardOrders | None
+    heard: ReceivedOrders | None
     """None if nothing was ever stored."""
     warnings: tuple[str, ...] = ()
 
@@ -96,7 +96,7 @@ class _File:
 class OrderStore:
     """An open assignment store; see `open_order_store`."""
 
-    def __init__(self, path: Path, heard: HeardOrders | None, file: _File | None) -> None:
+    def __init__(self, path: Path, heard: ReceivedOrders | None, file: _File | None) -> None:
         """`file` is the file to append to, or None if the next write must rewrite it."""
         self.path = path
         self._file = file
@@ -105,7 +105,7 @@ class OrderStore:
         self._orders: dict[AttemptId, Order] = {o.assignment.id: o for o in heard.orders} if heard is not None else {}
         self._registry = heard.registry if heard is not None else ()
 
-    def persist(self, heard: HeardOrders) -> None:
+    def persist(self, heard: ReceivedOrders) -> None:
         """Durably store the changes since the last call, with one sync. Raises StorageFailed, which may be retried."""
         assert heard.is_whole
         assert heard.stamp >= self._stamp, "the stamp never decreases"
@@ -130,7 +130,7 @@ class OrderStore:
             os.close(self._file.fd)
             self._file = None
 
-    def _append(self, file: _File, heard: HeardOrders, orders: Mapping[AttemptId, Order]) -> bool:
+    def _append(self, file: _File, heard: ReceivedOrders, orders: Mapping[AttemptId, Order]) -> bool:
         """Append the changes. Return False if the caller must rewrite the file instead."""
         changed = tuple(order for id, order in orders.items() if self._orders.get(id) != order)
         gone = tuple(id for id in self._orders if id not in orders)
@@ -154,7 +154,7 @@ class OrderStore:
         file.end += len(data)
         return True
 
-    def _rewrite(self, heard: HeardOrders, orders: Mapping[AttemptId, Order]) -> None:
+    def _rewrite(self, heard: ReceivedOrders, orders: Mapping[AttemptId, Order]) -> None:
         """Rewrite the file atomically. If the directory sync fails, no file is left open for appending."""
         data = _records(heard.stamp, tuple(orders.values()), registry=heard.registry, is_whole=True)
         temporary = temporary_for(self.path)
@@ -202,7 +202,7 @@ def open_order_store(directory: Path) -> tuple[OrderStore, Recovered]:
     if heard is None or (heard.stamp.generation, heard.stamp.term) < (newest.generation, newest.term):
         warnings.append(f"{path}: no assignments of term {newest.term} are readable; requesting them from the leader")
         # An older term's assignments still describe the running replicas, until the leader responds.
-        heard = replace(heard or HeardOrders(stamp=newest), stamp=newest, is_whole=False)
+        heard = replace(heard or ReceivedOrders(stamp=newest), stamp=newest, is_whole=False)
     file: _File | None = None
     if not warnings:
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -237,7 +237,7 @@ def _read_block(data: bytes) -> OrderStamp | None:
 class _Read:
     """The state built from the records before the first damaged one, and a description of the damage."""
 
-    heard: HeardOrders | None = None
+    heard: ReceivedOrders | None = None
     end: int = RECORDS_AT
     whole_bytes: int = 0
     trouble: str = ""
@@ -280,7 +280,7 @@ def _take(read: _Read, record: OrdersRecord, orders: dict[AttemptId, Order]) -> 
     orders |= {order.assignment.id: order for order in record.changed}
     before = read.heard.registry if read.heard is not None else ()
     registry = record.registry if record.registry is not None else before
-    read.heard = HeardOrders(stamp=record.stamp, registry=registry)
+    read.heard = ReceivedOrders(stamp=record.stamp, registry=registry)
 
 
 def _block(stamp: OrderStamp) -> bytes:

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from gpulayer.core.placement.capacity import NodeStock
+from gpulayer.core.placement.capacity import NodeUsage
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.node import Accelerator, Node
-from gpulayer.model.node_view import NODE_STATES, NodeSeen, Table
+from gpulayer.model.node_view import NODE_STATES, NodeView, Table
 from gpulayer.model.record import Load, ReplicaRecord
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.job_spec import share
@@ -33,10 +33,10 @@ from gpulayer.wire.api.node_types import (
 )
 
 
-def node_to_json(stock: NodeStock) -> NodeJson:
-    seen, node = stock.seen, stock.node
+def node_to_json(usage: NodeUsage) -> NodeJson:
+    seen, node = usage.seen, usage.node
     has, facts = node.capabilities, seen.facts
-    held = _held_by(stock)
+    held = _held_by(usage)
     return {
         "name": node.name,
         "id": node.id,
@@ -44,7 +44,7 @@ def node_to_json(stock: NodeStock) -> NodeJson:
         "reason": seen.reason or None,
         "age_seconds": round(seen.age_seconds, 3),
         "conditions": list(seen.conditions),
-        "marks": list(stock.marks),
+        "marks": list(usage.marks),
         "blocks": blocks_to_json(node),
         "is_self": seen.is_self,
         "voter": seen.is_voter,
@@ -59,12 +59,12 @@ def node_to_json(stock: NodeStock) -> NodeJson:
         "load": _load_to_json(seen.load),
         "labels": dict(has.labels),
         "cpus": share(has.cpus_milli),
-        "cpus_free": share(stock.cpus_idle_milli),
+        "cpus_free": share(usage.cpus_idle_milli),
         "memory_mib": has.memory_mib,
-        "memory_free_mib": stock.memory_idle_mib,
+        "memory_free_mib": usage.memory_idle_mib,
         "disk_mib": has.disk_mib,
         "disk_usable_mib": has.disk_usable_mib,
-        "disk_free_mib": stock.disk_idle_mib,
+        "disk_free_mib": usage.disk_idle_mib,
         "volumes": dict(has.volumes),
         "numa": [{"id": near.id, "cpus": near.cpus, "memory_mib": near.memory_mib} for near in has.numa],
         "gpu_detect": has.gpu_detect,
@@ -75,7 +75,7 @@ def node_to_json(stock: NodeStock) -> NodeJson:
             {
                 **accelerator_to_json(device),
                 "blocked": node.blocked(device) or None,
-                "share_free": share(stock.idle_milli[device.uuid]),
+                "share_free": share(usage.idle_milli[device.uuid]),
                 "held_by": held.get(device.uuid, []),
             }
             for device in has.accelerators
@@ -118,11 +118,11 @@ def blocks_to_json(node: Node) -> list[Block]:
     ]
 
 
-def node_status(stock: NodeStock) -> NodeStatusJson:
+def node_status(usage: NodeUsage) -> NodeStatusJson:
     """Describe a node in full, with the replicas that it reports."""
-    seen = stock.seen
+    seen = usage.seen
     return {
-        **node_to_json(stock),
+        **node_to_json(usage),
         "warnings": list(seen.facts.warnings) if seen.facts is not None else [],
         "replicas": [
             _replica_to_json(attempt, said) for attempt, said in sorted(seen.replicas.items(), key=_name_and_index)
@@ -155,7 +155,7 @@ def _replica_to_json(attempt: AttemptId, said: ReplicaRecord) -> NodeReplica:
     }
 
 
-def _record_of(seen: NodeSeen) -> str:
+def _record_of(seen: NodeView) -> str:
     """Return whether the node's record comes from the current run of its daemon."""
     if seen.facts is None:
         return "none"
@@ -168,9 +168,9 @@ def _load_to_json(load: Load | None) -> LoadPercent | None:
     return {"cpu_percent": load.cpu_percent, "memory_percent": load.memory_percent, "disk_percent": load.disk_percent}
 
 
-def _held_by(stock: NodeStock) -> dict[str, list[Holder]]:
+def _held_by(usage: NodeUsage) -> dict[str, list[Holder]]:
     held: dict[str, list[Holder]] = {}
-    for holder in stock.holders:
+    for holder in usage.holders:
         replica = holder.assignment.replica
         for part in holder.assignment.devices:
             told: Holder = {
@@ -186,9 +186,9 @@ def _held_by(stock: NodeStock) -> dict[str, list[Holder]]:
 # --- summaries ------------------------------------------------------------------------------------------------------
 
 
-def nodes_by_state(stocks: Iterable[NodeStock]) -> dict[str, int]:
+def nodes_by_state(usages: Iterable[NodeUsage]) -> dict[str, int]:
     """Count the nodes by state, healthiest state first, omitting zero counts."""
-    counts = Counter(stock.seen.state for stock in stocks)
+    counts = Counter(usage.seen.state for usage in usages)
     return {state: counts[state] for state in NODE_STATES if counts[state]}
 
 
@@ -205,33 +205,33 @@ def versions_to_json(table: Table) -> list[VersionGroup]:
     ]
 
 
-def away_to_json(stocks: Iterable[NodeStock]) -> list[AwayNodeJson]:
+def away_to_json(usages: Iterable[NodeUsage]) -> list[AwayNodeJson]:
     """List the members that are not alive, except those that have left."""
     return [
         {
-            "name": stock.node.name,
-            "id": stock.node.id,
-            "state": stock.seen.state,
-            "reason": stock.seen.reason or None,
-            "age_seconds": round(stock.seen.age_seconds, 3),
-            "gpus": len(stock.gpus),
+            "name": usage.node.name,
+            "id": usage.node.id,
+            "state": usage.seen.state,
+            "reason": usage.seen.reason or None,
+            "age_seconds": round(usage.seen.age_seconds, 3),
+            "gpus": len(usage.gpus),
         }
-        for stock in stocks
-        if not stock.is_here and stock.seen.state != "left"
+        for usage in usages
+        if not usage.is_alive and usage.seen.state != "left"
     ]
 
 
 # --- capacity -------------------------------------------------------------------------------------------------------
 
 
-def gpu_stock(stocks: Iterable[NodeStock]) -> list[GpuCount]:
+def gpu_stock(usages: Iterable[NodeUsage]) -> list[GpuCount]:
     """Count all, free and unreachable GPUs per model. An unhealthy GPU counts towards `all` but is not free."""
     found: dict[str, list[int]] = {}
-    for stock in _not_left(stocks):
-        for device in stock.gpus:
+    for usage in _not_left(usages):
+        for device in usage.gpus:
             counts = found.setdefault(device.model, [0, 0, 0])
-            if stock.is_here:
-                counts[0] += stock.idle_milli[device.uuid]
+            if usage.is_alive:
+                counts[0] += usage.idle_milli[device.uuid]
                 counts[1] += MILLI
             else:
                 counts[2] += MILLI
@@ -241,27 +241,27 @@ def gpu_stock(stocks: Iterable[NodeStock]) -> list[GpuCount]:
     ]
 
 
-def resources_to_json(stocks: Sequence[NodeStock]) -> ResourcesJson:
+def resources_to_json(usages: Sequence[NodeUsage]) -> ResourcesJson:
     """Describe the cluster's capacity per model and per node."""
-    stocks = _not_left(stocks)
+    usages = _not_left(usages)
     # A MIG instance has its profile in its model name, so each profile is a separate model.
-    models: dict[tuple[str, str, str, int], list[tuple[NodeStock, Accelerator]]] = {}
-    for stock in stocks:
-        for device in stock.gpus:
+    models: dict[tuple[str, str, str, int], list[tuple[NodeUsage, Accelerator]]] = {}
+    for usage in usages:
+        for device in usage.gpus:
             kind = (device.model, device.kind, device.vendor, device.memory_mib)
-            models.setdefault(kind, []).append((stock, device))
+            models.setdefault(kind, []).append((usage, device))
     return {
         "models": [_stock_of_model(found) for _, found in sorted(models.items())],
-        "nodes": [_stock_of_node(stock) for stock in stocks],
-        "away": away_to_json(stocks),
+        "nodes": [_stock_of_node(usage) for usage in usages],
+        "away": away_to_json(usages),
     }
 
 
-def _not_left(stocks: Iterable[NodeStock]) -> list[NodeStock]:
-    return [stock for stock in stocks if stock.seen.state != "left"]
+def _not_left(usages: Iterable[NodeUsage]) -> list[NodeUsage]:
+    return [usage for usage in usages if usage.seen.state != "left"]
 
 
-def _stock_of_model(found: Sequence[tuple[NodeStock, Accelerator]]) -> ModelCapacity:
+def _stock_of_model(found: Sequence[tuple[NodeUsage, Accelerator]]) -> ModelCapacity:
     """Count each reachable device once: as idle, held by replicas, foreign, unhealthy or blocked.
 
     `blocked` includes devices on nodes that accept no new replicas. `share_open` is the remainder of partly held
@@ -270,15 +270,15 @@ def _stock_of_model(found: Sequence[tuple[NodeStock, Accelerator]]) -> ModelCapa
     counts: Counter[str] = Counter()
     idle_on: Counter[str] = Counter()
     open_milli = 0
-    for stock, device in found:
-        if not stock.is_here:
+    for usage, device in found:
+        if not usage.is_alive:
             counts["away"] += 1
             continue
-        idle_milli = stock.idle_milli[device.uuid]
-        use = _use_of(stock, device)
+        idle_milli = usage.idle_milli[device.uuid]
+        use = _use_of(usage, device)
         counts[use] += 1
         if use == "idle":
-            idle_on[stock.node.name] += 1
+            idle_on[usage.node.name] += 1
         else:
             open_milli += idle_milli
     largest = max(idle_on.values(), default=0)
@@ -301,34 +301,34 @@ def _stock_of_model(found: Sequence[tuple[NodeStock, Accelerator]]) -> ModelCapa
     }
 
 
-def _use_of(stock: NodeStock, device: Accelerator) -> str:
+def _use_of(usage: NodeUsage, device: Accelerator) -> str:
     if device.unhealthy:
         return "unhealthy"
-    if stock.idle_milli[device.uuid] == MILLI:
+    if usage.idle_milli[device.uuid] == MILLI:
         return "idle"
-    if (stock.node.blocked(device) or not stock.is_open) and stock.free.gpu_milli[device.uuid] == MILLI:
+    if (usage.node.blocked(device) or not usage.is_open) and usage.free.gpu_milli[device.uuid] == MILLI:
         return "blocked"
     return "foreign" if device.foreign else "held"
 
 
-def _stock_of_node(stock: NodeStock) -> NodeCapacity:
-    node = stock.node
+def _stock_of_node(usage: NodeUsage) -> NodeCapacity:
+    node = usage.node
     return {
         "name": node.name,
-        "state": stock.seen.state,
-        "reason": stock.seen.reason or None,
-        "age_seconds": round(stock.seen.age_seconds, 3),
-        "marks": list(stock.marks),
+        "state": usage.seen.state,
+        "reason": usage.seen.reason or None,
+        "age_seconds": round(usage.seen.age_seconds, 3),
+        "marks": list(usage.marks),
         "cpus": share(node.capabilities.cpus_milli),
-        "cpus_idle": share(stock.cpus_idle_milli),
+        "cpus_idle": share(usage.cpus_idle_milli),
         "memory_mib": node.capabilities.memory_mib,
-        "memory_idle_mib": stock.memory_idle_mib,
+        "memory_idle_mib": usage.memory_idle_mib,
         "disk_mib": node.capabilities.disk_mib,
         "disk_usable_mib": node.capabilities.disk_usable_mib,
-        "disk_idle_mib": stock.disk_idle_mib,
+        "disk_idle_mib": usage.disk_idle_mib,
         "volumes": [name for name, _ in node.capabilities.volumes],
-        "gpus": len(stock.gpus),
-        "gpus_idle": sum(stock.idle_milli[device.uuid] == MILLI for device in stock.gpus),
+        "gpus": len(usage.gpus),
+        "gpus_idle": sum(usage.idle_milli[device.uuid] == MILLI for device in usage.gpus),
         "gpu_detect": node.capabilities.gpu_detect,
         "drivers": dict(node.capabilities.drivers),
         "undetected": list(node.capabilities.undetected),

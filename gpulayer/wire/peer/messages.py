@@ -149,14 +149,18 @@ class EventsOffered(Struct, frozen=True, kw_only=True):
     """Asks how many of the sender's events the receiver has stored."""
 
 
-class EventsTold(Struct, frozen=True, kw_only=True):
-    """The sender's next events, in order. Acknowledged by EventsKept."""
+class EventBatch(Struct, frozen=True, kw_only=True):
+    """The sender's next events, in order. Acknowledged by EventsAck."""
+
+    WIRE_NAME: ClassVar[str] = "EventsTold"
 
     events: tuple[Event, ...]
 
 
-class EventsKept(Struct, frozen=True, kw_only=True):
+class EventsAck(Struct, frozen=True, kw_only=True):
     """Acknowledges all events up to (epoch, seq)."""
+
+    WIRE_NAME: ClassVar[str] = "EventsKept"
 
     epoch: int
     seq: int
@@ -217,14 +221,18 @@ class LogGreeting(Struct, frozen=True, kw_only=True):
     """In the reply: why the dialer's messages are rejected, or ""."""
 
 
-class Said(Struct, frozen=True, kw_only=True):
+class RaftBatch(Struct, frozen=True, kw_only=True):
     """A batch of Raft messages, in order."""
+
+    WIRE_NAME: ClassVar[str] = "Said"
 
     messages: tuple[Message, ...]
 
 
-class SnapshotTold(Struct, frozen=True, kw_only=True):
+class SnapshotOffer(Struct, frozen=True, kw_only=True):
     """Announces a snapshot, which follows in SnapshotParts. `term` and `session` are the sending leader's."""
+
+    WIRE_NAME: ClassVar[str] = "SnapshotTold"
 
     term: int
     session: int
@@ -254,16 +262,16 @@ PeerFrame: TypeAlias = (
     | CertificateGiven
     | GossipFrame
     | EventsOffered
-    | EventsTold
-    | EventsKept
+    | EventBatch
+    | EventsAck
     | HostTryWanted
     | HostTryAnswered
     | RequestHead
     | ResponseHead
     | ResponsePart
     | LogGreeting
-    | Said
-    | SnapshotTold
+    | RaftBatch
+    | SnapshotOffer
     | SnapshotPart
     | SnapshotTaken
     | LeaseWanted

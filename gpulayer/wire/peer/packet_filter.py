@@ -98,7 +98,7 @@ class _UnknownRun:
     """The counters of its challenges that were answered, which count as seen once it is known."""
 
 
-class PacketGate:
+class PacketFilter:
     """Seals and opens a daemon's datagrams. `allow` filters senders before any decryption."""
 
     def __init__(

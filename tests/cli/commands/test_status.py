@@ -6,16 +6,16 @@ import pytest
 
 from gpulayer.cli.commands.nodes import away_sentences, state_of
 from gpulayer.cli.commands.status import say_cluster
-from gpulayer.core.placement.capacity import NodeStock, make_stock
+from gpulayer.core.placement.capacity import NodeUsage, node_capacity
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Accelerator, Capabilities, Node
-from gpulayer.model.node_view import NodeSeen, NodeState
+from gpulayer.model.node_view import NodeState, NodeView
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.nodes import away_to_json, gpu_stock, node_to_json, nodes_by_state
 from tests.wording import pin
 
 
-def stock(number: int, state: NodeState = "alive", *, conditions: tuple[str, ...] = ()) -> NodeStock:
+def stock(number: int, state: NodeState = "alive", *, conditions: tuple[str, ...] = ()) -> NodeUsage:
     name = f"gpu-cluster-rack{number // 20:02d}-host{number:03d}"
     id = NodeId(f"n-{number:016x}")
     gpus = tuple(
@@ -23,7 +23,7 @@ def stock(number: int, state: NodeState = "alive", *, conditions: tuple[str, ...
         for index in range(8)
     )
     has = Capabilities(cpus_milli=128_000, memory_mib=2**20, accelerators=gpus)
-    seen = NodeSeen(
+    seen = NodeView(
         id=id,
         name=name,
         state=state,
@@ -33,10 +33,10 @@ def stock(number: int, state: NodeState = "alive", *, conditions: tuple[str, ...
         conditions=conditions,
         is_self=state == "alive",  # avoids the note about a missing record
     )
-    return make_stock(seen, Node(id=id, name=name, capabilities=has, advertise="10.0.0.7", admitted_at_utc=0.0), ())
+    return node_capacity(seen, Node(id=id, name=name, capabilities=has, advertise="10.0.0.7", admitted_at_utc=0.0), ())
 
 
-def status(stocks: list[NodeStock], log_unknown: str | None = None) -> Json:
+def status(stocks: list[NodeUsage], log_unknown: str | None = None) -> Json:
     return {
         "cluster_id": "c-1",
         "leader": None if log_unknown else "n1",

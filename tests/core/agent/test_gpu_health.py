@@ -18,10 +18,10 @@ from gpulayer.core.agent.gpu_health import (
     PROCESSES_NAMED,
     DevicesRead,
     Elsewhere,
-    ElsewhereSeen,
+    ExternalLocksChecked,
     Inventory,
     InventoryEvent,
-    LockTrouble,
+    LockFailure,
     NotConfirmed,
     SeenProcess,
 )
@@ -623,33 +623,33 @@ def test_a_driver_that_cannot_list_processes_makes_nothing_foreign() -> None:
 
 def test_a_share_that_another_daemon_holds_leaves_the_rest() -> None:
     host = Host(gpu(0), declared=[declared("A")])
-    host.hear(ElsewhereSeen(elsewhere={"GPU-0": Elsewhere(milli=300), "A": Elsewhere(milli=1000)}))
+    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=300), "A": Elsewhere(milli=1000)}))
     assert host.foreign == {
         "GPU-0": (Elsewhere(milli=1).text, 300),
         "A": (Elsewhere(milli=1).text, 1000),
     }
     assert [device.usable_milli for device in host.inventory.accelerators] == [700, 0]
-    host.hear(ElsewhereSeen(elsewhere={}))
+    host.hear(ExternalLocksChecked(elsewhere={}))
     assert host.foreign == {}
 
 
 def test_a_look_at_some_locks_says_nothing_of_the_others() -> None:
     host = Host(gpu(0), gpu(1))
-    host.hear(ElsewhereSeen(elsewhere={"GPU-0": Elsewhere(milli=1), "GPU-1": Elsewhere(milli=2)}))
-    host.hear(ElsewhereSeen(elsewhere={}, only=frozenset({"GPU-0"})))
+    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=1), "GPU-1": Elsewhere(milli=2)}))
+    host.hear(ExternalLocksChecked(elsewhere={}, only=frozenset({"GPU-0"})))
     assert {uuid: milli for uuid, (_, milli) in host.foreign.items()} == {"GPU-1": 2}
 
 
 @pytest.mark.parametrize(("milli", "told"), [(-5, 0), (0, 0), (1, 1), (1000, 1000), (5000, 1000)])
 def test_what_is_held_elsewhere_is_between_nothing_and_all(milli: int, told: int) -> None:
     host = Host(gpu(0))
-    host.hear(ElsewhereSeen(elsewhere={"GPU-0": Elsewhere(milli=milli)}))
+    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=milli)}))
     assert host.inventory.accelerators[0].foreign_milli == told
 
 
 def test_a_foreign_process_says_more_than_a_lock_and_takes_all() -> None:
     host = Host(gpu(0))
-    host.hear(ElsewhereSeen(elsewhere={"GPU-0": Elsewhere(milli=300)}))
+    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=300)}))
     host.read(with_processes(0, process(7, None)))
     assert host.foreign == {"GPU-0": ("pid 7", 1000)}
     host.read(gpu(0))
@@ -659,7 +659,7 @@ def test_a_foreign_process_says_more_than_a_lock_and_takes_all() -> None:
 def test_another_daemons_process_is_told_by_its_lock_not_as_foreign() -> None:
     host = Host(gpu(0))
     host.processes = {7: OURS}
-    host.hear(ElsewhereSeen(elsewhere={"GPU-0": Elsewhere(milli=500)}))
+    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=500)}))
     host.read(with_processes(0, process(7)))
     assert host.foreign["GPU-0"][1] == 500
     assert host.inventory.users_of("GPU-0") == "", "a lock of others is no foreign process"
@@ -667,11 +667,11 @@ def test_another_daemons_process_is_told_by_its_lock_not_as_foreign() -> None:
 
 def test_a_lock_that_cannot_be_taken_makes_the_device_unhealthy_while_it_lasts() -> None:
     host = Host(gpu(0), gpu(1), declared=[declared("A")])
-    host.hear(LockTrouble(troubles={"GPU-0": "/run/lock is read-only", "A": "no room"}))
+    host.hear(LockFailure(troubles={"GPU-0": "/run/lock is read-only", "A": "no room"}))
     assert host.unhealthy == {"GPU-0": "/run/lock is read-only", "A": "no room"}
     host.read(gpu(0, problems=(LOST,)), gpu(1))
     assert host.unhealthy["GPU-0"] == LOST, "what is wrong with the device itself comes first"
-    host.hear(LockTrouble(troubles={}))
+    host.hear(LockFailure(troubles={}))
     assert host.unhealthy == {"GPU-0": LOST}
 
 
@@ -791,8 +791,8 @@ def test_a_declared_device_has_nobody_who_could_confirm_anything() -> None:
 def test_a_device_that_is_declared_and_found_is_listed_once_as_the_driver_says() -> None:
     host = Host(declared=[declared("GPU-0"), declared("A")])
     assert host.uuids == ["GPU-0", "A"]
-    host.hear(ElsewhereSeen(elsewhere={"GPU-0": Elsewhere(milli=100)}))
-    host.hear(LockTrouble(troubles={"GPU-0": "no room"}))
+    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=100)}))
+    host.hear(LockFailure(troubles={"GPU-0": "no room"}))
     host.read(gpu(0))
     (found, other) = host.inventory.accelerators
     assert (found.uuid, found.source, found.model) == ("GPU-0", "nvml", "NVIDIA H100")
@@ -862,11 +862,11 @@ _events: st.SearchStrategy[InventoryEvent] = st.one_of(
         evidence=st.lists(_texts, max_size=1).map(tuple),
     ),
     st.builds(
-        ElsewhereSeen,
+        ExternalLocksChecked,
         elsewhere=st.dictionaries(_uuids, st.builds(Elsewhere, milli=st.integers(-5, 2000)), max_size=2),
         only=st.none() | st.frozensets(_uuids, max_size=2),
     ),
-    st.builds(LockTrouble, troubles=st.dictionaries(_uuids, _texts, max_size=2)),
+    st.builds(LockFailure, troubles=st.dictionaries(_uuids, _texts, max_size=2)),
     st.builds(NotConfirmed, uuid=_uuids, why=_texts),
 )
 

@@ -16,7 +16,7 @@ from gpulayer.core.replicated_state import Decided
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.features import Feature, features_needed
 from gpulayer.model.ids import JobId, NodeId
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.wire.codec import decode, encode, encode_large, parse
@@ -83,8 +83,8 @@ def facts(supported: int, pinned: int = 0) -> NodeFacts:
     )
 
 
-def seen(name: str, reported: NodeFacts | None, state: Any = "alive", **more: Any) -> NodeSeen:
-    return NodeSeen(id=NodeId(f"n-{name}"), name=name, state=state, age_seconds=0.0, facts=reported, **more)
+def seen(name: str, reported: NodeFacts | None, state: Any = "alive", **more: Any) -> NodeView:
+    return NodeView(id=NodeId(f"n-{name}"), name=name, state=state, age_seconds=0.0, facts=reported, **more)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def seen(name: str, reported: NodeFacts | None, state: Any = "alive", **more: An
     ],
     ids=["same", "newer", "older", "unknown", "down", "restarted", "down-pinned", "removed"],
 )
-def test_a_node_pins_only_what_every_member_supports_for_certain(other: NodeSeen, level: int) -> None:
+def test_a_node_pins_only_what_every_member_supports_for_certain(other: NodeView, level: int) -> None:
     assert level_to_pin(Table(seen_by=N1, nodes={N1: seen("n1", facts(1)), N2: other}, leader=N1)) == level
 
 
@@ -168,7 +168,7 @@ def test_a_command_above_the_level_never_enters_the_log() -> None:
     assert node.machine.state.jobs[JobId("j-web")].spec.check == CHECKED.check
 
 
-def message_for(*nodes: NodeSeen) -> str:
+def message_for(*nodes: NodeView) -> str:
     rejected = rejection(CHECKED, 0, nodes)
     assert rejected is not None
     return rejected.message

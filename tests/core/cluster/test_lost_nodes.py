@@ -14,12 +14,12 @@ from gpulayer.core.cluster.commands import (
     ReplicaReleased,
     StopJob,
 )
-from gpulayer.core.orders.changes import orders_of
 from gpulayer.model.cluster import LOSSES_COUNT_SECONDS, Replica
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Reason
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, gpu, refused, service, submit, succeeded
+from tests.core.orders.reference import orders_of
 
 N1, N2 = NodeId("n-n1"), NodeId("n-n2")
 WEB = JobId("j-web")

@@ -12,7 +12,7 @@ from gpulayer.core.placement.plan import waiting_reasons
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.node import Block
 from gpulayer.model.replica import Outcome, Reason
-from gpulayer.model.units import format_moment
+from gpulayer.model.units import format_time
 from tests.core.cluster.states import Cluster, admit, batch, ended, gpu, service, submit
 from tests.wording import pin
 
@@ -114,10 +114,10 @@ def test_what_makes_no_sense_is_refused(command: BlockNode | UnblockNode | EndBl
 
 def test_a_long_block_is_told_with_its_date() -> None:
     start = 1_798_761_600.0  # 2027-01-01
-    assert format_moment(start + 3720, seen_from_utc=start) == "01:02 UTC"
-    assert format_moment(start + 59 * 86400, seen_from_utc=start) == "2027-03-01 00:00 UTC"
-    assert format_moment(1_709_164_800.0, seen_from_utc=0.0) == "2024-02-29 00:00 UTC"
-    assert format_moment(951_868_799.0, seen_from_utc=0.0) == "2000-02-29 23:59 UTC"
+    assert format_time(start + 3720, seen_from_utc=start) == "01:02 UTC"
+    assert format_time(start + 59 * 86400, seen_from_utc=start) == "2027-03-01 00:00 UTC"
+    assert format_time(1_709_164_800.0, seen_from_utc=0.0) == "2024-02-29 00:00 UTC"
+    assert format_time(951_868_799.0, seen_from_utc=0.0) == "2000-02-29 23:59 UTC"
     pin(Block(since_utc=start, until_utc=start + 7 * 86400, reason="fan").text)
 
 

@@ -8,12 +8,12 @@ import pytest
 
 from gpulayer.core.cluster.apply import Accepted, Rejected
 from gpulayer.core.cluster.commands import Command, DrainNode, ReplicaReleased, ScaleJob, StopJob, StopReplica
-from gpulayer.core.orders.changes import orders_of
 from gpulayer.core.placement.plan import waiting_reasons
 from gpulayer.core.views.job_status import job_view
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, failed, service, submit
+from tests.core.orders.reference import orders_of
 from tests.wording import pin
 
 WEB = JobId("j-web")

@@ -1339,12 +1339,12 @@ def test_a_hand_over_that_takes_longer_than_an_election_timeout_is_given_up() ->
     """D §3.10: the prior leader aborts the transfer and resumes accepting client requests."""
     server = leading()
     server.give(TransferWanted(id=3, to=NodeId("b")))
-    given_up = []
+    loss_commands = []
     for _ in range(7):
         server.timeout()
-        given_up += [declined.id for declined in server.effects(Declined)]
+        loss_commands += [declined.id for declined in server.effects(Declined)]
         server.ack("c", 1)
-    assert given_up == [3]
+    assert loss_commands == [3]
     assert server.propose() == 2
 
 

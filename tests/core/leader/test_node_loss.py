@@ -13,16 +13,16 @@ from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
 from gpulayer.core.leader.node_loss import (
     BRAKE_HOLDS,
     BRAKED_INTERVAL,
-    Braked,
+    FailoverPauseChanged,
     GiveLease,
-    HostsJudged,
-    HostTried,
+    HostProbed,
+    HostsClassified,
     LeaseAsked,
-    Looked,
-    Losses,
+    LossDetector,
     LossEvent,
-    Sight,
-    TryHost,
+    MembersObserved,
+    MemberView,
+    ProbeHost,
     while_away,
 )
 from gpulayer.model.ids import AttemptId, NodeId
@@ -57,9 +57,9 @@ class World:
         self.cluster.plan()
         self.hosts = {f"n{number}": Host(last_word=self.now) for number in range(2, count + 1)}
         self.outcomes: dict[AttemptId, object] = {}
-        self.losses = Losses(id_of("n1"), Instant(self.now))
-        self.tries: list[TryHost] = []
-        self.given_up: list[tuple[float, MarkLost]] = []
+        self.losses = LossDetector(id_of("n1"), Instant(self.now))
+        self.tries: list[ProbeHost] = []
+        self.loss_commands: list[tuple[float, MarkLost]] = []
         self.reported: list[ReplicaEnded] = []
         self.brakes: list[bool] = []
         self.hosts_up: list[set[str]] = []
@@ -72,14 +72,14 @@ class World:
     def step(self, event: LossEvent) -> None:
         for effect in self.losses.step(event, Instant(self.now)):
             match effect:
-                case TryHost():
+                case ProbeHost():
                     self.tries.append(effect)
                 case GiveLease(node=node, serial=serial):
                     self.leases.append((node, serial))
-                case HostsJudged(up=up, silent=silent):
+                case HostsClassified(up=up, silent=silent):
                     self.hosts_up.append({node.removeprefix("n-") for node in up})
                     self.hosts_silent = {node.removeprefix("n-") for node in silent}
-                case Braked(is_on=is_on):
+                case FailoverPauseChanged(is_on=is_on):
                     self.brakes.append(is_on)
                 case Propose(command=command):
                     self._proposed(command)
@@ -91,7 +91,7 @@ class World:
             return
         self.cluster.do(command)
         if isinstance(command, MarkLost):
-            self.given_up.append((self.now, command))
+            self.loss_commands.append((self.now, command))
         else:
             assert isinstance(command, ReplicaEnded)
             self.reported.append(command)
@@ -99,9 +99,9 @@ class World:
 
     def look(self) -> None:
         self.step(
-            Looked(
+            MembersObserved(
                 members={
-                    id_of(name): Sight(state=host.state, last_word=Instant(host.last_word), outcomes=self.outcomes)  # type: ignore[arg-type]
+                    id_of(name): MemberView(state=host.state, last_word=Instant(host.last_word), outcomes=self.outcomes)  # type: ignore[arg-type]
                     for name, host in self.hosts.items()
                 }
             )
@@ -121,7 +121,7 @@ class World:
             tries, self.tries = self.tries, []
             for wanted in tries:
                 name = wanted.node.removeprefix("n-")
-                self.step(HostTried(node=wanted.node, by=wanted.by, has_answered=self.hosts[name].answers))
+                self.step(HostProbed(node=wanted.node, by=wanted.by, has_answered=self.hosts[name].answers))
             if self.losses.deadline <= self.now:
                 self.step(Tick())
 
@@ -135,7 +135,7 @@ class World:
 
     @property
     def lost(self) -> list[str]:
-        return [command.node.removeprefix("n-") for _, command in self.given_up]
+        return [command.node.removeprefix("n-") for _, command in self.loss_commands]
 
 
 def everywhere(*specs: str) -> list[Command]:
@@ -155,12 +155,12 @@ def attempts(command: MarkLost) -> set[str]:
 def test_a_silent_host_loses_services_with_a_port_at_once_and_the_rest_after_ten_seconds() -> None:
     world = World(4, *everywhere("web", "queue", "train"))
     world.fall_silent("n3")
-    ((at, first),) = world.given_up
+    ((at, first),) = world.loss_commands
     assert (at, first.node, attempts(first)) == (world.now, "n-n3", {"j-web"})
     world.go(LOST_AFTER_SILENT_SECONDS - 4)
-    assert len(world.given_up) == 1
+    assert len(world.loss_commands) == 1
     world.go(4)
-    _, (_, second) = world.given_up
+    _, (_, second) = world.loss_commands
     assert attempts(second) == {"j-queue", "j-train"}
     assert second.generation == first.generation == 1
     assert world.cluster.state.assignments(id_of("n3")) == []
@@ -172,9 +172,9 @@ def test_a_host_that_answers_keeps_its_work_until_its_daemon_was_gone_for_a_minu
     world.go(1)
     world.see("n3", "dead", answers=True)
     world.go(LOST_AFTER_SECONDS - 2)
-    assert not world.given_up
+    assert not world.loss_commands
     world.go(2)
-    ((_, command),) = world.given_up
+    ((_, command),) = world.loss_commands
     assert attempts(command) == {"j-web", "j-train"}
     pin(command.reason.text)
 
@@ -209,7 +209,7 @@ def test_a_new_leader_finds_out_whose_host_is_up_of_those_that_were_given_up_bef
     assert sorted(world.lost) == ["n10", "n11", "n12", "n9"]
     for name in world.lost:
         world.hosts[name].answers = answers
-    world.losses = Losses(id_of("n1"), Instant(world.now))
+    world.losses = LossDetector(id_of("n1"), Instant(world.now))
     world.step(StateAdvanced(state=world.cluster.state))
     world.look()
     world.go(4)
@@ -225,12 +225,12 @@ def test_one_answer_is_enough_whoever_gets_it() -> None:
         by_others = [wanted for wanted in world.tries if wanted.by != "n-n1"]
         assert len(by_others) == 2, "the leader and two others try"
         for wanted in world.tries:
-            world.step(HostTried(node=wanted.node, by=wanted.by, has_answered=wanted.by == "n-n4"))
+            world.step(HostProbed(node=wanted.node, by=wanted.by, has_answered=wanted.by == "n-n4"))
         world.tries = []
         world.now += 1
         world.step(Tick())
     world.see("n3", "dead")
-    assert not world.given_up
+    assert not world.loss_commands
 
 
 def test_a_node_that_is_alive_again_before_it_is_given_up_has_lost_nothing() -> None:
@@ -239,7 +239,7 @@ def test_a_node_that_is_alive_again_before_it_is_given_up_has_lost_nothing() -> 
     world.go(5)
     world.see("n3", "alive", answers=True)
     world.go(100)
-    assert not world.given_up
+    assert not world.loss_commands
 
 
 def test_a_leader_that_stood_still_judges_nobody_by_what_it_knew_before() -> None:
@@ -249,7 +249,7 @@ def test_a_leader_that_stood_still_judges_nobody_by_what_it_knew_before() -> Non
     world.see("n3", "suspect")
     world.go(3)
     world.see("n3", "dead")  # its host is silent, and services have been given up
-    world.given_up.clear()
+    world.loss_commands.clear()
     world.now += LOST_AFTER_SECONDS
     world.step(LeaseAsked(node=id_of("n4"), serial=1))
     assert world.lost == []
@@ -264,7 +264,7 @@ def test_patience_is_the_jobs_to_choose() -> None:
     world = World(2, submit(service("a", replicas=2, lost_after_silent_seconds=30, lost_after_seconds=5)))
     world.fall_silent("n2")
     world.go(25)
-    assert not world.given_up
+    assert not world.loss_commands
     world.go(5)
     assert world.lost == ["n2"]
 
@@ -281,7 +281,7 @@ def test_a_leader_that_does_not_reach_half_of_the_members_gives_up_nobody() -> N
     world = World(4, *everywhere("web"))
     world.fall_silent("n2", "n3", "n4")
     world.go(300)
-    assert not world.given_up
+    assert not world.loss_commands
     world.see("n4", "alive", answers=True)
     world.go(70)
     assert set(world.lost) <= {"n2", "n3"}
@@ -295,9 +295,9 @@ def test_many_that_go_silent_together_are_given_up_one_by_one_after_a_minute() -
     world.fall_silent("n2", "n3", "n4", "n5")
     assert world.brakes == [True]
     world.go(BRAKE_HOLDS - 5)
-    assert not world.given_up
+    assert not world.loss_commands
     world.go(60)
-    times = [at for at, _ in world.given_up]
+    times = [at for at, _ in world.loss_commands]
     assert sorted(world.lost) == ["n2", "n3", "n4", "n5"]
     assert times[0] >= began + BRAKE_HOLDS
     assert all(later - earlier >= BRAKED_INTERVAL for earlier, later in pairwise(times))
@@ -327,7 +327,7 @@ def test_what_was_not_committed_is_proposed_again() -> None:
     world.commits = False
     world.fall_silent("n3")
     world.go(2)
-    assert not world.given_up
+    assert not world.loss_commands
     world.commits = True
     world.go(2)
     assert world.lost == ["n3"]
@@ -350,10 +350,14 @@ def test_a_node_that_was_let_in_and_is_not_heard_yet_gets_a_minute() -> None:
     world.step(StateAdvanced(state=world.cluster.state))
     world.go(5)
     assert not world.tries
-    world.step(Looked(members={id_of(name): Sight(state="alive", last_word=Instant(0)) for name in ("n2", "n4", "n5")}))
+    world.step(
+        MembersObserved(
+            members={id_of(name): MemberView(state="alive", last_word=Instant(0)) for name in ("n2", "n4", "n5")}
+        )
+    )
     world.go(LOST_AFTER_SECONDS - 8)
     assert not world.brakes
-    assert not world.given_up
+    assert not world.loss_commands
     world.go(5)
     assert world.lost == ["n3"]
 
@@ -365,9 +369,9 @@ def test_what_must_not_run_twice_is_given_up_only_when_its_lease_is_certainly_ov
     assert world.leases == [("n-n3", 7)]
     leased_at = world.now
     world.fall_silent("n3")
-    assert not world.given_up
+    assert not world.loss_commands
     world.go(60)
-    ((at, _),) = world.given_up
+    ((at, _),) = world.loss_commands
     assert 0 <= at - (leased_at + 1.1 * 30 + 5) <= STEP
     world.step(LeaseAsked(node=id_of("n3"), serial=8))
     assert len(world.leases) == 1, "it is elsewhere by now"
@@ -379,7 +383,7 @@ def test_a_new_leader_counts_leases_from_its_election() -> None:
     began = world.now
     world.fall_silent("n3")
     world.go(60)
-    assert world.given_up[0][0] >= began + 1.1 * 30 + 5
+    assert world.loss_commands[0][0] >= began + 1.1 * 30 + 5
 
 
 def test_what_was_begun_a_moment_ago_has_a_lease_that_nobody_has_asked_for() -> None:
@@ -389,4 +393,4 @@ def test_what_was_begun_a_moment_ago_has_a_lease_that_nobody_has_asked_for() -> 
     doubted_at = world.now
     world.fall_silent("n3")
     world.go(60)
-    assert world.given_up[0][0] >= doubted_at + 1.1 * 30 + 5
+    assert world.loss_commands[0][0] >= doubted_at + 1.1 * 30 + 5

@@ -21,7 +21,7 @@ from gpulayer.core.cluster.commands import (
     UncordonNode,
     UpdateJob,
 )
-from gpulayer.core.leader.core import Leader, LeaderEvent, PlaceableChanged, StateAdvanced, said_by
+from gpulayer.core.leader.core import Leader, LeaderEvent, PlaceableChanged, StateAdvanced, node_report
 from gpulayer.core.views.job_status import why_restarted
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -136,7 +136,7 @@ class Fleet:
         if not self.ready or self.ready[-1][1] != told:
             self.ready.append((self.now, told))
         for node, replicas in statuses.items():
-            self.step(said_by(node, None, replicas, is_heard=True))
+            self.step(node_report(node, None, replicas, is_heard=True))
 
     def update(self, argv: str, **more: object) -> None:
         self.ready = self.ready[-1:]

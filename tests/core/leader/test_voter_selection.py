@@ -20,7 +20,7 @@ from gpulayer.core.leader.voter_selection import (
     CAUGHT_UP_FOR,
     COUNTED_FOR,
     DEGRADED_FOR,
-    LOOK_INTERVAL,
+    POLL_INTERVAL,
     REMOVAL_INTERVAL,
     REPLACEMENT_INTERVAL,
     RETRY_DELAY,
@@ -31,9 +31,9 @@ from gpulayer.core.leader.voter_selection import (
     ChangeDeclined,
     ChangeVoters,
     Follower,
-    Looked,
     View,
-    Voters,
+    ViewObserved,
+    VoterSelector,
     crowding,
     voters_for,
 )
@@ -72,7 +72,7 @@ class Led:
         self.caught_up_since: dict[NodeId, Instant | None] = dict.fromkeys(
             ids(self.learners + self.voters), Instant(START - 10)
         )
-        self.machine = Voters(self.leader, self.elected)
+        self.machine = VoterSelector(self.leader, self.elected)
 
     def set(self, node: str, **changes: Any) -> None:
         self.nodes[NodeId(node)] = replace(self.nodes[NodeId(node)], **changes)
@@ -118,7 +118,7 @@ class Led:
 
     def look(self) -> ChangeVoters | None:
         """Return the next change without applying it."""
-        wanted = self.machine.step(Looked(view=self.view()), self.now)
+        wanted = self.machine.step(ViewObserved(view=self.view()), self.now)
         self.machine.check()
         return wanted[0] if wanted else None
 
@@ -143,7 +143,7 @@ class Led:
                 pytest.fail(f"it goes on for ever: {self.done[-3:]}")
             if self.now >= end:
                 return self.done[before:]
-            self.now = Instant(min(end, self.now + max(LOOK_INTERVAL, seconds / 200)))
+            self.now = Instant(min(end, self.now + max(POLL_INTERVAL, seconds / 200)))
 
     def told(self, node: str) -> str:
         self.go_on()
@@ -652,7 +652,7 @@ def test_it_wants_to_look_at_once_and_then_once_a_second_and_after_a_change() ->
     led = Led(others="bc")
     assert led.machine.deadline == START
     change = led.look()
-    assert led.machine.deadline == START + LOOK_INTERVAL
+    assert led.machine.deadline == START + POLL_INTERVAL
     assert change is not None
     led.commit(change)
     assert led.machine.deadline == START
@@ -774,7 +774,7 @@ class Life:
     def __init__(self, random: Random) -> None:
         self.random = random
         self.led = Led(others="", shuffle=Random(random.random()))
-        self.twin = Voters(NodeId("a"), START)
+        self.twin = VoterSelector(NodeId("a"), START)
         """Gets the same input in another order."""
         self.joined = 0
         self.removed_at, self.replaced_at = float("-inf"), START
@@ -840,7 +840,7 @@ class Life:
         while led.now < end:
             led.has_majority = self.has_majority()
             change = led.look()
-            again = self.twin.step(Looked(view=led.view()), led.now)
+            again = self.twin.step(ViewObserved(view=led.view()), led.now)
             assert again == ([] if change is None else [change]), "the order of what it is told made a difference"
             if change is not None:
                 self.judge(change)
@@ -856,7 +856,7 @@ class Life:
         """Elect a successor after the leader has removed itself."""
         led = self.led
         led.leader = min(node for node in led.config.voters if self.is_up(node))
-        led.machine, self.twin = Voters(led.leader, led.now), Voters(led.leader, led.now)
+        led.machine, self.twin = VoterSelector(led.leader, led.now), VoterSelector(led.leader, led.now)
         self.removed_at, self.replaced_at = float("-inf"), led.now
         led.caught_up_since |= {node: led.now for node, at in led.caught_up_since.items() if at is not None}
 

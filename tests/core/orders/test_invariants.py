@@ -12,13 +12,9 @@ from msgspec.structs import replace
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Reconcile
 from gpulayer.core.leader.core import StateAdvanced
-from gpulayer.core.orders.changes import orders_of
 from gpulayer.core.orders.messages import (
-    FollowerEffect,
-    FollowerEvent,
     FollowOrders,
     FromLeader,
-    HeardOrders,
     LeaderReached,
     LeaderToNode,
     LeaderUnreached,
@@ -28,16 +24,28 @@ from gpulayer.core.orders.messages import (
     OrderStamp,
     Paused,
     Persist,
+    ReceivedOrders,
     ReportAnswered,
     ReturnWanted,
+    SubscriberEffect,
+    SubscriberEvent,
     ToLeader,
 )
-from gpulayer.core.orders.publisher import Asked, Heard, LeadershipLost, Led, NodeGone, OrderBook, ToNode
-from gpulayer.core.orders.subscriber import Follower
+from gpulayer.core.orders.publisher import (
+    LeadershipLost,
+    NodeGone,
+    OrderPublisher,
+    OrdersAcknowledged,
+    OrdersRequested,
+    TermStarted,
+    ToNode,
+)
+from gpulayer.core.orders.subscriber import OrderSubscriber
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import NodeId
 from gpulayer.model.units import Instant
 from tests.core.cluster.states import Act, Cluster, admit, gpu, histories
+from tests.core.orders.reference import orders_of
 
 HERE = NodeId("n-n1")
 LEADERS = (NodeId("n-l1"), NodeId("n-l2"))
@@ -53,38 +61,38 @@ class World:
     term: int = 1
 
     def __post_init__(self) -> None:
-        self.books = {leader: OrderBook() for leader in LEADERS}
+        self.books = {leader: OrderPublisher() for leader in LEADERS}
         self.stale: dict[NodeId, Cluster] = {}
         self.leading = LEADERS[0]
         self.reached: NodeId | None = None
         self.to_node: list[LeaderToNode] = []
         self.to_leader: list[OrdersAsked | OrdersHeard] = []
-        self.disk: HeardOrders | None = None
-        self.writing: list[HeardOrders] = []
+        self.disk: ReceivedOrders | None = None
+        self.writing: list[ReceivedOrders] = []
         self.highest = OrderStamp(0, 0, 0)
         self.acted: tuple[tuple[Order, ...], bool] | None = None
-        self.follower = Follower(None)
+        self.follower = OrderSubscriber(None)
         self.tell(self.leading, StateAdvanced(state=self.cluster.state))
-        self.tell(self.leading, Led(term=self.term))
+        self.tell(self.leading, TermStarted(term=self.term))
         self.hear(Tick())
 
     # --- components -------------------------------------------------------------------------------------------
 
-    def hear(self, event: FollowerEvent) -> None:
+    def hear(self, event: SubscriberEvent) -> None:
         for effect in self.follower.step(event, Instant(self.now)):
             self.perform(effect)
         self.follower.check()
         assert self.follower.stamp >= self.highest, "what was heard is never taken back"
         self.highest = self.follower.stamp
 
-    def perform(self, effect: FollowerEffect) -> None:
+    def perform(self, effect: SubscriberEffect) -> None:
         match effect:
             case ToLeader(node=node, message=message):
                 assert node == self.reached
                 self.to_leader.append(message)
             case Persist(stamp=stamp, orders=orders, registry=registry):
                 assert not self.writing, "one at a time"
-                self.writing.append(HeardOrders(stamp=stamp, orders=orders, registry=registry))
+                self.writing.append(ReceivedOrders(stamp=stamp, orders=orders, registry=registry))
             case FollowOrders(orders=orders, is_current=is_current):
                 kept = self.disk.orders if self.disk is not None else ()
                 assert orders == kept, "acted on what is not durable"
@@ -93,7 +101,9 @@ class World:
                 pass
 
     def tell(
-        self, leader: NodeId, event: StateAdvanced | Led | LeadershipLost | Asked | Heard | NodeGone | Tick
+        self,
+        leader: NodeId,
+        event: StateAdvanced | TermStarted | LeadershipLost | OrdersRequested | OrdersAcknowledged | NodeGone | Tick,
     ) -> None:
         told = self.books[leader].step(event, Instant(self.now))
         self.books[leader].check()
@@ -128,9 +138,9 @@ class World:
                 message = self.to_leader.pop(0)
                 match message:
                     case OrdersAsked():
-                        self.tell(self.reached, Asked(node=HERE, message=message))
+                        self.tell(self.reached, OrdersRequested(node=HERE, message=message))
                     case OrdersHeard():
-                        self.tell(self.reached, Heard(node=HERE, message=message))
+                        self.tell(self.reached, OrdersAcknowledged(node=HERE, message=message))
             if self.to_node and self.reached is not None:
                 said = self.to_node.pop(0)
                 assert not isinstance(said, ReportAnswered)
@@ -150,7 +160,7 @@ class World:
         self.cut()
         self.writing = []
         held = self.disk.stamp if self.disk is not None else OrderStamp(0, 0, 0)
-        self.follower, self.acted, self.highest = Follower(self.disk), None, held
+        self.follower, self.acted, self.highest = OrderSubscriber(self.disk), None, held
         self.hear(Tick())
         assert self.acted is not None
         assert not self.acted[1], "current after a start"
@@ -167,7 +177,7 @@ class World:
         self.leading = LEADERS[1 - LEADERS.index(self.leading)]
         self.tell(self.leading, LeadershipLost())
         self.tell(self.leading, StateAdvanced(state=self.cluster.state))
-        self.tell(self.leading, Led(term=self.term))
+        self.tell(self.leading, TermStarted(term=self.term))
 
     def wait(self, seconds: float) -> None:
         self.now += seconds

@@ -12,7 +12,6 @@ from gpulayer.core.cluster.commands import RemoveNode, ReplicaEnded, ReplicaRefu
 from gpulayer.core.leader.core import StateAdvanced
 from gpulayer.core.orders import changes
 from gpulayer.core.orders import publisher as book_module
-from gpulayer.core.orders.changes import all_orders
 from gpulayer.core.orders.messages import (
     Orders,
     OrdersAsked,
@@ -27,13 +26,13 @@ from gpulayer.core.orders.publisher import (
     CONFIRM_BATCH,
     CONFIRM_SECONDS,
     MESSAGE_BYTES,
-    Asked,
-    BookEvent,
-    Heard,
     LeadershipLost,
-    Led,
     NodeGone,
-    OrderBook,
+    OrderPublisher,
+    OrdersAcknowledged,
+    OrdersRequested,
+    PublisherEvent,
+    TermStarted,
     ToNode,
     whose_report,
 )
@@ -41,6 +40,7 @@ from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.replica import Reason
 from gpulayer.model.units import NEVER, Instant
 from tests.core.cluster.states import CANCELLED, Cluster, admit, batch, ended, gpu, service, submit, succeeded
+from tests.core.orders.reference import orders_of
 
 N1, N2 = NodeId("n-n1"), NodeId("n-n2")
 TERM = 4
@@ -51,13 +51,13 @@ class Led_:
 
     def __init__(self, *commands: Any) -> None:
         self.cluster = Cluster(admit("n1", gpu("g1")), admit("n2", gpu("g2")), *commands)
-        self.book = OrderBook()
+        self.book = OrderPublisher()
         self.now = 100.0
         self.told: list[ToNode] = []
         self.step(StateAdvanced(state=self.cluster.state))
-        self.step(Led(term=TERM))
+        self.step(TermStarted(term=TERM))
 
-    def step(self, event: BookEvent) -> list[ToNode]:
+    def step(self, event: PublisherEvent) -> list[ToNode]:
         self.told = self.book.step(event, Instant(self.now))
         self.book.check()
         return self.told
@@ -71,15 +71,11 @@ class Led_:
         return self.step(StateAdvanced(state=self.cluster.state))
 
     def ask(self, node: NodeId, serial: int = 1) -> list[ToNode]:
-        return self.step(Asked(node=node, message=OrdersAsked(serial=serial, heard=OrderStamp(0, 0, 0))))
+        return self.step(OrdersRequested(node=node, message=OrdersAsked(serial=serial, heard=OrderStamp(0, 0, 0))))
 
     @property
     def stamp(self) -> OrderStamp:
         return OrderStamp(1, TERM, self.cluster.state.index)
-
-
-def orders_of(state, node):
-    return tuple(all_orders(state).get(node, {}).values())
 
 
 def test_who_asks_hears_its_own_orders_and_the_registry() -> None:
@@ -217,7 +213,7 @@ def test_who_does_not_lead_denies_and_says_who_does() -> None:
     assert led.ask(N1, serial=6) == [ToNode(node=N1, message=OrdersDenied(serial=6, leader=N2))]
     assert led.do(submit(service(gpus=1))) == []
     assert led.plan() == []
-    led.step(Led(term=TERM + 2))
+    led.step(TermStarted(term=TERM + 2))
     [told] = [
         each for node in (N1, N2) for each in led.ask(node) if isinstance(each.message, Orders) and each.message.orders
     ]
@@ -226,10 +222,10 @@ def test_who_does_not_lead_denies_and_says_who_does() -> None:
 
 
 def test_before_it_has_a_state_nobody_is_told_anything() -> None:
-    book = OrderBook()
-    [told] = book.step(Asked(node=N1, message=OrdersAsked(serial=1, heard=OrderStamp(0, 0, 0))), Instant(0))
+    book = OrderPublisher()
+    [told] = book.step(OrdersRequested(node=N1, message=OrdersAsked(serial=1, heard=OrderStamp(0, 0, 0))), Instant(0))
     assert told.message == OrdersDenied(serial=1)
-    book.step(Led(term=1), Instant(0))
+    book.step(TermStarted(term=1), Instant(0))
     book.check()
 
 
@@ -237,8 +233,8 @@ def test_what_a_node_has_made_durable_is_known() -> None:
     led = Led_()
     assert led.book.heard(N1) is None
     led.ask(N1)
-    led.step(Heard(node=N1, message=OrdersHeard(stamp=led.stamp)))
-    led.step(Heard(node=N1, message=OrdersHeard(stamp=OrderStamp(1, TERM, 1))))
+    led.step(OrdersAcknowledged(node=N1, message=OrdersHeard(stamp=led.stamp)))
+    led.step(OrdersAcknowledged(node=N1, message=OrdersHeard(stamp=OrderStamp(1, TERM, 1))))
     assert led.book.heard(N1) == led.stamp
 
 
@@ -298,11 +294,3 @@ def test_a_report_of_an_attempt_that_is_over_is_nobodys() -> None:
     assert whose_report(cluster.state, report()) is None
     assert whose_report(cluster.state, report(attempt=2)) == N1
     assert whose_report(Cluster().state, report()) is None
-
-
-def test_orders_of_all_nodes_are_those_of_each() -> None:
-    led = Led_(submit(service(replicas=2, gpus=1)))
-    led.plan()
-    assert {node: tuple(orders.values()) for node, orders in all_orders(led.cluster.state).items()} == {
-        node: orders_of(led.cluster.state, node) for node in (N1, N2)
-    }

@@ -8,11 +8,8 @@ import pytest
 
 from gpulayer.core.base import Tick
 from gpulayer.core.orders.messages import (
-    FollowerEffect,
-    FollowerEvent,
     FollowOrders,
     FromLeader,
-    HeardOrders,
     LeaderReached,
     LeaderUnreached,
     Orders,
@@ -25,10 +22,13 @@ from gpulayer.core.orders.messages import (
     OrderStamp,
     Paused,
     Persist,
+    ReceivedOrders,
     RegistryLearned,
+    SubscriberEffect,
+    SubscriberEvent,
     ToLeader,
 )
-from gpulayer.core.orders.subscriber import ASK_AGAIN_SECONDS, CURRENT_SECONDS, Follower
+from gpulayer.core.orders.subscriber import ASK_AGAIN_SECONDS, CURRENT_SECONDS, OrderSubscriber
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
@@ -57,32 +57,32 @@ A, B, C = order("a"), order("b"), order("c")
 class Node:
     """A subscriber with a clock, and a disk that completes writes when the test says so."""
 
-    def __init__(self, kept: HeardOrders | None = None) -> None:
-        self.follower = Follower(kept)
+    def __init__(self, kept: ReceivedOrders | None = None) -> None:
+        self.follower = OrderSubscriber(kept)
         self.now = 50.0
-        self.effects: list[FollowerEffect] = []
+        self.effects: list[SubscriberEffect] = []
         self.hear(Tick())
 
-    def hear(self, event: FollowerEvent) -> list[FollowerEffect]:
+    def hear(self, event: SubscriberEvent) -> list[SubscriberEffect]:
         self.effects = self.follower.step(event, Instant(self.now))
         self.follower.check()
         return self.effects
 
     def say(
         self, message: Orders | OrdersDelta | OrdersConfirmed | OrdersDenied, node: NodeId = LEADER
-    ) -> list[FollowerEffect]:
+    ) -> list[SubscriberEffect]:
         return self.hear(FromLeader(node=node, message=message))
 
-    def wait(self, seconds: float) -> list[FollowerEffect]:
+    def wait(self, seconds: float) -> list[SubscriberEffect]:
         """Run the due ticks, and return their effects."""
-        end, told = self.now + seconds, list[FollowerEffect]()
+        end, told = self.now + seconds, list[SubscriberEffect]()
         while self.follower.deadline <= end:
             self.now = max(self.now, self.follower.deadline)
             told += self.hear(Tick())
         self.now, self.effects = end, told
         return told
 
-    def write(self) -> list[FollowerEffect]:
+    def write(self) -> list[SubscriberEffect]:
         """Complete the pending write."""
         [wanted] = self.asked(Persist)
         return self.hear(OrdersPersisted(stamp=wanted.stamp))
@@ -95,7 +95,7 @@ class Node:
         """The serials of the latest requests."""
         return [e.message.serial for e in self.asked(ToLeader) if isinstance(e.message, OrdersAsked)]
 
-    def answer(self, *orders: Order, stamp: OrderStamp, registry: tuple[NodeId, ...] = ()) -> list[FollowerEffect]:
+    def answer(self, *orders: Order, stamp: OrderStamp, registry: tuple[NodeId, ...] = ()) -> list[SubscriberEffect]:
         """Answer the latest request, without completing the write."""
         return self.say(Orders(serial=self.serials[-1], stamp=stamp, orders=orders, registry=registry))
 
@@ -145,7 +145,7 @@ def test_it_asks_every_second_until_it_is_answered() -> None:
 
 
 def test_what_was_kept_is_followed_after_a_restart_but_is_not_current() -> None:
-    node = Node(HeardOrders(stamp=at(7), orders=(A,), registry=(LEADER,)))
+    node = Node(ReceivedOrders(stamp=at(7), orders=(A,), registry=(LEADER,)))
     assert node.effects == [
         RegistryLearned(nodes=frozenset({LEADER}), stamp=at(7)),
         FollowOrders(orders=(A,), is_current=False),
@@ -159,7 +159,7 @@ def test_what_was_kept_is_followed_after_a_restart_but_is_not_current() -> None:
 @pytest.mark.parametrize("lower", [at(6, term=2), at(99, term=1), OrderStamp(0, 9, 9)])
 def test_orders_from_below_the_highest_stamp_are_refused_also_after_a_restart(lower: OrderStamp) -> None:
     """A stale leader, or a voter restored from a backup, must not start anything."""
-    node = Node(HeardOrders(stamp=at(7, term=2), orders=(A,)))
+    node = Node(ReceivedOrders(stamp=at(7, term=2), orders=(A,)))
     node.hear(LeaderReached(node=OTHER))
     node.say(Orders(serial=1, stamp=lower, orders=(B,)), node=OTHER)
     assert node.effects == []
@@ -185,7 +185,7 @@ def test_a_delta_changes_what_it_names_and_is_durable_first() -> None:
 
 def test_an_answer_tells_how_late_the_registry_is_also_where_it_has_not_changed() -> None:
     """A node may have joined and been removed while this one was away."""
-    node = Node(HeardOrders(stamp=at(7), registry=(LEADER, HERE)))
+    node = Node(ReceivedOrders(stamp=at(7), registry=(LEADER, HERE)))
     node.hear(LeaderReached(node=LEADER))
     node.answer(stamp=at(20), registry=(LEADER, HERE))
     assert node.asked(RegistryLearned) == [RegistryLearned(nodes=frozenset({LEADER, HERE}), stamp=at(20))]
@@ -352,7 +352,7 @@ def test_orders_that_became_durable_too_late_are_told_as_not_current() -> None:
 
 
 def test_after_damage_equal_orders_are_written_again() -> None:
-    node = Node(HeardOrders(stamp=at(0), orders=(), is_whole=False))
+    node = Node(ReceivedOrders(stamp=at(0), orders=(), is_whole=False))
     node.hear(LeaderReached(node=LEADER))
     node.answer(stamp=at(0))
     assert node.told is None

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from gpulayer.core.views.gossiped_jobs import as_agreed, known_jobs, resolve_known_job
+from gpulayer.core.views.gossiped_jobs import as_cluster_state, known_jobs, resolve_known_job
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.node_view import NodeSeen, NodeState, Table
+from gpulayer.model.node_view import NodeState, NodeView, Table
 from gpulayer.model.record import ReplicaRecord
 from gpulayer.model.replica import ReplicaStatus
 
@@ -17,13 +17,13 @@ def said(job: str, name: str, index: int, attempt: int = 1, started: float = 1.0
     return id, ReplicaRecord(status=status, job_name=name, kind="service")
 
 
-def seen(name: str, *replicas: tuple[AttemptId, ReplicaRecord], state: NodeState = "alive") -> NodeSeen:
-    return NodeSeen(
+def seen(name: str, *replicas: tuple[AttemptId, ReplicaRecord], state: NodeState = "alive") -> NodeView:
+    return NodeView(
         id=NodeId(f"n-{name}"), name=name, state=state, age_seconds=0.0, facts=None, replicas=dict(replicas)
     )
 
 
-def table(*nodes: NodeSeen) -> Table:
+def table(*nodes: NodeView) -> Table:
     return Table(seen_by=nodes[0].id, nodes={node.id: node for node in nodes}, leader=None)
 
 
@@ -45,7 +45,7 @@ def test_an_instance_on_a_live_node_beats_an_older_one_on_a_node_that_is_away(st
 
 def test_in_the_words_of_the_log_each_replica_is_where_its_newest_attempt_is() -> None:
     told = table(seen("a", said("j-1", "web", 0)), seen("b", said("j-1", "web", 2, 3)))
-    (job,) = as_agreed(known_jobs(told)).jobs.values()
+    (job,) = as_cluster_state(known_jobs(told)).jobs.values()
     assert (job.id, job.name, job.is_live) == ("j-1", "web", True)
     assert [(each.last_node, each.attempts) for each in job.replicas] == [("n-a", 1), (None, 0), ("n-b", 3)]
 

@@ -17,7 +17,7 @@ from gpulayer.core.views.job_status import JOB_STATES, JobView, job_view
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
-from gpulayer.model.node_view import NodeSeen, NodeState
+from gpulayer.model.node_view import NodeState, NodeView
 from gpulayer.model.replica import REASON_CODES, Endpoint, Exit, Outcome, Reason, ReplicaStatus
 from tests.core.cluster.states import (
     CANCELLED,
@@ -207,7 +207,7 @@ def test_an_endpoint_is_shown_only_while_the_replica_is_ready() -> None:
 def test_what_is_to_stop_where_nobody_can_tell_it_is_not_said_to_be_killed(spec: JobSpec, away: NodeState) -> None:
     cluster = placed(spec)
     cluster.do(StopJob(job=JobId("j-web"), reason=CANCELLED))
-    node = NodeSeen(id=NodeId("n-n1"), name="n1", state=away, age_seconds=9.0, facts=None)
+    node = NodeView(id=NodeId("n-n1"), name="n1", state=away, age_seconds=9.0, facts=None)
     state = cluster.state
     names = {node.id: node.name for node in state.nodes.values()}
     seen = job_view(cluster.job(), {}, {}, node_names=names, nodes=state.nodes, seen={node.id: node}, now_utc=0.0)
@@ -222,7 +222,7 @@ def test_what_is_to_stop_where_nobody_can_tell_it_is_not_said_to_be_killed(spec:
 )
 def test_only_what_has_retries_left_is_said_to_be_placed_again(spec: JobSpec) -> None:
     cluster = placed(spec)
-    node = NodeSeen(id=NodeId("n-n1"), name="n1", state="silent", age_seconds=3.0, facts=None)
+    node = NodeView(id=NodeId("n-n1"), name="n1", state="silent", age_seconds=3.0, facts=None)
     seen = job_view(cluster.job(), {}, {}, node_names={}, nodes=cluster.state.nodes, seen={node.id: node}, now_utc=0.0)
     assert seen.replicas[0].warning is not None
     pin(seen.replicas[0].warning.hint)
@@ -339,15 +339,15 @@ def test_every_state_but_a_good_one_has_a_reason_with_a_remedy(state: ClusterSta
                 assert one.reason.hint
 
 
-def seen_as(state: NodeState, *, is_stale: bool = False) -> dict[NodeId, NodeSeen]:
+def seen_as(state: NodeState, *, is_stale: bool = False) -> dict[NodeId, NodeView]:
     reason = "" if state == "alive" else "unreachable for 42s"
-    node = NodeSeen(
+    node = NodeView(
         id=NodeId("n-n1"), name="n1", state=state, reason=reason, age_seconds=42.0, facts=None, is_stale=is_stale
     )
     return {node.id: node}
 
 
-def view_of_one(seen: Mapping[NodeId, NodeSeen], *statuses: ReplicaStatus) -> JobView:
+def view_of_one(seen: Mapping[NodeId, NodeView], *statuses: ReplicaStatus) -> JobView:
     cluster = placed(service(), nodes=1)
     names = {NodeId("n-n1"): "n1"}
     found = {status.attempt: status for status in statuses}

@@ -23,7 +23,7 @@ from gpulayer.model.member import (
     Run,
 )
 from gpulayer.model.node import Capabilities
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.record import Load, NodeFacts, NodeRecord
 from tests.wording import pin
 
@@ -77,7 +77,7 @@ def table(*others: Member, **changes: Any) -> Table:
     return make_table(**(ARGUMENTS | {"members": {one.id: one for one in (member(A), *others)}} | changes))
 
 
-def seen(one: Member, **changes: Any) -> NodeSeen:
+def seen(one: Member, **changes: Any) -> NodeView:
     return table(one, **changes).nodes[B]
 
 
@@ -217,7 +217,7 @@ def test_a_condition_keeps_new_work_also_from_the_node_that_leads(flag: int, why
 def test_who_is_isolated_vouches_for_nobody() -> None:
     """It cannot tell whether the fault is local, so it calls no peer dead or alive."""
     one = member(heard_at=NOW - 90)
-    both: Mapping[NodeId, NodeSeen] = table(one, is_isolated=True, heard_at=NOW - 90).nodes
+    both: Mapping[NodeId, NodeView] = table(one, is_isolated=True, heard_at=NOW - 90).nodes
     assert (both[A].conditions, both[A].state) == (("isolated",), "alive")
     assert (both[B].conditions, both[B].state, both[B].age_seconds) == ((), "silent", 90)
     pin(both[B].reason)

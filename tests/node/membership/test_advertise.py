@@ -18,7 +18,7 @@ OF_THE_DEFAULT_ROUTE, TOWARDS_OTHERS = "172.31.0.2", "10.0.0.2"
 def _two_networks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Put the other nodes on the network without the default route."""
     monkeypatch.setattr(module, "default_source", lambda bind: OF_THE_DEFAULT_ROUTE)
-    monkeypatch.setattr(module, "is_here", lambda host: True)
+    monkeypatch.setattr(module, "is_local_address", lambda host: True)
     monkeypatch.setattr(module, "shown_to", lambda there: TOWARDS_OTHERS if there == Address("10.0.0.3", 7451) else "")
 
 
@@ -43,7 +43,7 @@ async def test_without_a_network_a_guess_is_better_than_nothing(
 ) -> None:
     await own_address(config(tmp_path), tmp_path)
     monkeypatch.setattr(module, "default_source", lambda bind: None)
-    monkeypatch.setattr(module, "is_here", lambda host: False)
+    monkeypatch.setattr(module, "is_local_address", lambda host: False)
     assert await own_address(config(tmp_path), tmp_path) == OF_THE_DEFAULT_ROUTE
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import trio
 
 from gpulayer.model.ids import NodeId
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.node_context import NodeContext
 from tests.node.nodes import running
@@ -61,9 +61,9 @@ async def test_who_leaves_with_replicas_is_told_to_drain_first(tmp_path: Path) -
 async def test_a_node_that_is_away_is_not_said_to_leave_while_it_is_removed(tmp_path: Path) -> None:
     own, away, there = NodeId("n-a"), NodeId("n-b"), NodeId("n-c")
 
-    def seen(node: NodeId, **more: object) -> NodeSeen:
+    def seen(node: NodeId, **more: object) -> NodeView:
         known = {"state": "alive", "reason": "", "age_seconds": 0.0, "facts": None, "is_self": False}
-        return NodeSeen(id=node, name=node, is_voter=False, epoch=1, **known | more)  # type: ignore[arg-type]
+        return NodeView(id=node, name=node, is_voter=False, epoch=1, **known | more)  # type: ignore[arg-type]
 
     nodes = {
         own: seen(own, is_self=True),

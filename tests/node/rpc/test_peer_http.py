@@ -327,9 +327,9 @@ async def test_an_answer_that_comes_in_the_moment_in_which_it_is_given_up_is_not
     has_started = trio.Event()
     waiting = trio.CancelScope()
     waiting.cancel()
-    with pytest.raises(Unreachable) as given_up:
+    with pytest.raises(Unreachable) as loss_commands:
         to_leader._begin(has_started, waiting)
-    assert given_up.value.code == "no_answer"
+    assert loss_commands.value.code == "no_answer"
     assert not has_started.is_set()
 
 

@@ -21,7 +21,7 @@ from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.worker.orders import BEAT_SECONDS, AssignmentPublisher, AssignmentSubscriber
 from gpulayer.runtime import failpoints
 from gpulayer.runtime.storage.order_store import open_order_store
-from gpulayer.runtime.ticks import next_look
+from gpulayer.runtime.ticks import next_tick
 from tests.core.cluster.states import admit, batch, gpu, submit, succeeded
 from tests.node.voters import sole_voter
 from tests.wording import pin
@@ -198,7 +198,7 @@ async def _is_seen_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> bool:
         both.lead()
         await wait_for(lambda: both.here.is_current)
         # The disk may answer before the clock is looked at again.
-        await next_look(BEAT_SECONDS)
+        await next_tick(BEAT_SECONDS)
         monkeypatch.setattr(failpoints, "_armed", failpoints.parse("orders.before_sync=sleep:0.2"))
         await both.place()
         await wait_for(lambda: both.here.stamp.index == both.voter.state.value.index)

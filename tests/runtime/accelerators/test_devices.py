@@ -26,7 +26,7 @@ async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
         monkeypatch.setenv(name, value)
     devices = Devices(inventory=Inventory(), locks=DeviceLocks(tmp_path, tmp_path), assigned=dict, changed=lambda: None)
     await nursery.start(devices.run)
-    assert await devices.first_look()
+    assert await devices.wait_for_first_poll()
     nvml.fault(0, "lost")
     told, hear = trio.open_memory_channel[str](8)
     nursery.start_soon(devices.wait_clear, [DeviceShare(uuid=nvml.uuids[0], milli=1000)], told.send_nowait)

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import pytest
 
-from gpulayer.runtime.accelerators.survey import DriverAsked, Survey, survey
+from gpulayer.runtime.accelerators.survey import DriverQuery, Survey, survey
 from tests.fakes.nvml import FakeNvml
 from tests.wording import pin
 
@@ -34,7 +34,7 @@ def surveyed(
 ) -> Survey:
     root = str(fake.root)
     return survey(
-        DriverAsked(root=root),
+        DriverQuery(root=root),
         data_dir=fake.directory,
         declared=declared,
         excluded=excluded,
@@ -124,10 +124,10 @@ def test_what_users_say_is_not_said_twice_and_what_they_do_not_is(fake: FakeNvml
         fake.processes(0, {running.pid: 100})
         (only,) = surveyed(fake).devices
         assert only.users is not None
-        assert (only.state, only.is_told_by_users, only.users[0].pid) == ("in_use", True, running.pid)
+        assert (only.state, only.is_explained_by_users, only.users[0].pid) == ("in_use", True, running.pid)
         assert only.users[0].command.startswith(sys.executable)
         (allowed,) = surveyed(fake, foreign_processes="allow").devices
-        assert (allowed.state, allowed.usable_milli, allowed.is_told_by_users) == ("usable", 1000, False)
+        assert (allowed.state, allowed.usable_milli, allowed.is_explained_by_users) == ("usable", 1000, False)
     finally:
         running.kill()
         running.wait(60)

@@ -33,7 +33,7 @@ from gpulayer.model.trust import GossipKey, KeyRing
 from gpulayer.runtime.drive import uptime
 from gpulayer.runtime.net import gossip_socket
 from gpulayer.runtime.net.gossip_socket import GossipSocket, bind_datagrams
-from gpulayer.wire.peer.packet_filter import PacketGate
+from gpulayer.wire.peer.packet_filter import PacketFilter
 from tests.own_ports import free_port
 from tests.wording import pin
 
@@ -42,14 +42,14 @@ N1, N2, N3 = (node_id(bytes([number]) * 8) for number in (1, 2, 3))
 V4, V6 = "127.0.0.1", "::1"
 
 
-def gate_of(node: NodeId, epoch: int = 1) -> PacketGate:
-    return PacketGate(Run(node, epoch, epoch), "c-1", RING, bytes([epoch]) * 32)
+def gate_of(node: NodeId, epoch: int = 1) -> PacketFilter:
+    return PacketFilter(Run(node, epoch, epoch), "c-1", RING, bytes([epoch]) * 32)
 
 
 class Peer:
     """A packet filter on bound sockets, which records what it receives."""
 
-    def __init__(self, sockets: GossipSocket, gate: PacketGate, host: str) -> None:
+    def __init__(self, sockets: GossipSocket, gate: PacketFilter, host: str) -> None:
         self.sockets = sockets
         self.gate = gate
         self.address = Address(host, sockets.port)
@@ -67,7 +67,7 @@ async def wait_for(holds: Callable[[], object]) -> None:
 
 @asynccontextmanager
 async def peer(
-    gate: PacketGate,
+    gate: PacketFilter,
     *hosts: str,
     port: int = 0,
     on_duplicate: Callable[[Run, Address], None] = lambda run, at: None,

@@ -15,8 +15,8 @@ from gpulayer.core.consensus.rollback_guard import DiskHeld
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.runtime.net.frame_stream import FrameStream
-from gpulayer.runtime.net.raft_links import OUTBOX_MAX, Outside, VoterLinks
-from gpulayer.wire.peer.messages import SnapshotTold
+from gpulayer.runtime.net.raft_links import OUTBOX_MAX, RaftLinkCallbacks, RaftLinks
+from gpulayer.wire.peer.messages import SnapshotOffer
 from tests.runtime.net.test_peer_links import End, end, wait_for
 
 N1, N2 = NodeId("n1"), NodeId("n2")
@@ -32,7 +32,7 @@ class Member:
     objects: str = ""
     """Its reason for rejecting every peer's disk."""
     end: End = field(init=False)
-    links: VoterLinks = field(init=False)
+    links: RaftLinks = field(init=False)
     others: dict[NodeId, Member] = field(default_factory=dict)
     heard: list[Message] = field(default_factory=list)
     refused: list[NodeId] = field(default_factory=list)
@@ -40,8 +40,8 @@ class Member:
     snapshots: list[bytes] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.links = VoterLinks(
-            Outside(
+        self.links = RaftLinks(
+            RaftLinkCallbacks(
                 open_stream=self._open,
                 disk=lambda: self.disk,
                 objection=lambda run, disk: self.objects,
@@ -55,7 +55,7 @@ class Member:
     async def _open(self, node: NodeId) -> FrameStream:
         return await self.end.links.open_stream(node, (self.others[node].end.address,), use="raft")
 
-    async def _take(self, run: Run, told: SnapshotTold, blob: bytes) -> bool:
+    async def _take(self, run: Run, told: SnapshotOffer, blob: bytes) -> bool:
         await trio.lowlevel.checkpoint()
         self.snapshots.append(blob)
         return True
@@ -135,10 +135,10 @@ async def test_of_what_nobody_takes_the_oldest_is_forgotten(tmp_path: Path) -> N
 async def test_a_snapshot_of_many_parts_arrives_whole_beside_the_rest(tmp_path: Path) -> None:
     async with pair(tmp_path) as (one, two):
         blob = bytes(range(256)) * 12_000
-        told = SnapshotTold(term=1, session=7, size=len(blob))
+        told = SnapshotOffer(term=1, session=7, size=len(blob))
         assert await one.links.send_snapshot(N2, told, blob)
         assert two.snapshots == [blob]
-        assert not await one.links.send_snapshot(N2, SnapshotTold(term=1, session=7, size=0), b"")
+        assert not await one.links.send_snapshot(N2, SnapshotOffer(term=1, session=7, size=0), b"")
 
 
 async def test_after_a_recovery_both_greet_anew(tmp_path: Path) -> None:

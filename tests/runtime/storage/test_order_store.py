@@ -17,7 +17,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.orders.messages import HeardOrders, OrderStamp
+from gpulayer.core.orders.messages import OrderStamp, ReceivedOrders
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
@@ -51,8 +51,8 @@ def order(name: str, *, restart_serial: int = 0, env: tuple[tuple[str, str], ...
     return Order(assignment=assignment, spec=spec, job_name=spec.name)
 
 
-def heard(index: int, *orders: Order, term: int = 1, registry: tuple[NodeId, ...] = (N1,)) -> HeardOrders:
-    return HeardOrders(stamp=OrderStamp(1, term, index), orders=orders, registry=registry)
+def heard(index: int, *orders: Order, term: int = 1, registry: tuple[NodeId, ...] = (N1,)) -> ReceivedOrders:
+    return ReceivedOrders(stamp=OrderStamp(1, term, index), orders=orders, registry=registry)
 
 
 @contextmanager
@@ -69,7 +69,7 @@ def recovered(directory: Path) -> Recovered:
         return found
 
 
-def written(directory: Path, *each: HeardOrders) -> Path:
+def written(directory: Path, *each: ReceivedOrders) -> Path:
     with opened(directory) as (store, _):
         for one in each:
             store.persist(one)
@@ -82,7 +82,7 @@ def spoil(path: Path, at: int, data: bytes = b"\xff\xff\xff\xff") -> None:
         file.write(data)
 
 
-def by_id(told: HeardOrders | None) -> dict[object, Order]:
+def by_id(told: ReceivedOrders | None) -> dict[object, Order]:
     assert told is not None
     return {each.assignment.id: each for each in told.orders}
 
@@ -184,7 +184,7 @@ def test_without_any_orders_the_term_is_known_from_a_block(tmp_path: Path) -> No
     spoil(path, 20)
     spoil(path, RECORDS_AT + 9)
     found = recovered(tmp_path)
-    assert found.heard == HeardOrders(stamp=OrderStamp(1, 6, 0), is_whole=False)
+    assert found.heard == ReceivedOrders(stamp=OrderStamp(1, 6, 0), is_whole=False)
     written(tmp_path, heard(8, term=6))
     assert recovered(tmp_path).heard == heard(8, term=6)
 
@@ -313,13 +313,13 @@ def writer(directory: Path, armed: str = "") -> subprocess.Popen[bytes]:
     return subprocess.Popen(words, stdout=subprocess.PIPE, env=os.environ | {failpoints.VARIABLE: armed})
 
 
-def nth(index: int) -> HeardOrders:
+def nth(index: int) -> ReceivedOrders:
     """Return the assignments of this index. Every tenth starts a new term."""
     orders = [order(str(number), restart_serial=index) for number in range(index % 7)]
     return heard(index, *orders, term=1 + index // 10)
 
 
-def with_next_term(index: int) -> HeardOrders:
+def with_next_term(index: int) -> ReceivedOrders:
     """Return the assignments of `index` under the next term, which has no record yet."""
     return replace(nth(index), stamp=OrderStamp(1, nth(index).stamp.term + 1, 0), is_whole=False)
 

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.core.placement.capacity import NodeStock, idle_milli_of, stock_of
+from gpulayer.core.placement.capacity import NodeUsage, capacities_of, idle_milli_of
 from gpulayer.core.placement.fit import free_of
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Accelerator, Block, Capabilities, Node
-from gpulayer.model.node_view import NodeSeen, Table
+from gpulayer.model.node_view import NodeView, Table
 from gpulayer.wire.api.nodes import gpu_stock, node_to_json, resources_to_json
 
 
@@ -29,13 +29,13 @@ def cluster(*nodes: Node) -> ClusterState:
     return replace(ClusterState(), nodes={each.id: each for each in nodes})
 
 
-def stock(state: ClusterState) -> list[NodeStock]:
+def stock(state: ClusterState) -> list[NodeUsage]:
     """With every node alive."""
     seen = {
-        id: NodeSeen(id=id, name=node.name, state="alive", age_seconds=0.0, facts=None)
+        id: NodeView(id=id, name=node.name, state="alive", age_seconds=0.0, facts=None)
         for id, node in state.nodes.items()
     }
-    return stock_of(Table(seen_by=next(iter(seen)), nodes=seen, leader=None), state)
+    return capacities_of(Table(seen_by=next(iter(seen)), nodes=seen, leader=None), state)
 
 
 def models(state: ClusterState) -> list[Any]:
@@ -108,8 +108,8 @@ def test_a_node_is_drained_when_nothing_of_it_is_left_and_it_is_there_to_say_so(
     assert marks() == (["cordoned", "drained"],) * 2
     assert marks(lost_at_utc=1.0) == (["cordoned", "draining", "lost"],) * 2
 
-    never_heard = NodeSeen(id=NodeId("n-b"), name="b", state="silent", age_seconds=9.0, facts=None, marks=("draining",))
-    (only,) = stock_of(Table(seen_by=NodeId("n-a"), nodes={never_heard.id: never_heard}, leader=None), None)
+    never_heard = NodeView(id=NodeId("n-b"), name="b", state="silent", age_seconds=9.0, facts=None, marks=("draining",))
+    (only,) = capacities_of(Table(seen_by=NodeId("n-a"), nodes={never_heard.id: never_heard}, leader=None), None)
     assert only.marks == ("draining",)
 
 

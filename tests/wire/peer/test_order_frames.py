@@ -18,7 +18,7 @@ from gpulayer.core.orders.messages import (
     ReportAnswered,
     Reported,
 )
-from gpulayer.core.orders.publisher import Asked, Led, OrderBook
+from gpulayer.core.orders.publisher import OrderPublisher, OrdersRequested, TermStarted
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import COMMAND_BYTES_MAX, STRING_BYTES_MAX, JobSpec
@@ -87,10 +87,12 @@ def test_the_largest_orders_there_may_be_cross_a_link_in_frames() -> None:
     env = tuple((f"V{number}", value) for number in range(COMMAND_BYTES_MAX // STRING_BYTES_MAX - 1))
     cluster = Cluster(admit("n1"), *(submit(service(f"s{number}", env=env)) for number in range(6)))
     cluster.plan()
-    book = OrderBook()
+    book = OrderPublisher()
     book.step(StateAdvanced(state=cluster.state), Instant(0.0))
-    book.step(Led(term=1), Instant(0.0))
-    answers = book.step(Asked(node=N1, message=OrdersAsked(serial=1, heard=OrderStamp(0, 0, 0))), Instant(0.0))
+    book.step(TermStarted(term=1), Instant(0.0))
+    answers = book.step(
+        OrdersRequested(node=N1, message=OrdersAsked(serial=1, heard=OrderStamp(0, 0, 0))), Instant(0.0)
+    )
     parts = [answer.message for answer in answers]
     assert len(parts) > 1
     for part in parts:

@@ -27,7 +27,7 @@ from gpulayer.wire.peer.datagram import (
     read_header,
 )
 from gpulayer.wire.peer.gossip import HEAD_BYTES, size_of
-from gpulayer.wire.peer.packet_filter import Opened, PacketGate
+from gpulayer.wire.peer.packet_filter import Opened, PacketFilter
 from gpulayer.wire.peer.replay import WINDOW_PACKETS, ReplayWindow
 from tests.wording import pin
 
@@ -43,8 +43,8 @@ def ring(*keys: GossipKey, rotation: Rotation = "") -> KeyRing:
 
 def gate_of(
     node: NodeId, epoch: int = 1, run_id: int = 1, *, cluster: str = "c-1", keys: KeyRing | None = None
-) -> PacketGate:
-    return PacketGate(Run(node, epoch, run_id), cluster, keys or ring(), bytes([run_id % 256]) * 32)
+) -> PacketFilter:
+    return PacketFilter(Run(node, epoch, run_id), cluster, keys or ring(), bytes([run_id % 256]) * 32)
 
 
 def said(number: int) -> tuple[Message, ...]:
@@ -55,19 +55,19 @@ def heard(opened: Opened) -> list[int]:
     return [message.seq for received in opened.received for message in received.messages if isinstance(message, Nack)]
 
 
-def answer(challenged: PacketGate, challenge: bytes, at: Address, now: float) -> bytes:
+def answer(challenged: PacketFilter, challenge: bytes, at: Address, now: float) -> bytes:
     (reply,) = challenged.open(challenge, at, now).replies
     return reply
 
 
-def meet(here: PacketGate, there: PacketGate, at: Address = A2, now: float = 0.0, own: NodeId = N1) -> Opened:
+def meet(here: PacketFilter, there: PacketFilter, at: Address = A2, now: float = 0.0, own: NodeId = N1) -> Opened:
     """Make `here`, the filter of node `own`, learn the run of `there` through a challenge."""
     (challenge,) = here.open(there.seal((), own), at, now).replies
     return here.open(answer(there, challenge, A1, now), at, now)
 
 
 @pytest.fixture
-def here() -> Iterator[PacketGate]:
+def here() -> Iterator[PacketFilter]:
     made = gate_of(N1)
     yield made
     made.check()
@@ -76,7 +76,7 @@ def here() -> Iterator[PacketGate]:
 # --- unknown runs ---
 
 
-def test_a_packet_of_an_unknown_run_counts_only_when_it_has_shown_that_it_lives(here: PacketGate) -> None:
+def test_a_packet_of_an_unknown_run_counts_only_when_it_has_shown_that_it_lives(here: PacketFilter) -> None:
     there = gate_of(N2)
     first = here.open(there.seal(said(1), N1), A2, 0.0)
     assert first.received == ()
@@ -87,7 +87,7 @@ def test_a_packet_of_an_unknown_run_counts_only_when_it_has_shown_that_it_lives(
     assert here.is_known(Run(N2, 1, 1))
 
 
-def test_what_came_before_the_answer_is_kept_in_its_order(here: PacketGate) -> None:
+def test_what_came_before_the_answer_is_kept_in_its_order(here: PacketFilter) -> None:
     there = gate_of(N2)
     packets = [there.seal(said(number), N1) for number in range(6)]
     replies = [here.open(packet, A2, 0.0).replies for packet in packets]
@@ -97,14 +97,14 @@ def test_what_came_before_the_answer_is_kept_in_its_order(here: PacketGate) -> N
     assert here.counters()["kept_too_many"] == 2
 
 
-def test_a_run_that_has_nothing_to_say_is_known_by_its_answer_all_the_same(here: PacketGate) -> None:
+def test_a_run_that_has_nothing_to_say_is_known_by_its_answer_all_the_same(here: PacketFilter) -> None:
     there = gate_of(N2)
     (challenge,) = here.open(there.seal(said(1), N1), A2, 0.0).replies
     opened = here.open(answer(there, challenge, A1, 2.5), A2, 2.5)  # the held packet has expired
     assert [received.messages for received in opened.received] == [()]
 
 
-def test_a_recording_of_an_old_run_changes_nothing(here: PacketGate) -> None:
+def test_a_recording_of_an_old_run_changes_nothing(here: PacketFilter) -> None:
     """A restarted node challenges the replayed run, which is dead and cannot respond."""
     dead = gate_of(N2)
     capture = [dead.seal(said(number), N1) for number in range(100)]
@@ -114,7 +114,7 @@ def test_a_recording_of_an_old_run_changes_nothing(here: PacketGate) -> None:
         assert not here.is_known(Run(N2, 1, 1))
 
 
-def test_what_was_sent_before_a_long_silence_is_old_when_it_ends(here: PacketGate) -> None:
+def test_what_was_sent_before_a_long_silence_is_old_when_it_ends(here: PacketFilter) -> None:
     """After a suspension or silence, the sender does not know when it sent each packet."""
     there = gate_of(N2)
     meet(there, gate_of(N3), A3, 0.0, own=N2)
@@ -125,7 +125,7 @@ def test_what_was_sent_before_a_long_silence_is_old_when_it_ends(here: PacketGat
     assert heard(here.open(there.seal(said(2), N1), A2, 0.1)) == [2]
 
 
-def test_an_old_recording_of_a_living_run_is_not_let_in_with_its_answer(here: PacketGate) -> None:
+def test_an_old_recording_of_a_living_run_is_not_let_in_with_its_answer(here: PacketFilter) -> None:
     there = gate_of(N2)
     meet(there, gate_of(N3), A3, 0.0, own=N2)
     old = there.seal(said(1), N1)
@@ -150,7 +150,7 @@ def test_what_went_to_the_run_before_is_a_recording_for_its_successor() -> None:
     assert restarted.counters()["replayed"] == 1
 
 
-def test_an_answer_that_was_recorded_makes_nobody_known_later(here: PacketGate) -> None:
+def test_an_answer_that_was_recorded_makes_nobody_known_later(here: PacketFilter) -> None:
     there = gate_of(N2)
     (challenge,) = here.open(there.seal(said(1), N1), A2, 0.0).replies
     capture = answer(there, challenge, A1, 0.0)
@@ -162,20 +162,20 @@ def test_an_answer_that_was_recorded_makes_nobody_known_later(here: PacketGate) 
     assert restarted.counters()["wrong_token"] == 1
 
 
-def test_an_answer_from_elsewhere_counts_for_nothing(here: PacketGate) -> None:
+def test_an_answer_from_elsewhere_counts_for_nothing(here: PacketFilter) -> None:
     there = gate_of(N2)
     (challenge,) = here.open(there.seal(said(1), N1), A2, 0.0).replies
     assert here.open(answer(there, challenge, A1, 0.0), A3, 0.0) == NOTHING
     assert not here.is_known(Run(N2, 1, 1))
 
 
-def test_a_challenge_can_be_answered_by_nobody_but_whom_it_asks(here: PacketGate) -> None:
+def test_a_challenge_can_be_answered_by_nobody_but_whom_it_asks(here: PacketFilter) -> None:
     there, other = gate_of(N2), gate_of(N3)
     (challenge,) = here.open(there.seal(said(1), N1), A2, 0.0).replies
     assert other.open(challenge, A1, 0.0) == NOTHING
 
 
-def test_a_packet_for_another_node_is_nothing_here(here: PacketGate) -> None:
+def test_a_packet_for_another_node_is_nothing_here(here: PacketFilter) -> None:
     """Otherwise a captured packet could be shown to other nodes as a sign of life after its sender has died."""
     there = gate_of(N2)
     meet(here, there)
@@ -183,7 +183,7 @@ def test_a_packet_for_another_node_is_nothing_here(here: PacketGate) -> None:
     assert here.counters()["forged"] == 1
 
 
-def test_a_packet_that_somebody_else_sent_on_gives_no_address_to_answer_to(here: PacketGate) -> None:
+def test_a_packet_that_somebody_else_sent_on_gives_no_address_to_answer_to(here: PacketFilter) -> None:
     there = gate_of(N2)
     caught = there.seal(said(1), N1)
     here.open(caught, A3, 0.0)
@@ -192,13 +192,13 @@ def test_a_packet_that_somebody_else_sent_on_gives_no_address_to_answer_to(here:
     assert [(received.at, received.messages) for received in opened.received] == [(A2, said(2))]
 
 
-def test_challenges_are_few(here: PacketGate) -> None:
+def test_challenges_are_few(here: PacketFilter) -> None:
     there = gate_of(N2)
     replies = [here.open(there.seal((), N1), A2, number / 100).replies for number in range(100)]
     assert sum(map(len, replies)) == 10
 
 
-def test_a_challenge_of_an_unknown_run_is_answered_but_not_over_and_over(here: PacketGate) -> None:
+def test_a_challenge_of_an_unknown_run_is_answered_but_not_over_and_over(here: PacketFilter) -> None:
     """A replayed challenge must not amplify traffic, and a response is never longer than its challenge."""
     there = gate_of(N2)
     (challenge,) = there.open(here.seal((), N2), A1, 0.0).replies
@@ -207,7 +207,7 @@ def test_a_challenge_of_an_unknown_run_is_answered_but_not_over_and_over(here: P
     assert all(len(reply) <= len(challenge) for some in replies for reply in some)
 
 
-def test_a_challenge_that_was_answered_while_its_run_was_unknown_is_not_answered_again(here: PacketGate) -> None:
+def test_a_challenge_that_was_answered_while_its_run_was_unknown_is_not_answered_again(here: PacketFilter) -> None:
     """Regression: the challenge was in no replay window yet, so an attacker's replay got a response."""
     there = gate_of(N2)
     (challenge,) = there.open(here.seal((), N2), A1, 0.0).replies
@@ -218,7 +218,7 @@ def test_a_challenge_that_was_answered_while_its_run_was_unknown_is_not_answered
 
 def test_two_that_do_not_know_each_other_lose_nothing() -> None:
     a, b = gate_of(N1), gate_of(N2)
-    way: list[tuple[PacketGate, Address, bytes]] = [(b, A1, a.seal(said(1), N2)), (a, A2, b.seal(said(2), N1))]
+    way: list[tuple[PacketFilter, Address, bytes]] = [(b, A1, a.seal(said(1), N2)), (a, A2, b.seal(said(2), N1))]
     came: list[int] = []
     while way:
         to, source, packet = way.pop(0)
@@ -228,7 +228,7 @@ def test_two_that_do_not_know_each_other_lose_nothing() -> None:
     assert sorted(came) == [1, 2]
 
 
-def test_unknown_runs_take_a_bounded_place(here: PacketGate) -> None:
+def test_unknown_runs_take_a_bounded_place(here: PacketFilter) -> None:
     for number in range(2 * packet_filter.UNKNOWN_MAX):
         other = gate_of(node_id((number + 1000).to_bytes(8, "big")))
         here.open(other.seal(said(1), N1), A2, 0.0)
@@ -239,7 +239,7 @@ def test_unknown_runs_take_a_bounded_place(here: PacketGate) -> None:
 
 
 def test_known_runs_take_a_bounded_place_and_the_most_silent_one_goes(
-    here: PacketGate, monkeypatch: pytest.MonkeyPatch
+    here: PacketFilter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(packet_filter, "KNOWN_MAX", 3)
     others = [gate_of(node_id(bytes([number + 10]) * 8)) for number in range(4)]
@@ -258,7 +258,7 @@ def test_known_runs_take_a_bounded_place_and_the_most_silent_one_goes(
 # --- known runs ---
 
 
-def test_each_packet_counts_once(here: PacketGate) -> None:
+def test_each_packet_counts_once(here: PacketFilter) -> None:
     there = gate_of(N2)
     meet(here, there)
     packets = [there.seal(said(number), N1) for number in range(50)]
@@ -268,7 +268,7 @@ def test_each_packet_counts_once(here: PacketGate) -> None:
     assert here.counters()["replayed"] == 100
 
 
-def test_a_forged_packet_leaves_room_for_the_true_one(here: PacketGate) -> None:
+def test_a_forged_packet_leaves_room_for_the_true_one(here: PacketFilter) -> None:
     there = gate_of(N2)
     meet(here, there)
     true = there.seal(said(1), N1)
@@ -300,7 +300,7 @@ def test_a_counter_far_ahead_costs_nothing() -> None:
     assert window.accept(2**64 - 2)
 
 
-def test_a_link_makes_a_run_known_and_what_it_sent_before_is_a_recording(here: PacketGate) -> None:
+def test_a_link_makes_a_run_known_and_what_it_sent_before_is_a_recording(here: PacketFilter) -> None:
     there = gate_of(N2)
     before = there.seal(said(1), N1)
     assert here.link_verified(Run(N2, 1, 1), there.datagrams_sent)
@@ -308,7 +308,7 @@ def test_a_link_makes_a_run_known_and_what_it_sent_before_is_a_recording(here: P
     assert heard(here.open(there.seal(said(2), N1), A2, 0.0)) == [2]
 
 
-def test_a_second_hello_of_a_run_opens_nothing_again(here: PacketGate) -> None:
+def test_a_second_hello_of_a_run_opens_nothing_again(here: PacketFilter) -> None:
     there = gate_of(N2)
     here.link_verified(Run(N2, 1, 1), 0)
     packet = there.seal(said(1), N1)
@@ -317,7 +317,7 @@ def test_a_second_hello_of_a_run_opens_nothing_again(here: PacketGate) -> None:
     assert here.open(packet, A2, 0.0) == NOTHING
 
 
-def test_the_next_run_of_a_node_takes_the_place_of_the_old_one(here: PacketGate) -> None:
+def test_the_next_run_of_a_node_takes_the_place_of_the_old_one(here: PacketFilter) -> None:
     old, new = gate_of(N2), gate_of(N2, epoch=2, run_id=2)
     meet(here, old)
     assert here.open(new.seal(said(1), N1), A2, 0.0).received == ()
@@ -329,7 +329,7 @@ def test_the_next_run_of_a_node_takes_the_place_of_the_old_one(here: PacketGate)
     assert not here.link_verified(Run(N2, 1, 1), 0)
 
 
-def test_two_living_runs_with_one_id_and_epoch_are_told(here: PacketGate) -> None:
+def test_two_living_runs_with_one_id_and_epoch_are_told(here: PacketFilter) -> None:
     """A cloned data directory: the clone answers the challenge while the original is known."""
     first, copy = gate_of(N2), gate_of(N2, run_id=2)
     meet(here, first)
@@ -341,7 +341,7 @@ def test_two_living_runs_with_one_id_and_epoch_are_told(here: PacketGate) -> Non
 
 
 @pytest.mark.parametrize("epoch", [1, 2, 9])
-def test_a_living_run_with_our_own_id_is_told_whatever_its_epoch(here: PacketGate, epoch: int) -> None:
+def test_a_living_run_with_our_own_id_is_told_whatever_its_epoch(here: PacketFilter, epoch: int) -> None:
     copy = gate_of(N1, epoch=epoch, run_id=2)
     assert meet(here, copy, A3, 1.0) == Opened(duplicate=Run(N1, epoch, 2))
     assert not here.link_verified(Run(N1, epoch, 2), 0)
@@ -357,7 +357,7 @@ def test_a_recording_of_our_own_earlier_run_is_no_duplicate() -> None:
 # --- allowed senders ---
 
 
-def test_who_is_not_in_the_registry_is_not_opened(here: PacketGate) -> None:
+def test_who_is_not_in_the_registry_is_not_opened(here: PacketFilter) -> None:
     there = gate_of(N2)
     here.set_allowed(frozenset({N1, N3}).__contains__)
     assert here.open(there.seal(said(1), N1), A2, 0.0) == NOTHING
@@ -366,7 +366,7 @@ def test_who_is_not_in_the_registry_is_not_opened(here: PacketGate) -> None:
     assert here.open(there.seal(said(1), N1), A2, 0.0).replies
 
 
-def test_who_is_forgotten_must_answer_again(here: PacketGate) -> None:
+def test_who_is_forgotten_must_answer_again(here: PacketFilter) -> None:
     there = gate_of(N2)
     meet(here, there)
     here.forget(N2)
@@ -375,7 +375,7 @@ def test_who_is_forgotten_must_answer_again(here: PacketGate) -> None:
     assert len(opened.replies) == 1
 
 
-def test_nothing_foreign_is_heeded_or_answered(here: PacketGate) -> None:
+def test_nothing_foreign_is_heeded_or_answered(here: PacketFilter) -> None:
     there = gate_of(N2)
     good = there.seal(said(1), N1)
     channel = RunKeys(KEY, "c-1").cipher(Run(N2, 1, 1)).seal(0, 99, b"\x99\0\0", N1)
@@ -406,7 +406,7 @@ def test_unauthenticated_bytes_get_no_answer(data: bytes) -> None:
             assert (opened.received, opened.replies) == ((), ())
 
 
-def test_a_packet_that_cannot_be_read_is_counted_and_the_next_one_is_heard(here: PacketGate) -> None:
+def test_a_packet_that_cannot_be_read_is_counted_and_the_next_one_is_heard(here: PacketFilter) -> None:
     there = gate_of(N2)
     meet(here, there)
     bad = RunKeys(KEY, "c-1").cipher(Run(N2, 1, 1))
@@ -420,7 +420,7 @@ def test_a_packet_that_cannot_be_read_is_counted_and_the_next_one_is_heard(here:
     assert heard(here.open(there.seal(said(7), N1), A2, 0.0)) == [7]
 
 
-def test_messages_of_a_later_version_are_passed_over_and_counted(here: PacketGate) -> None:
+def test_messages_of_a_later_version_are_passed_over_and_counted(here: PacketFilter) -> None:
     meet(here, gate_of(N2))
     later = RunKeys(KEY, "c-1").cipher(Run(N2, 1, 1)).seal(0, 100, b"\x82\x81\x18\x63\x82\x04\x05", N1)
     assert heard(here.open(later, A2, 0.0)) == [5]
@@ -454,7 +454,7 @@ def test_a_rotation_breaks_nothing_off() -> None:
         here.check()
 
 
-def test_a_key_that_is_not_on_the_ring_is_told_once_a_second_and_not_answered(here: PacketGate) -> None:
+def test_a_key_that_is_not_on_the_ring_is_told_once_a_second_and_not_answered(here: PacketFilter) -> None:
     there = gate_of(N2, keys=ring(NEWER))
     opened = [here.open(there.seal(said(1), N1), A2, tenth / 10) for tenth in range(20)]
     assert [each.unknown_key for each in opened if each.unknown_key] == [NEWER.id, NEWER.id]
@@ -462,7 +462,7 @@ def test_a_key_that_is_not_on_the_ring_is_told_once_a_second_and_not_answered(he
     assert here.counters()["unknown_key"] == 20
 
 
-def test_a_removed_key_opens_nothing_any_more(here: PacketGate) -> None:
+def test_a_removed_key_opens_nothing_any_more(here: PacketFilter) -> None:
     there = gate_of(N2)
     meet(here, there)
     here.set_ring(ring(NEWER))
@@ -472,7 +472,7 @@ def test_a_removed_key_opens_nothing_any_more(here: PacketGate) -> None:
 # --- sending ---
 
 
-def test_no_packet_is_longer_than_it_may_be(here: PacketGate) -> None:
+def test_no_packet_is_longer_than_it_may_be(here: PacketFilter) -> None:
     ping = Ping(seq=2**32, target=N2, epoch=1)
     fits = next(count for count in range(200) if _length(here, (ping,) * (count + 1)) > DATAGRAM_BYTES_MAX)
     assert len(here.seal((ping,) * fits, N2)) <= DATAGRAM_BYTES_MAX
@@ -481,11 +481,11 @@ def test_no_packet_is_longer_than_it_may_be(here: PacketGate) -> None:
     pin(caught.value)
 
 
-def _length(here: PacketGate, messages: tuple[Message, ...]) -> int:
+def _length(here: PacketFilter, messages: tuple[Message, ...]) -> int:
     return OVERHEAD + HEAD_BYTES + sum(map(size_of, messages))
 
 
-def test_no_counter_is_used_twice_whatever_the_kind_and_the_key(here: PacketGate) -> None:
+def test_no_counter_is_used_twice_whatever_the_kind_and_the_key(here: PacketFilter) -> None:
     sent = [here.seal(said(1), N2)]
     there = gate_of(N2)
     sent += here.open(there.seal((), N1), A2, 0.0).replies
@@ -498,7 +498,7 @@ def test_no_counter_is_used_twice_whatever_the_kind_and_the_key(here: PacketGate
     assert here.datagrams_sent == 4
 
 
-def test_only_what_we_have_sent_is_ours(here: PacketGate) -> None:
+def test_only_what_we_have_sent_is_ours(here: PacketFilter) -> None:
     packet = here.seal(said(1), N2)
     assert here.is_own(packet)
     assert not here.is_own(packet[:20])
