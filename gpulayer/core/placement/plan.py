@@ -26,13 +26,13 @@ from gpulayer.core.placement.fit import Choice, Free, fit, left_of
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.refusal import (
     DevicesInUse,
+    HeldForEarlier,
     NoShareFree,
+    NotAllAtOnce,
     NotEnoughGpusFree,
     NotPlaceable,
-    PartialFit,
     Refusal,
-    ReservedForEarlierJob,
-    SpreadConflict,
+    SameJobAlreadyThere,
     TooFewCpus,
     TooLittleDisk,
     TooLittleMemory,
@@ -479,7 +479,7 @@ class _Draft:
             verdicts = [(node, self._verdict(job, node, own)) for node in self._by_name]
             needed = len(_starting_together(job))
             known = tuple(
-                PartialFit(node=node.name, needed=needed, found=given_back) if isinstance(found, Score) else found
+                NotAllAtOnce(node=node.name, needed=needed, found=given_back) if isinstance(found, Score) else found
                 for node, found in verdicts
                 if given_back or not isinstance(found, Score)
             )
@@ -497,12 +497,12 @@ class _Draft:
         if node.id in own and job.spec.spread == "node":
             there = self._index.free[node.id].replicas[job.id]
             is_ending = all(_ends_on(node.id, job.replicas[index]) for index in there)
-            return SpreadConflict(node=node.name, replica=there[0], is_ending=is_ending)
+            return SameJobAlreadyThere(node=node.name, replica=there[0], is_ending=is_ending)
         found = self._index.answer(job.spec.requirements, node.id)
         if isinstance(found, Score):
             hold = self._held.get(node.id)
             if hold is not None and hold.keeps_from(job):
-                return ReservedForEarlierJob(node=node.name, job=hold.job)
+                return HeldForEarlier(node=node.name, job=hold.job)
             return found._replace(own_replicas=own.get(node.id, 0))
         return replace(found, node=node.name)
 

@@ -34,7 +34,7 @@ class NotPlaceable(Struct, frozen=True, kw_only=True):
     reason: str
 
 
-class SpreadConflict(Struct, frozen=True, kw_only=True):
+class SameJobAlreadyThere(Struct, frozen=True, kw_only=True):
     """The node already has a replica of this job, which has spread=node."""
 
     node: str
@@ -43,14 +43,14 @@ class SpreadConflict(Struct, frozen=True, kw_only=True):
     """That replica is stopping, so the refusal is temporary."""
 
 
-class ReservedForEarlierJob(Struct, frozen=True, kw_only=True):
+class HeldForEarlier(Struct, frozen=True, kw_only=True):
     """The free resources are reserved for a job earlier in the queue (see plan.py)."""
 
     node: str
     job: str
 
 
-class PartialFit(Struct, frozen=True, kw_only=True):
+class NotAllAtOnce(Struct, frozen=True, kw_only=True):
     """One replica fits, but the job's replicas must all start together (on_worker_loss=service)."""
 
     node: str
@@ -201,9 +201,9 @@ class TooLittleDisk(Struct, frozen=True, kw_only=True):
 
 Refusal: TypeAlias = (
     NotPlaceable
-    | SpreadConflict
-    | ReservedForEarlierJob
-    | PartialFit
+    | SameJobAlreadyThere
+    | HeldForEarlier
+    | NotAllAtOnce
     | MissingLabel
     | MissingVolume
     | NoAccelerators
@@ -255,7 +255,7 @@ def is_permanent(refusal: Refusal) -> bool:
             return not why  # a failing driver may recover
         case TooLittleGpuMemory():
             return True
-        case NotPlaceable() | SpreadConflict() | ReservedForEarlierJob() | PartialFit():
+        case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce():
             return False
         case UnhealthyDevices() | BlockedDevices() | DevicesInUse() | NoShareFree():
             return False
@@ -272,13 +272,13 @@ def _sentence(refusal: Refusal, where: str) -> str:
     match refusal:
         case NotPlaceable(reason=reason):
             return f"{where} not schedulable: {reason}"
-        case SpreadConflict(replica=replica, is_ending=True):
+        case SameJobAlreadyThere(replica=replica, is_ending=True):
             return f"replica {replica} of this job is still stopping on {where}"
-        case SpreadConflict(replica=replica):
+        case SameJobAlreadyThere(replica=replica):
             return f"replica {replica} of this job is already on {where} (spread=node)"
-        case ReservedForEarlierJob(job=job):
+        case HeldForEarlier(job=job):
             return f"{where} reserved for job {job}, which is earlier in the queue"
-        case PartialFit(needed=needed, found=found):
+        case NotAllAtOnce(needed=needed, found=found):
             fit = "fits" if found == 1 else "fit"
             return f"all {needed} replicas must start together, but only {found} {fit} now (room on {where})"
         case MissingLabel(key=key, needed=needed, there=None):
@@ -400,9 +400,9 @@ def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
         hint = "join a node to the cluster"
     elif any(isinstance(refusal, NoAccelerators) and refusal.undetected for refusal in refusals):
         hint = "run `gpulayer resources detect` on that node; the replica starts when the driver responds"
-    elif any(isinstance(refusal, SpreadConflict) and refusal.is_ending for refusal in may_pass):
+    elif any(isinstance(refusal, SameJobAlreadyThere) and refusal.is_ending for refusal in may_pass):
         hint = "wait for the old replica to stop"
-    elif all(isinstance(refusal, SpreadConflict) for refusal in may_pass):
+    elif all(isinstance(refusal, SameJobAlreadyThere) for refusal in may_pass):
         hint = "add a node, or use --spread any to let replicas share a node"
     elif all(isinstance(refusal, UnhealthyDevices) for refusal in may_pass):
         hint = "run `gpulayer resources detect` on that node to diagnose its GPUs"
