@@ -95,5 +95,5 @@ def test_who_leaves_is_told_when_the_secrets_of_the_cluster_stay_on_the_host(hos
     (second.data_dir / in_the_way).mkdir()  # can be neither replaced nor unlinked
     done = second.cli("leave")
     assert done.returncode == 1, done.stderr
-    assert f"remove {second.data_dir}" in done.stderr
+    assert f"{second.data_dir} manually" in done.stderr
     assert not second.is_running

@@ -137,7 +137,7 @@ def test_a_daemon_starts_on_a_nearly_full_disk_or_says_that_it_is_full(
             daemon.kill9()
         else:
             assert process.returncode == 1
-            assert "full" in daemon.log_tail(5)
+            assert "disk space" in daemon.log_tail(5)
         assert "Traceback" not in daemon.log_tail(1000), f"{pages} pages free"
     filler.unlink()
     daemon.start()

@@ -46,8 +46,10 @@ def make_next_version(tree: Path) -> None:
         (r"^PROTOCOL = (\d+)", r"PROTOCOL = \g<1>1"),
         (r'"protocol": PROTOCOL,', '"protocol": PROTOCOL, "new_in_this_version": {"a": [1]},'),
     )
-    replace(package / "runtime" / "shim_link.py", (r'"op": op,', '"op": op, "also_new": True,'))
-    replace(package / "runtime" / "sandboxes.py", (r'"format": FORMAT,', '"format": FORMAT, "new_here_too": 1,'))
+    replace(package / "runtime" / "process" / "shim_link.py", (r'"op": op,', '"op": op, "also_new": True,'))
+    replace(
+        package / "runtime" / "process" / "sandboxes.py", (r'"format": FORMAT,', '"format": FORMAT, "new_here_too": 1,')
+    )
 
 
 @pytest.fixture(scope="module")
