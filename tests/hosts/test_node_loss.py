@@ -328,8 +328,8 @@ def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster)
     assert (refused.returncode, "gpulayer leave" in refused.stderr) == (5, True)
     gone.host.power_off()
     whole.wait_for(lambda: "lost" in asked.nodes()[gone.name]["marks"])
-    removed = asked.cli("node", "remove", gone.name)
-    assert removed.returncode == 0, removed.stderr
+    # The removal is refused until the node's replicas are released, including any that an earlier test left stopping.
+    removed = whole.wait_for(lambda: (done := asked.cli("node", "remove", gone.name)).returncode == 0 and done)
     pin(removed.stdout, gone.name)
     whole.wait_for(lambda: gone.name not in asked.nodes())
     assert asked.job(job)["state"] == "waiting"
