@@ -181,9 +181,9 @@ def _as_invalid(error: CycloptsError, words: Sequence[str]) -> InvalidRequest:
             get_origin(error.target_type) is Literal
         ):
             choices = get_args(error.target_type)
-            hint = (
-                f"did you mean {meant}?" if (meant := _closest(value, choices)) else f"use one of {', '.join(choices)}"
-            )
+            hint = f"use one of {', '.join(choices)}"
+            if meant := _closest(value, choices):
+                hint = f"did you mean {meant}? The choices are {', '.join(choices)}"
             return InvalidRequest(f"{option}: {value!r} is unknown", hint=hint, field=option.lstrip("-"))
     return InvalidRequest(" ".join(str(error).split()).rstrip("."), hint=see_help)
 

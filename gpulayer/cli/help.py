@@ -68,7 +68,7 @@ def columns(title: str, rows: Iterable[tuple[str, str]]) -> str:
 
 
 # The trailing arguments of a command. The default is a list of jobs.
-_REST = {"submit": "[--] CMD ARG…", "update": "[-- CMD ARG…]"}
+_REST = {"submit": "[--] CMD ARG…", "update": "[-- CMD ARG…]", "login": "[URL]", "completion": "[SHELL]"}
 
 
 class Pages:
@@ -83,8 +83,7 @@ class Pages:
         text = _plain(usage).strip()
         words = next((each for command, each in _REST.items() if f" {command} " in text), "JOB…")
         text = text.removeprefix("Usage:").strip().replace("[ARGS...]", words)
-        # The shell of `completion` is the only optional argument.
-        print(f"Usage: {text.replace('[ARGS]', '[SHELL]')}\n")
+        print(f"Usage: {text.replace('[ARGS]', words)}\n")
 
     def render_description(self, console: Any, options: Any, description: Any) -> None:
         text = _plain(description)

@@ -42,7 +42,7 @@ from gpulayer.core.gossip.messages import (
     Suspended,
     Warned,
 )
-from gpulayer.core.membership.admission import AccessControl, AccessEffect, Expel
+from gpulayer.core.membership.access_control import AccessControl, AccessEffect, Expel
 from gpulayer.core.membership.key_ring import key_ids, supersedes
 from gpulayer.core.membership.removal import LEAVE_GRACE_SECONDS
 from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp

@@ -90,8 +90,7 @@ def node_unblock(
         return
     left = [f"{block['gpu'] or 'the node'} is {clean(block['text'])}" for block in done["blocks"]]
     left += [f"it is still {mark}" for mark in done["marks"] if mark != "blocked"]
-    what = gpu or "it"
-    say(f"{done['name']}: {what} is not blocked any more" + (f"; {'; '.join(left)}" if left else ""))
+    say("; ".join([f"{done['name']}: unblocked {gpu or ''}".rstrip(), *left]))
 
 
 def _blocks_of(state: Mapping[str, Any], gpu: str | None) -> list[Mapping[str, Any]]:

@@ -448,7 +448,7 @@ def _never_fits_hint(refusals: Iterable[Refusal]) -> str:
         if near:
             return f"did you mean --gpu-model {shlex.quote(near)}? A pattern must match the whole name"
         more = f" and {len(models) - MODELS_SHOWN} more" if len(models) > MODELS_SHOWN else ""
-        return f"request one of {', '.join(models[:MODELS_SHOWN])}{more}{otherwise}"
+        return f"request {'one of ' if len(models) > 1 else ''}{', '.join(models[:MODELS_SHOWN])}{more}{otherwise}"
     if too_small:
         largest = max(too_small, key=lambda refusal: (refusal.largest_mib, refusal.node))
         return f"request at most {format_size(largest.largest_mib)}{otherwise}"

@@ -481,7 +481,8 @@ _AFTER_SUCCESS: tuple[_Rule, ...] = (_all_in_background, _waited_for, _leaves_by
 _NOT_FOUND = {
     127: Finding(
         what="exit code 127 usually means that a program was not found",
-        instead="check the job's PATH (set it with --env PATH=…), and the script for Windows line endings (\\r)",
+        instead="check the script for Windows line endings (\\r), and the PATH, which is the daemon's unless you set "
+        "--env PATH=…",
     ),
     126: Finding(
         what="exit code 126 usually means that a file is not executable",

@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from gpulayer.core.gossip.messages import MemberChanged
-from gpulayer.core.membership.admission import prefers_leaders_registry
+from gpulayer.core.membership.access_control import prefers_leaders_registry
 from gpulayer.core.orders.messages import (
     OrdersAsked,
     OrdersDenied,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import structlog
 import trio
 
-from gpulayer.core.membership.admission import AccessControl
+from gpulayer.core.membership.access_control import AccessControl
 from gpulayer.core.membership.key_ring import key_ids, may_send, supersedes, trust_in
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import NodeId

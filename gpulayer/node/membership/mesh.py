@@ -16,7 +16,7 @@ from gpulayer import __version__
 from gpulayer.core.gossip import messages as swim
 from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.settings import Profile
-from gpulayer.core.membership.admission import AccessControl, AccessEffect, Expel, ForgetAddresses
+from gpulayer.core.membership.access_control import AccessControl, AccessEffect, Expel, ForgetAddresses
 from gpulayer.core.membership.key_ring import key_ids
 from gpulayer.core.orders.messages import OrdersConfirmed, OrderStamp
 from gpulayer.model.address import Address

@@ -10,7 +10,7 @@ import trio
 
 from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.messages import Warned
-from gpulayer.core.membership.admission import AccessControl
+from gpulayer.core.membership.access_control import AccessControl
 from gpulayer.core.membership.removal import RemovalReports
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId

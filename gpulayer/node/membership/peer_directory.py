@@ -10,7 +10,7 @@ import trio
 
 from gpulayer.core.gossip.core import Gossip
 from gpulayer.core.gossip.messages import MemberChanged
-from gpulayer.core.membership.admission import AccessControl
+from gpulayer.core.membership.access_control import AccessControl
 from gpulayer.core.views.node_table import make_table
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NODE_ID_PATTERN, NodeId

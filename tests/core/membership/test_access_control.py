@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gpulayer.core.gossip.messages import SetRegistry
-from gpulayer.core.membership.admission import AccessControl, Expel, ForgetAddresses, prefers_leaders_registry
+from gpulayer.core.membership.access_control import AccessControl, Expel, ForgetAddresses, prefers_leaders_registry
 from gpulayer.core.membership.removal import LEAVE_GRACE_SECONDS, RemovalReports
 from gpulayer.core.orders.messages import OrderStamp
 from gpulayer.model.address import Address
