@@ -78,7 +78,7 @@ def cancel(daemon: Daemon, *names: str) -> None:
 
 
 def test_every_row_of_the_table_is_tried() -> None:
-    (table,) = re.findall(r"^## What people trip over$.*?^(\| typed .*?)\n\n", DOCUMENT.read_text(), re.M | re.S)
+    (table,) = re.findall(r"^## Common mistakes$.*?^(\| typed .*?)\n\n", DOCUMENT.read_text(), re.M | re.S)
     rows = {line.split(" | ")[0].removeprefix("| ") for line in table.splitlines()[2:]}
     assert rows == ROWS
 

@@ -48,7 +48,7 @@ def test_a_line_without_an_end_is_not_read_for_ever() -> None:
     lines = Lines()
     for _ in range(LINE_BYTES_MAX // 2**20):
         assert list(lines.documents(b"x" * 2**20)) == []
-    with pytest.raises(gl.GpulayerError, match="longer than"):
+    with pytest.raises(gl.GpulayerError, match=str(LINE_BYTES_MAX)):
         next(lines.documents(b"x"))
 
 

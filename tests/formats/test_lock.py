@@ -74,7 +74,10 @@ BREAKING = {
         r"\nCommand: TypeAlias = \(",
         "\nclass Pause(Struct):\n    pass\nCommand: TypeAlias = (Pause |",
     ),
-    "gossip: kind.07 changed from `Dead` to `Left`": (r"7: Dead,\n    8: Left,", "7: Left,\n    8: Dead,"),
+    "gossip: kind.07 changed from `Dead` to `Left`": (
+        r"7: msg.Dead,\n    8: msg.Left,",
+        "7: msg.Left,\n    8: msg.Dead,",
+    ),
     "gossip: Run.01 changed from `epoch: int` to `run_id: int`": (
         r"    epoch: int\n    run_id: int\n",
         "    run_id: int\n    epoch: int\n",

@@ -100,7 +100,7 @@ def test_a_declared_device_that_the_driver_reports_is_listed_once(fake: FakeNvml
     declared = [{"kind": "cuda", "model": "H100", "memory": "80GiB", "uuid": fake.uuids[0]}]
     found = surveyed(fake, declared=declared)
     assert [each.device.source for each in found.devices] == ["nvml"]
-    assert any("is declared" in why for why in found.undetected)
+    assert any("both declared" in why for why in found.undetected)
 
 
 def test_a_gpu_in_mig_mode_without_instances_says_so(fake: FakeNvml) -> None:

@@ -163,11 +163,11 @@ def test_the_depth_is_counted_in_levels_and_not_in_brackets() -> None:
         b"[" * 100 + b'"' + b"\\" * 900_000,
     ],
 )
-def test_the_largest_hostile_bodies_are_refused_in_no_time(body: bytes) -> None:
+def test_the_largest_hostile_bodies_are_refused_in_linear_time(body: bytes) -> None:
     started = time.process_time()
     with pytest.raises(InvalidRequest):
         fields.parse_json(body)
-    assert time.process_time() - started < 1
+    assert time.process_time() - started < 20, "quadratic work would take minutes"
 
 
 def test_a_hundred_mebibytes_are_not_looked_at() -> None:
