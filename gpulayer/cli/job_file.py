@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from gpulayer.cli.check_options import options_of_table, without_replaced
-from gpulayer.cli.job_options import FLAGS, read_text
+from gpulayer.cli.job_options import FLAGS
+from gpulayer.cli.render import clean, note
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.wire.api.fields import nearest
 
@@ -20,7 +21,7 @@ _TYPES_OF_KIND: Mapping[str, tuple[tuple[type, ...], str]] = {
     "count": _WHOLE,
     "retry": _WHOLE,
     "gpus": ((int, float), "a number"),
-    "cpus": ((int, float), "a number"),
+    "cpus": ((int, float, str), "a number"),
     "patterns": ((str, list), "a pattern, or an array of them"),
     "names": ((str, list), "a name, or an array of them"),
     "labels": ((str, list, dict), 'a table, or an array like ["zone=a"]'),
@@ -43,6 +44,7 @@ _TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TE
     "unready_after": _WHOLE,
     "restart_after": _WHOLE,
 }
+_MAY_HOLD_SECRETS = ("env", "check_header", "check_body")
 _LISTS = (
     "command",
     *(key for key, flag in FLAGS.items() if flag.option.kind in ("patterns", "names", "labels", "env")),
@@ -54,20 +56,24 @@ def with_file(path: str, flags: Mapping[str, Any]) -> dict[str, Any]:
     from_file = _read(path)
     merged = without_replaced(from_file, flags) | dict(flags)
     for key in from_file.keys() & flags.keys() & FLAGS.keys():
-        if FLAGS[key].option.kind in ("env", "labels"):
+        if FLAGS[key].option.kind == "labels":
             merged[key] = [*from_file[key], *flags[key]]
+    if flags.keys() & {"env", "env_file"}:
+        merged |= {"inherited": from_file, "env": flags.get("env", []), "env_file": flags.get("env_file", [])}
     return merged
 
 
 def _read(path: str) -> dict[str, Any]:
-    import tomllib
+    from gpulayer.files.toml import read_toml
 
-    try:
-        table = tomllib.loads(read_text(path, "file"))
-    except tomllib.TOMLDecodeError as error:
-        raise InvalidRequest(f"{path} is not TOML: {error}", hint="fix that line") from error
+    file = read_toml(path, "file")
+    for found in file.misplaced("env", _TYPES):
+        raise InvalidRequest(f"{path}: {found.problem}", hint=found.hint)
+    # Labels such as disk = "ssd" are common, and a wrong label shows up as a job that waits.
+    for found in (*file.misplaced("labels", _TYPES), *file.misplaced("label", _TYPES)):
+        note(clean(f"note: {path}: {found.problem}; {found.hint}"))
     keys: dict[str, Any] = {}
-    for written, value in table.items():
+    for written, value in file.table.items():
         key = written.replace("-", "_")
         if key in _NOT_OF_THE_JOB:
             hint = f"pass it on the command line: --{key.replace('_', '-')}"
@@ -79,14 +85,17 @@ def _read(path: str) -> dict[str, Any]:
             raise InvalidRequest(f"{path}: {written} is given twice, with - and with _", hint="remove one of them")
         types, wanted = _TYPES[key]
         if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
-            raise InvalidRequest(f"{path}: {written} = {value!r} is not {wanted}", hint=f"{written} takes {wanted}")
+            shown_value = "" if key in _MAY_HOLD_SECRETS else f" = {value!r:.80}"
+            raise InvalidRequest(f"{path}: {written}{shown_value} is not {wanted}", hint=f"{written} takes {wanted}")
         keys[key] = value
     return _as_options(keys, path)
 
 
 def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
     """Convert a file's values to the form that options have. Relative paths count from the file's directory."""
-    directory = os.path.dirname(os.path.abspath(path))
+    from gpulayer.files.toml import scalar_text
+
+    directory = os.path.dirname(os.path.abspath(os.path.expanduser(path)))
     if isinstance(keys.get("check"), dict):
         table = options_of_table(keys.pop("check"), path)
         for option in table.keys() & keys.keys():
@@ -97,18 +106,18 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
         keys[_ALIASES[alias]] = not value if isinstance(value, bool) else value
     for key in keys.keys() & set(_LISTS):
         if isinstance(keys[key], dict):
-            keys[key] = [f"{name}={_text(value, f'{path}: {key}.{name}')}" for name, value in keys[key].items()]
+            keys[key] = [f"{name}={scalar_text(value, f'{path}: {key}.{name}')}" for name, value in keys[key].items()]
         items = [keys[key]] if isinstance(keys[key], str) else keys[key]
-        keys[key] = [_text(item, f"{path}: {key}") for item in items]
+        keys[key] = [scalar_text(item, f"{path}: an item of {key}") for item in items]
+    if keys.get("command"):
+        keys["command"][0] = _with_home(keys["command"][0])
     if "env_file" in keys:
-        keys["env_file"] = [os.path.join(directory, item) for item in keys["env_file"]]
+        keys["env_file"] = [os.path.join(directory, _with_home(item)) for item in keys["env_file"]]
     for key in keys.keys() & FLAGS.keys():
         if FLAGS[key].option.kind == "directory" and keys[key]:
-            keys[key] = os.path.join(directory, os.path.expanduser(keys[key]))
+            keys[key] = os.path.join(directory, _with_home(keys[key]))
     return keys
 
 
-def _text(value: object, what: str) -> str:
-    if not isinstance(value, str):
-        raise InvalidRequest(f"{what}: {value!r} is not a string", hint=f'put it in quotes, as in "{value}"')
-    return value
+def _with_home(path: str) -> str:
+    return path if "\0" in path else os.path.expanduser(path)  # a NUL is refused later, with a message

@@ -69,7 +69,7 @@ def _flags_of(option: Option) -> Iterator[Flag]:
     key = option.cli.replace("-", "_")
     yield Flag(key=key, option=option, type=value_type, metavar=metavar, help=help, default_text=_default_text(option))
     if option.kind == "env":
-        help = "File with one variable per line; # starts a comment. --env overrides it. Repeatable."
+        help = "File of NAME=VALUE lines, in .env syntax. --env overrides it. Repeatable."
         yield Flag(key="env_file", option=option, type=_REPEATED, metavar="FILE", help=help)
 
 
@@ -154,35 +154,20 @@ def python_arguments(keys: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _environment(keys: Mapping[str, Any]) -> dict[str, str]:
-    made: dict[str, str] = {}
+    """Merge the variables. Later sources win: `inherited` (a job file's keys), the env files, and then `env`."""
+    made = _environment(keys["inherited"]) if "inherited" in keys else {}
     for path in keys.get("env_file", ()):
-        for number, line in enumerate(read_text(path, "env-file").splitlines(), start=1):
-            text = line.strip()
-            if text and not text.startswith("#"):
-                what = f"env-file {path}, line {number}"
-                name, value = _variable(text, what)
-                if not name or any(char.isspace() for char in name):
-                    raise InvalidRequest(f"{what}: {name!r} is not a valid variable name", hint="use NAME=VALUE")
-                made[name] = value[1:-1] if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"" else value
-    made.update(_variable(text, "env") for text in keys.get("env", ()))
-    return made
+        from gpulayer.files.env import read_env_file
+
+        made = read_env_file(path, made, os.environ)
+    return made | dict(map(_variable, keys.get("env", ())))
 
 
-def _variable(text: str, what: str) -> tuple[str, str]:
+def _variable(text: str) -> tuple[str, str]:
     """Parse `K=V`, or `K` alone, which takes its value from this process's environment."""
     name, separator, value = text.partition("=")
     if separator:
         return name.strip(), value
-    if text not in os.environ:
-        raise InvalidRequest(f"{what}: {text} is not set in this shell", hint=f"use {text}=VALUE")
+    if not text.isprintable() or text not in os.environ:
+        raise InvalidRequest(f"env: {text} is not set in this shell", hint=f"use {text}=VALUE")
     return text, os.environ[text]
-
-
-def read_text(path: str, what: str) -> str:
-    try:
-        with open(path, encoding="utf-8") as file:
-            return file.read()
-    except OSError as error:
-        raise InvalidRequest(f"{what}: cannot read {path}: {error.strerror}", hint="check the path") from error
-    except UnicodeDecodeError as error:
-        raise InvalidRequest(f"{what}: {path} is not UTF-8", hint="save it as UTF-8") from error

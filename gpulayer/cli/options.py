@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Annotated
 
@@ -33,10 +34,9 @@ def key_value(what: str, text: str) -> tuple[str, str]:
 
 def parse_time(what: str, text: str) -> float:
     """Parse a time as UTC seconds: an age such as `15m`, or ISO 8601, which defaults to UTC."""
-    try:
-        return time.time() - parse_duration(text, what)
-    except InvalidRequest:
-        pass
+    if ":" not in text:  # 12:00:00 could be an age or a time of day
+        with suppress(InvalidRequest):
+            return time.time() - parse_duration(text, what)
     try:
         at = datetime.fromisoformat(text)
     except ValueError:

@@ -11,8 +11,6 @@ from gpulayer.client.address import Address, Secure, Trust, UnixSocket, not_logg
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.locations import SOCKET_NAME, default_data_dir
 
-_CA_CHARS_MAX = 64 * 1024
-
 
 def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, environ: Mapping[str, str]) -> Address:
     """Return the daemon's address.
@@ -82,11 +80,7 @@ def _trusted(url: str, what: str, environ: Mapping[str, str]) -> Address:
 
 
 def _ca_in(path: str) -> str:
-    try:
-        with open(path, encoding="ascii") as file:
-            return file.read(_CA_CHARS_MAX)
-    except (OSError, ValueError) as error:
-        why = (error.strerror if isinstance(error, OSError) else None) or "it is not PEM"
-        raise InvalidRequest(
-            f"$GPULAYER_CA_FILE: cannot read {path}: {why}", hint="set it to a PEM certificate file"
-        ) from error
+    from gpulayer.files.text import read_text
+
+    # Comments in a bundle may have accents, but the ssl module accepts only ASCII.
+    return read_text(path, "$GPULAYER_CA_FILE").encode("ascii", "replace").decode()

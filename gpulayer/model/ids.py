@@ -69,3 +69,8 @@ def name_from_command(argv: tuple[str, ...]) -> str:
             chosen = re.sub(r"\.(py|sh|js|rb|pl)$", "", scripts[0])
     name = re.sub(r"[^a-z0-9]+", "-", chosen.lower()).strip("-")[:40].strip("-")
     return name or "job"
+
+
+def name_from_host(host: str) -> str:
+    """Derive a node's name from a host name: `GPU_1.example.org` gives `gpu-1`. The result may be empty."""
+    return re.sub(r"[^a-z0-9-]+", "-", host.split(".")[0].lower()).strip("-")[:63]

@@ -46,6 +46,10 @@ PORTS_MAX = 64
 RESERVED_PREFIX = "GPULAYER_"
 RESERVED_WITH_PORT = ("PORT", "HOST")
 RESERVED_ALWAYS = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")
+# A node's own variables must not select or renumber devices either. This includes every *_VISIBLE_DEVICES.
+RESERVED_ON_NODES = (*RESERVED_WITH_PORT, *RESERVED_ALWAYS, "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL")
+# Every run's start request carries them, in addition to the job's.
+NODE_ENV_BYTES_MAX = 64 * 1024
 
 SIGNALS: tuple[str, ...] = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL")
 
@@ -507,6 +511,25 @@ def _validate_string(field: str, what: str, text: str) -> None:
             hint="put it into a file and pass its path",
             field=field,
         )
+
+
+def checked_node_env(env: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Validate the variables that a node gives to every replica. Errors never include a value."""
+    for name, value in env.items():
+        if not name or not name.isprintable() or " " in name or "=" in name:
+            problem = f"env: the name that starts with {name.partition('=')[0][:80]!r} is not a valid variable name"
+            raise InvalidRequest(problem, hint='use NAME = "value"')
+        if name.startswith(RESERVED_PREFIX) or name.endswith("_VISIBLE_DEVICES") or name in RESERVED_ON_NODES:
+            raise InvalidRequest(
+                f"env: {name} is controlled by gpulayer",
+                hint="remove it; to withhold GPUs, use exclude in [devices]" if "DEVICE" in name else "remove it",
+            )
+        _validate_string("env", f"env {name[:80]}", value)
+    if sum(len(f"{name}={value}".encode()) for name, value in env.items()) > NODE_ENV_BYTES_MAX:
+        raise InvalidRequest(
+            f"env: the variables exceed {NODE_ENV_BYTES_MAX // 1024} KiB", hint="put large values into a file"
+        )
+    return sorted_pairs(env)
 
 
 def checked_gpu_models(key: str, patterns: tuple[str, ...]) -> tuple[str, ...]:

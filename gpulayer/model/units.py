@@ -21,16 +21,18 @@ NEVER = Instant(math.inf)
 MILLI = 1000
 """Milli-GPUs in a whole GPU."""
 
-_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_SECONDS = {
+    **dict.fromkeys(("ms", "msec"), 0.001),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60.0),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600.0),
+    **dict.fromkeys(("d", "day", "days"), 86400.0),
+}
 _MIB = {
-    "k": 1 / 1024,
-    "kib": 1 / 1024,
-    "m": 1.0,
-    "mib": 1.0,
-    "g": 1024.0,
-    "gib": 1024.0,
-    "t": 1024.0**2,
-    "tib": 1024.0**2,
+    **dict.fromkeys(("k", "ki", "kib"), 1 / 1024),
+    **dict.fromkeys(("m", "mi", "mib"), 1.0),
+    **dict.fromkeys(("g", "gi", "gib"), 1024.0),
+    **dict.fromkeys(("t", "ti", "tib"), 1024.0**2),
     "kb": 1e3 / 2**20,
     "mb": 1e6 / 2**20,
     "gb": 1e9 / 2**20,
@@ -41,10 +43,19 @@ MIB_MAX = Mib(2**40)
 
 
 def parse_duration(text: str, what: str = "duration") -> Duration:
-    """Parse `90s`, `15m`, `1h30m` or `250ms`. A bare number is rejected, because its unit would be a guess."""
+    """Parse `90s`, `1h30m`, `30 min` or Slurm's `[D-]HH:MM:SS`. A bare number has no unit, and is rejected."""
     cleaned = text.strip().lower()
-    parts = re.findall(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)", cleaned)
-    if not parts or "".join(number + unit for number, unit in parts) != cleaned:
+    if clock := re.fullmatch(r"(?:(\d+)-)?(\d+):([0-5]\d):([0-5]\d)", cleaned):
+        cleaned = "{}d{}h{}m{}s".format(*clock.groups("0"))
+    elif clock := re.fullmatch(r"(\d+):([0-5]\d)", cleaned):
+        raise InvalidRequest(
+            f"{what}: {text!r} is ambiguous: it may be hours and minutes, or minutes and seconds",
+            hint="use {0}h{1}m or {0}m{1}s".format(*clock.groups()),
+            field=what,
+        )
+    part = r"(\d+(?:\.\d+)?)\s*([a-z]+)\s*"
+    parts = re.findall(part, cleaned) if re.fullmatch(f"(?:{part})+", cleaned) else []
+    if not parts or any(unit not in _SECONDS for _, unit in parts):
         raise InvalidRequest(
             f"{what}: {text!r} is not a duration",
             hint="use a form such as 90s, 15m, 24h or 1h30m; the units are ms, s, m, h and d",
@@ -76,10 +87,10 @@ def format_duration(seconds: float) -> str:
 
 
 def format_time(at_utc: float, *, seen_from_utc: float) -> str:
-    """Format a time as `14:02 UTC`, with the date if it is more than a day away."""
+    """Format a time as `14:02 UTC`, with the date if it is on another day than `seen_from_utc`."""
     days, second = divmod(int(at_utc), 86400)
     clock = f"{second // 3600:02d}:{second // 60 % 60:02d} UTC"
-    if abs(at_utc - seen_from_utc) <= 86400:
+    if days == seen_from_utc // 86400:
         return clock
     year, month, day = _date(days)
     return f"{year}-{month:02d}-{day:02d} {clock}"
@@ -155,9 +166,10 @@ def parse_gpus(value: str | int | float, what: str = "gpus") -> int:
 
 
 def parse_cpus(value: str | int | float, what: str = "cpus") -> int:
-    """Return a number of CPUs in thousandths."""
+    """Return a number of CPUs in thousandths. `500m` is 0.5, as in Kubernetes."""
+    in_milli = re.fullmatch(r"\s*(\d+)m\s*", value) if isinstance(value, str) else None
     try:
-        number = float(value)
+        number = float(in_milli[1]) / MILLI if in_milli else float(value)
     except (ValueError, OverflowError):
         raise InvalidRequest(
             f"{what}: {value!r:.80} is not a number", hint="use a number such as 4 or 0.5", field=what

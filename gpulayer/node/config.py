@@ -10,20 +10,21 @@ import ipaddress
 import os
 import re
 import socket
-import tomllib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from msgspec import Struct
 
+from gpulayer.files.text import read_text
+from gpulayer.files.toml import read_toml, scalar_text
 from gpulayer.model.address import Address, shares_family, split_host_port
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.ids import NodeId, checked_name
-from gpulayer.model.job import GPU_IDS, GpuIds, sorted_pairs
+from gpulayer.model.ids import NodeId, checked_name, name_from_host
+from gpulayer.model.job import GPU_IDS, GpuIds, checked_node_env, sorted_pairs
 from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, default_data_dir
 from gpulayer.model.redaction import WithSecrets
-from gpulayer.model.units import MILLI, parse_count, parse_size
+from gpulayer.model.units import MILLI, parse_count, parse_cpus, parse_size
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
 from gpulayer.runtime.accelerators.exclude import checked_exclusions
 from gpulayer.wire.peer.join_token import JoinTokenText, parse_join_token
@@ -35,7 +36,6 @@ LOG_FORMATS = ("auto", "json", "text")
 SERVICE_PORTS = (20000, 29999)
 # Each seed is tried at every address that its name resolves to.
 SEEDS_MAX = 16
-_TOKEN_BYTES_MAX = 4096
 
 
 class UpOptions(WithSecrets, frozen=True, kw_only=True):
@@ -76,7 +76,9 @@ class Seed(Struct, frozen=True, order=True):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-class Config(Struct, frozen=True, kw_only=True):
+class Config(WithSecrets, frozen=True, kw_only=True):
+    secrets: ClassVar = ("env",)
+
     data_dir: Path
     bind: str = "127.0.0.1"
     advertise: str = "127.0.0.1"
@@ -95,6 +97,8 @@ class Config(Struct, frozen=True, kw_only=True):
     labels: tuple[tuple[str, str], ...] = ()
     volumes: tuple[tuple[str, str], ...] = ()
     """Volume names and their directories."""
+    env: tuple[tuple[str, str], ...] = ()
+    """Variables for every replica and check command on this node. A job's own variables override them."""
     voter: str = "auto"
     """Whether this node should be a Raft voter: yes (preferred), no or auto."""
     accelerators: tuple[Mapping[str, Any], ...] = ()
@@ -142,9 +146,10 @@ _KNOWN: Mapping[str, Any] = {
     "voter": str,
     "labels": dict,
     "volumes": dict,
+    "env": dict,
     "accelerators": list,
     "devices": {"exclude": list, "foreign_processes": str, "gpu_ids": str},
-    "resources": {"cpus": (int, float), "memory": str, "disk": str},
+    "resources": {"cpus": (int, float, str), "memory": str, "disk": str},
     "logs": {"max_bytes": (int, str), "keep": int},
     "supervision": {"cgroups": str, "service_ports": str},
     "storage": {"snapshot_every": int, "free_min": str},
@@ -168,8 +173,8 @@ _OTHER_ENVIRONMENT = ("config", "url", "token", "ca_file", "failpoints", "join",
 def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> Config:
     """Merge and validate the settings. Raise InvalidRequest with the key, the value and its source."""
     path = options.config or environ.get("GPULAYER_CONFIG") or (CONFIG_PATH if os.path.exists(CONFIG_PATH) else "")
-    table = _read_file(path) if path else {}
-    warnings = list(_unknown_environment(environ))
+    table, warnings = _read_file(path) if path else ({}, [])
+    warnings += _unknown_environment(environ)
     merged: dict[str, Any] = {key: table[key] for key in _ENVIRONMENT if key in table}
     for key in _ENVIRONMENT:
         text = environ.get(f"GPULAYER_{key.upper()}")
@@ -220,10 +225,11 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         seeds=seeds,
         join_token=_join_token(options, environ, merged.get("join_token_file")),
         join_token_file=str(merged.get("join_token_file") or ""),
-        name=checked_name(str(merged["name"])) if merged.get("name") else _host_name(),
+        name=_node_name(str(merged.get("name") or "")),
         name_is_derived=not merged.get("name"),
         labels=labels,
         volumes=_checked_volumes(table.get("volumes", {}), path),
+        env=_checked_env(table.get("env", {}), path),
         voter=voter,
         accelerators=accelerators,
         devices_excluded=devices_excluded,
@@ -244,18 +250,18 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
     )
 
 
-def _read_file(path: str) -> dict[str, Any]:
-    try:
-        with open(path, "rb") as file:
-            table = tomllib.load(file)
-    except OSError as error:
-        raise InvalidRequest(
-            f"cannot read the configuration {path}: {error.strerror}", hint="pass a readable file with --config"
-        ) from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise InvalidRequest(f"the configuration {path} is not valid TOML: {error}", hint="fix that line") from error
-    _check_keys(table, _KNOWN, path, "")
-    return table
+def _read_file(path: str) -> tuple[dict[str, Any], list[str]]:
+    """Return the file's settings, and warnings about them."""
+    file = read_toml(path, "config")
+    warnings = []
+    for name in (name for name in _KNOWN if name in file.table):
+        for found in file.misplaced(name, _KNOWN):
+            if name not in ("labels", "volumes"):
+                raise InvalidRequest(f"{path}: {found.problem}", hint=found.hint)
+            # A label or volume may have such a name, and a daemon that has one must still start.
+            warnings.append(f"{path}: {found.problem}; {found.hint}")
+    _check_keys(file.table, _KNOWN, path, "")
+    return file.table, warnings
 
 
 def _check_keys(table: Mapping[str, Any], known: Mapping[str, Any], path: str, prefix: str) -> None:
@@ -273,8 +279,9 @@ def _check_keys(table: Mapping[str, Any], known: Mapping[str, Any], path: str, p
                 {str: "text", int: "a whole number", float: "a number", dict: "a table", list: "a list"}[kind]
                 for kind in names
             )
+            shown = "" if key == "env" else f" = {value!r}"
             raise InvalidRequest(
-                f"{path}: {prefix + key} = {value!r} is not {expected}", hint=_how_to_write(prefix, key, names[0])
+                f"{path}: {prefix + key}{shown} is not {expected}", hint=_how_to_write(prefix, key, names[0])
             )
         elif prefix + key in _ARRAYS_OF_TABLES and not all(isinstance(item, dict) for item in value):
             raise InvalidRequest(
@@ -311,7 +318,7 @@ def _unknown_environment(environ: Mapping[str, str]) -> Iterable[str]:
 
 
 def _checked_data_dir(text: str) -> Path:
-    path = os.path.abspath(os.path.expanduser(text))
+    path = os.path.abspath(os.path.expanduser(text)) if text.isprintable() else text
     # The path appears in messages, which are stored in the log and sent as JSON.
     if not path.isprintable():
         raise InvalidRequest(
@@ -334,6 +341,10 @@ def _checked_labels(labels: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
 
 def _checked_volumes(volumes: Mapping[str, Any], path: str) -> tuple[tuple[str, str], ...]:
     """Validate the volumes. They need not exist yet: worker/node_record.py polls for file systems mounted later."""
+    volumes = {
+        name: os.path.expanduser(each) if isinstance(each, str) and each.isprintable() else each
+        for name, each in volumes.items()
+    }
     for name, directory in volumes.items():
         checked_name(name, f"{path}: volumes")
         if not isinstance(directory, str) or not directory.startswith("/") or not directory.isprintable():
@@ -342,6 +353,15 @@ def _checked_volumes(volumes: Mapping[str, Any], path: str) -> tuple[tuple[str, 
                 hint=f'use an absolute path, such as {name} = "/srv/{name}"',
             )
     return sorted_pairs(volumes)
+
+
+def _checked_env(env: Mapping[str, Any], path: str) -> tuple[tuple[str, str], ...]:
+    try:
+        return checked_node_env(
+            {name: scalar_text(value, f"env.{name.partition('=')[0]}") for name, value in env.items()}
+        )
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{path}: {error.message}", hint=error.hint) from None
 
 
 def _seeds(options: UpOptions, environ: Mapping[str, str], table: Mapping[str, Any]) -> tuple[Seed, ...]:
@@ -392,14 +412,11 @@ def _join_token(options: UpOptions, environ: Mapping[str, str], file: object) ->
 
 def _read_token_file(path: str, *, may_lack: bool) -> str | None:
     try:
-        with open(path, "rb") as opened:
-            return opened.read(_TOKEN_BYTES_MAX).decode("ascii", "replace")
-    except OSError as error:
-        if may_lack and isinstance(error, FileNotFoundError):
+        return read_text(path, "--token-file" if not may_lack else "join_token_file")
+    except InvalidRequest as error:
+        if may_lack and isinstance(error.__cause__, FileNotFoundError):
             return None
-        raise InvalidRequest(
-            f"cannot read the join token in {path}: {error.strerror}", hint="pass a readable file with --token-file"
-        ) from error
+        raise
 
 
 def _advertise(bind: str, asked: object) -> str:
@@ -442,7 +459,9 @@ def _checked_address(what: str, text: str) -> str:
     return str(getattr(address, "ipv4_mapped", None) or address)
 
 
-def _checked_cpus(value: float) -> int:
+def _checked_cpus(value: float | str) -> int:
+    if isinstance(value, str):
+        value = parse_cpus(value, "resources.cpus") / MILLI
     if not 0 < value <= 100_000:
         raise InvalidRequest(
             f"resources.cpus: {value} is not between 0 and 100000", hint="omit it to use all available CPUs"
@@ -470,6 +489,9 @@ def _checked_ports(text: str) -> tuple[int, int]:
     return low, high
 
 
-def _host_name() -> str:
-    name = re.sub(r"[^a-z0-9-]+", "-", socket.gethostname().split(".")[0].lower()).strip("-")[:63]
-    return name or "node"
+def _node_name(given: str) -> str:
+    """Return the given name. The host's own name, which is also the default, is shortened to a valid one."""
+    host = socket.gethostname()
+    if not given or (given == host and not re.fullmatch(r"[a-z0-9-]+", host)):
+        return name_from_host(host) or "node"
+    return checked_name(given)

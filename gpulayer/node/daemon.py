@@ -145,6 +145,7 @@ class Daemon:
             log_keep=config.log_keep,
             cgroups=config.cgroups,
             base_env=os.environ,
+            node_env=dict(config.env),
             volumes=dict(config.volumes),
             devices=self._devices,
             gpu_ids=config.gpu_ids,

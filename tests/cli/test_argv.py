@@ -215,7 +215,7 @@ def test_a_missing_workdir_is_refused_before_submitting(tmp_path: Path) -> None:
         'command = ["ls"]\ngpus = 1\ngpu-model = ""',
         'command = ["ls"]\nreplicas = "2"',
         'command = ["ls"]\nstop-grace = "1s"\nstop_grace = "2s"',
-        'command = ["ls"]\n[env]\nA = 1',
+        'command = ["ls"]\n[env]\nA = [1]',
         "command = [",
     ],
 )
@@ -262,14 +262,6 @@ def test_an_env_file_is_read_line_by_line(tmp_path: Path, monkeypatch: pytest.Mo
     file.write_text("# a comment\n\nA=1\nB='two words'\nC=x=y\nFROM_HERE\nD=\n")
     request = request_from_keys({"command": ["ls"], "env_file": [str(file)], "env": ["A=2"]})
     assert dict(request.spec.env) == {"A": "2", "B": "two words", "C": "x=y", "FROM_HERE": "here", "D": ""}
-
-
-def test_an_env_file_error_names_its_line(tmp_path: Path) -> None:
-    file = tmp_path / "job.env"
-    for text, words in (("A=1\n\nNOT_SET_HERE\n", "NOT_SET_HERE"), ("\n\nA B=1", "'A B'")):
-        file.write_text(text)
-        with pytest.raises(InvalidRequest, match=re.escape(f"env-file {file}, line 3: {words}")):
-            request_from_keys({"command": ["ls"], "env_file": [str(file)]})
 
 
 def test_help_and_version_also_work_as_commands() -> None:

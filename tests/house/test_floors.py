@@ -18,11 +18,12 @@ BELOW: dict[str, frozenset[str]] = {
     "core": frozenset({"model"}),
     "wire": frozenset({"model", "core"}),
     "shim": frozenset(),
+    "files": frozenset({"model"}),
     "runtime": frozenset({"model", "core", "wire", "shim"}),
     "api": frozenset({"model", "core", "wire", "runtime"}),
-    "node": frozenset({"model", "core", "wire", "shim", "runtime", "api"}),
-    "client": frozenset({"model", "wire"}),
-    "cli": frozenset({"model", "core", "wire", "runtime", "api", "node", "client"}),
+    "node": frozenset({"model", "core", "wire", "shim", "files", "runtime", "api"}),
+    "client": frozenset({"model", "files", "wire"}),
+    "cli": frozenset({"model", "files", "core", "wire", "runtime", "api", "node", "client"}),
 }
 # Of core: these stand on top of the machines, which do not know one another; base is under all of them.
 ON_TOP_OF_THE_MACHINES = frozenset({"replicated_state", "leader", "agent", "orders", "views", "membership"})

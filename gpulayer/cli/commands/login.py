@@ -14,6 +14,7 @@ from gpulayer.client.address import Secure, Trust, https_url, parse_url
 from gpulayer.client.logins import Login, forget, read_logins, save
 from gpulayer.client.pinning import fetch_ca
 from gpulayer.client.transport import Transport
+from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_text
 from gpulayer.model.address import split_host_port
 from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, PermissionDenied
 from gpulayer.model.locations import API_PORT
@@ -177,16 +178,11 @@ def _token(path: str | None) -> str:
 
 
 def _token_in(path: str) -> str:
-    try:
-        if path == "-":
-            return sys.stdin.readline().strip()
-        with open(path, encoding="ascii") as file:
-            return file.readline().strip()
-    except (OSError, ValueError) as error:
-        why = (error.strerror if isinstance(error, OSError) else None) or "it is not text"
-        raise InvalidRequest(
-            f"token-file: cannot read {path}: {why}", hint="name a file that holds the token"
-        ) from error
+    if path == "-":
+        text = decode_text(sys.stdin.buffer.readline(TEXT_BYTES_MAX), "token-file: standard input")
+    else:
+        text = read_text(path, "token-file")
+    return text.strip().partition("\n")[0].strip()
 
 
 def _tried(address: Secure, trust: Trust) -> Login:

@@ -156,16 +156,14 @@ def cluster_restore(
     name
         The node's name. Default: the host name.
     """
+    from gpulayer.files.text import read_bytes
     from gpulayer.node.config import UpOptions, load_config
     from gpulayer.node.raft.offline_recovery import restore
-    from gpulayer.wire.backup import read_backup
+    from gpulayer.wire.backup import STATE_BYTES_MAX, read_backup
 
     given = load_config(UpOptions(config=config, data_dir=data_dir, name=name), os.environ, uid=os.getuid())
-    try:
-        content = Path(file).read_bytes()
-    except OSError as error:
-        raise InvalidRequest(f"cannot read {file}: {error.strerror}", hint="check the path") from error
-    found = read_backup(content, file)
+    # base64 adds a third to the state. The JSON parser detects a byte order mark and UTF-16 by itself.
+    found = read_backup(read_bytes(file, "backup", 2 * STATE_BYTES_MAX), file)
     os.umask(0o077)
     restore(given.data_dir, found, given.name)
     words = [f"--data-dir {data_dir}"] * bool(data_dir) + [f"--name {name}"] * bool(name)

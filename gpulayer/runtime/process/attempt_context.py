@@ -33,6 +33,7 @@ class Services:
     node_name: str
     advertise: str
     base_env: Mapping[str, str]
+    node_env: Mapping[str, str] = field(repr=False)
     volumes: Mapping[str, str]
     devices: Devices
     gpu_ids: GpuIds

@@ -47,12 +47,14 @@ def run_environment(
     run_id: str,
     sandbox: str,
     kinds: frozenset[str] = frozenset(),
+    node_env: Mapping[str, str] = MappingProxyType({}),
     volumes: Mapping[str, str] = MappingProxyType({}),
     gpus: GpuNames = _UUIDS_ONLY,
 ) -> dict[str, str]:
     """Return the run's environment. The job's variables override inherited ones and defaults, but not the run's
     identity.
 
+    `node_env` is the configuration's [env] table, which ranks just below the job's variables.
     `kinds` lists the kinds of its accelerators. `volumes` maps the node's volume names to directories; only the
     requested volumes are exported.
     """
@@ -94,4 +96,4 @@ def run_environment(
         # Activation scripts overwrite generic names: conda's compiler packages set HOST to a target triplet.
         fixed["GPULAYER_HOST"], fixed["GPULAYER_PORT"] = host, str(port)
         fixed["GPULAYER_PORTS"] = ",".join(map(str, range(port, port + spec.ports)))
-    return {"PATH": PATH_DEFAULT, **inherited, **convenient, **dict(spec.env), **fixed}
+    return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **fixed}

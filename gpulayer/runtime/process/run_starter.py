@@ -202,6 +202,7 @@ class RunStarter:
         return run_environment(
             order,
             base=self._services.base_env,
+            node_env=self._services.node_env,
             node_name=self._services.node_name,
             host=self._services.advertise,
             port=run.port,

@@ -1,0 +1,61 @@
+"""Read the files that users write: job, env, configuration, token, CA and backup files.
+
+Paths expand `~`, sizes are bounded, and errors never quote the content. `what` names the kind of file in errors.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+
+from gpulayer.model.errors import InvalidRequest
+
+# Twice the size of the largest job (model/job.py), which leaves room for escapes and comments.
+TEXT_BYTES_MAX = 2**20
+_CHUNK_BYTES = 2**20
+
+
+def read_bytes(path: str, what: str, bytes_max: int = TEXT_BYTES_MAX) -> bytes:
+    """Return a file's content. Raises InvalidRequest, whose cause is the OSError if there is one."""
+    content = bytearray()
+    try:
+        with open(os.path.expanduser(path), "rb") as file:
+            while len(content) <= bytes_max and (chunk := file.read(_CHUNK_BYTES)):
+                content += chunk
+    except OSError as error:
+        raise InvalidRequest(f"{what}: cannot read {path}: {error.strerror}", hint="check the path") from error
+    except ValueError:
+        raise InvalidRequest(f"{what}: {path!r} is not a valid path", hint="check the path") from None
+    if len(content) > bytes_max:
+        raise InvalidRequest(f"{what}: {path} is larger than {bytes_max // 2**20} MiB", hint="check the path")
+    return bytes(content)
+
+
+def read_text(path: str, what: str) -> str:
+    """Return a UTF-8 file's text, without a byte order mark and with `\\n` line endings."""
+    return decode_text(read_bytes(path, what), f"{what}: {path}")
+
+
+def decode_text(content: bytes, source: str) -> str:
+    """Decode content as `read_text` does. `source` names it in errors."""
+    if wide := _wide_encoding(content):
+        raise InvalidRequest(
+            f"{source} is encoded as {wide}, not UTF-8",
+            hint=f"save it as UTF-8, or convert it: iconv -f {wide} -t UTF-8",
+        )
+    content = content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    try:
+        return content.decode()
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise InvalidRequest(f"{source}, line {line} is not UTF-8", hint="save it as UTF-8") from None
+
+
+def _wide_encoding(content: bytes) -> str | None:
+    """Recognize UTF-16 and UTF-32 by a byte order mark, or by the zero bytes of two leading ASCII characters."""
+    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "UTF-32"
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "UTF-16"
+    is_zero = tuple(byte == 0 for byte in content[:4])
+    return "UTF-16LE" if is_zero == (False, True) * 2 else "UTF-16BE" if is_zero == (True, False) * 2 else None

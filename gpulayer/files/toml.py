@@ -1,0 +1,85 @@
+"""Read job and configuration files, and detect keys that were appended below a table by mistake."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Container, Iterator
+from typing import Any, NamedTuple
+
+from gpulayer.files.text import read_text
+from gpulayer.model.errors import InvalidRequest
+
+# Characters that word processors and web pages substitute, and that look correct in an editor.
+_LOOKALIKES = (
+    ("\u2018\u2019\u201c\u201d\u201e", "the line has typographic quotes; replace them with \" or '"),
+    ("\xa0\u2009\u200b\u202f\ufeff", "the line has a no-break space or an invisible character; retype it"),
+    ("\\", "if the line has a literal backslash, double it or use single quotes"),
+)
+
+
+class _WrittenFloat(float):
+    """A float whose `str` is its spelling in the file, so that the version 3.10 does not become 3.1."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __str__(self) -> str:
+        return self._text
+
+
+class Misplaced(NamedTuple):
+    """A top-level key that stands below a table's header."""
+
+    table: str
+    key: str
+    header: str
+
+    @property
+    def problem(self) -> str:
+        return f"{self.key} is below {self.header}, so it belongs to that table"
+
+    @property
+    def hint(self) -> str:
+        move = f"move {self.key} above {self.header} and every other table"
+        if self.table in ("env", "labels", "label", "volumes"):
+            return f'{move}; if it does belong there, use an inline table: {self.table} = {{ {self.key} = "…" }}'
+        return move
+
+
+class TomlFile(NamedTuple):
+    text: str
+    table: dict[str, Any]
+
+    def misplaced(self, table: str, top_level: Container[str]) -> Iterator[Misplaced]:
+        """Yield the keys below `[table]` or `[[table]]` that are top-level keys. An inline table is unambiguous."""
+        header = re.search(rf"^[ \t]*(\[\[?[ \t]*{table}[ \t]*\]\]?)", self.text, re.MULTILINE)
+        value = self.table.get(table)
+        for each in value if isinstance(value, list) else [value]:
+            if header is not None and isinstance(each, dict):
+                yield from (Misplaced(table, key, header[1]) for key in each if key.replace("-", "_") in top_level)
+
+
+def read_toml(path: str, what: str) -> TomlFile:
+    """Parse a file. Raises InvalidRequest with the line, but without its content."""
+    text = read_text(path, what)
+    try:
+        return TomlFile(text, tomllib.loads(text, parse_float=_WrittenFloat))
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(f"{path} is not valid TOML: {error}", hint=_hint(text, str(error))) from error
+
+
+def _hint(text: str, problem: str) -> str:
+    # tomllib has no attribute for the line before Python 3.14.
+    found = re.search(r"at line (\d+)", problem)
+    line = text.split("\n")[int(found[1]) - 1 if found else -1]
+    return next((hint for chars, hint in _LOOKALIKES if set(chars) & set(line)), "fix that line")
+
+
+def scalar_text(value: object, what: str) -> str:
+    """Return a string, number or boolean as text. The error omits the value, which may be a secret."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if not isinstance(value, str | int | float):
+        raise InvalidRequest(f"{what} is not a string or a number", hint="put the value in quotes")
+    return str(value)
