@@ -57,7 +57,8 @@ class NodeView(Struct, frozen=True, kw_only=True):
     @property
     def is_verified(self) -> bool:
         """Whether the endpoints that it reported are believed to be current."""
-        return self.state in ("alive", "suspect") and not self.is_stale
+        is_impaired = not self.is_self and ("impaired" in self.conditions or "tcp_impaired" in self.conditions)
+        return self.state in ("alive", "suspect") and not self.is_stale and not is_impaired
 
     @property
     def is_up_to_date(self) -> bool:

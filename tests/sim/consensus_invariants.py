@@ -35,13 +35,14 @@ Invariants across the log, gossip, assignments and processes are in system_invar
 | --- | --- |
 | X1 a node never follows older assignments than before | follows() |
 | X2 an at-most-once replica never runs twice at the same time | executed() |
-| X3 a node is marked lost only if gossip says dead, and it is silent or long gone | _look_at_loss() |
+| X3 a node is marked lost only if it is dead or blocked, and silent or long gone | _look_at_loss() |
 | X4 no assignment starts or stops a replica without a leader that has a quorum | follows(), orders_say() |
 | X5 the same inputs give the same plan | planned() |
 | X6 voters are in the registry, and no change loses the live quorum | changes_voters() |
 | X7 after faults, exactly the requested replicas run within 30 s | unwell(), in calm() of consensus_run.py |
 | X8 when many nodes are silent, one is marked lost every ten seconds | _look_at_brake() |
 | X9 a removed node is never admitted after its leave grace period | _admits() of processes.py |
+| X10 work leaves a host that a firewall blocks, unless only UDP is cut | test_firewalls.py |
 | a GPU is never overcommitted; a batch job reruns only after a node loss | executed() |
 """
 

@@ -32,6 +32,8 @@ REFUSALS_BURST = 6
 REFUSALS_PER_SECOND = 1.0
 # A stream is reset after this long without an acknowledgement.
 STREAM_TIMEOUT = 10.0
+# An idle stream is reset this long after its path was cut, when its keepalive probes have failed.
+KEEPALIVE_TIMEOUT = 14.0
 # The first retransmission delay, which then doubles.
 RETRANSMIT_AFTER = 0.2
 # The capacity of a 4 MiB receive buffer, by the kernel's accounting.
@@ -219,6 +221,15 @@ class Link:
     def send_up(self) -> None:
         """Send the opener's hello. The acceptor sees the link when it arrives."""
         self.network.timeline.at(self._arrival(self.opener), self.acceptor.take_link, self)
+        self._keep_alive(was_cut=False)
+
+    def _keep_alive(self, was_cut: bool) -> None:
+        ends = [end for end, is_open in self.is_open.items() if is_open and not end.has_ended]
+        is_cut = not self.network.can_stream(self.opener.host, self.acceptor.host)
+        for end in ends if is_cut and was_cut else ():
+            self._hear_end(end, "timeout")
+        if ends:
+            self.network.timeline.after(KEEPALIVE_TIMEOUT / 2, self._keep_alive, is_cut)
 
     def send(self, end: Process, payload: bytes | KeyRing) -> None:
         size = 256 if isinstance(payload, KeyRing) else len(payload)

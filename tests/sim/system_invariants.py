@@ -7,7 +7,15 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from gpulayer.core.cluster.commands import Command, CommitPlan, MarkLost
-from gpulayer.core.leader.node_loss import BRAKE_NODES, BRAKE_PERCENT, BRAKE_WINDOW, BRAKED_INTERVAL, SILENT_ROUNDS
+from gpulayer.core.leader.node_loss import (
+    BLOCKED_LOST_AFTER,
+    BLOCKED_ROUNDS,
+    BRAKE_NODES,
+    BRAKE_PERCENT,
+    BRAKE_WINDOW,
+    BRAKED_INTERVAL,
+    SILENT_ROUNDS,
+)
 from gpulayer.core.leader.plan_check import can_be_checked, difference
 from gpulayer.core.leader.voter_selection import ChangeVoters
 from gpulayer.core.orders.changes import all_orders
@@ -18,6 +26,7 @@ from gpulayer.core.replica.messages import AttemptEffect, Order, StartRun, StopR
 from gpulayer.core.replicated_state import PlanMade
 from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
 from gpulayer.model.job import LOST_AFTER_SECONDS
+from gpulayer.model.member import TCP_IMPAIRED, Member
 from gpulayer.model.units import MILLI
 
 if TYPE_CHECKING:
@@ -126,7 +135,9 @@ class Across:
         self.counts["losses"] += 1
         working.say(f"{process}: gives up {working.at[lost.node].name}: {lost.reason.text}")
         member = process.gossip.member(lost.node)
-        assert member is None or member.state == "dead", f"{lost.node} is given up, and gossip calls it {member.state}"
+        if member is not None and member.state != "dead":
+            self._look_at_blocked(leading, lost.node, member)
+            return
         quiet = process.local_now - max(member.heard_at, member.doubted_at) if member is not None else 0.0
         specs = [leading.state.jobs[attempt.replica.job].spec for attempt in lost.attempts]
         patience = min((spec.lost_after_seconds for spec in specs), default=LOST_AFTER_SECONDS)
@@ -137,6 +148,17 @@ class Across:
             assert is_silent, f"{name} is given up after {quiet:.1f} s, and its host answers: {tries[-5:]}"
             if leading.state.nodes[lost.node].lost_at_utc is None:
                 self._look_at_brake(leading, lost.node)
+
+    def _look_at_blocked(self, leading: Leading, lost: NodeId, member: Member) -> None:
+        """Check the loss of a node that gossip still hears: its host must have failed the leader's last probes."""
+        assert member.state == "suspect" or member.flags & TCP_IMPAIRED, f"{lost} is marked lost, but is healthy"
+        tries = [(at, has_answered) for at, by, has_answered in self._tries[lost] if by == leading.obeying.node]
+        if len(tries) >= BLOCKED_ROUNDS and not any(has_answered for _, has_answered in tries[-BLOCKED_ROUNDS:]):
+            if leading.state.nodes[lost].lost_at_utc is None:
+                self._look_at_brake(leading, lost)
+        else:
+            probed = self._working.now - tries[0][0]
+            assert probed * CLOCKS >= BLOCKED_LOST_AFTER, f"{lost} is marked lost, but its host responds: {tries[-5:]}"
 
     def _look_at_brake(self, leading: Leading, lost: NodeId) -> None:
         now, known = self._working.now, self._losses[leading.obeying.node, leading.term]

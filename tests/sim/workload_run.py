@@ -28,6 +28,7 @@ from gpulayer.core.leader.node_loss import (
     FailoverPauseChanged,
     GiveLease,
     HostProbed,
+    HostsClassified,
     LeaseAsked,
     LossDetector,
     LossEffect,
@@ -479,6 +480,8 @@ class Obeying:
         self._is_publishing = False
         process = self.process
         entries = dict(self.working.first_record(self.host))
+        if self.leading is not None and (silent := self.leading.hosts.silent):
+            entries |= entries_of(facts=replace(self.working.facts(self.host), hosts_silent=tuple(sorted(silent))))
         known, self._encoded = self._encoded, {}
         for attempt, status in self.agent.core.statuses().items():
             order = self.orders.get(attempt)
@@ -550,6 +553,7 @@ class Leading:
         # Across.follows compares the assignments with the committed state, which is cheaper.
         self.book = Driven(process, OrderPublisher(), self._tell, checks=False)
         self.is_over = False
+        self.hosts = HostsClassified()
         self._is_following = False
         self._placeable: Mapping[NodeId, str] = {}
 
@@ -680,6 +684,9 @@ class Leading:
                 self.propose(command, partial(self.losses.put, ProposalFailed(command=command)))
             case GiveLease(node=node, serial=serial):
                 self.obeying.send(node, LeaseGiven(serial=serial))
+            case HostsClassified():
+                self.hosts = effect
+                self.obeying.publish()
             case FailoverPauseChanged(text=text):
                 self.working.say(f"{self.obeying.process}: {text}")
 

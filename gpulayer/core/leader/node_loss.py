@@ -5,6 +5,10 @@ Once gossip suspects a node, the leader and two other members probe its host eve
 - If gossip declares the node dead and no probe is answered, the host is silent. Services with a port are lost at once,
   and everything else after `lost_after_silent`.
 
+A firewall can block a node that gossip never declares dead: one that sends but does not receive stays suspect, and one
+without TCP stays alive with the flag TCP_IMPAIRED. Neither can get assignments, so both are probed too. The same rules
+apply to them, with more evidence: BLOCKED_ROUNDS for a silent host, and at least BLOCKED_LOST_AFTER otherwise.
+
 Safeguards against false failovers:
 - A leader that reaches fewer than half of the members declares nothing lost.
 - Many nodes going silent together suggests a partition, so failover pauses for a minute (the brake) and then proceeds
@@ -26,7 +30,7 @@ from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import LOST_AFTER_SECONDS, JobSpec
-from gpulayer.model.member import Member, MemberState
+from gpulayer.model.member import TCP_IMPAIRED, Member, MemberState
 from gpulayer.model.node import Node
 from gpulayer.model.record import NodeRecord, ReplicaRecord
 from gpulayer.model.replica import Assignment, Outcome, Reason
@@ -36,6 +40,10 @@ TRY_INTERVAL = Duration(1.0)
 HELPERS = 2
 # A single unanswered probe may be a lost packet.
 SILENT_ROUNDS = 2
+# For a node that is not dead. Longer than the shortest suspicion, so that a brief cut moves nothing.
+BLOCKED_ROUNDS = 5
+# Longer than an unconfirmed suspicion, so that a short `lost_after` does not overtake gossip.
+BLOCKED_LOST_AFTER = Duration(30.0)
 RETRY_DELAY = Duration(1.0)
 # A step this long after its deadline means that this process was stalled.
 LATE_WAKE = Duration(1.0)
@@ -73,6 +81,8 @@ class MemberView(Struct, frozen=True, kw_only=True):
     """When any member last heard from its daemon."""
     outcomes: Mapping[AttemptId, Outcome] = {}
     """Outcomes in its record, which may not be committed."""
+    is_tcp_impaired: bool = False
+    """It reports that it has no connection to any member."""
 
 
 class MembersObserved(Struct, frozen=True, kw_only=True):
@@ -121,7 +131,7 @@ class GiveLease(Struct, frozen=True, kw_only=True):
 
 
 class HostsClassified(Struct, frozen=True, kw_only=True):
-    """The probe results for the nodes that gossip considers dead. Emitted when they change."""
+    """The probe results for the nodes that are dead or blocked. Emitted when they change."""
 
     up: frozenset[NodeId] = frozenset()
     """The host responds, so only the daemon is down or hung."""
@@ -134,8 +144,11 @@ LossEffect: TypeAlias = ProbeHost | Propose | FailoverPauseChanged | GiveLease |
 
 def member_view(member: Member, record: NodeRecord) -> MemberView:
     quiet_since = max(member.heard_at, member.doubted_at) or member.changed_at
-    outcomes = recorded_outcomes(record.replicas) if member.state == "dead" else {}
-    return MemberView(state=member.state, last_word=Instant(quiet_since), outcomes=outcomes)
+    is_tcp_impaired = bool(member.flags & TCP_IMPAIRED)
+    outcomes = recorded_outcomes(record.replicas) if member.state != "alive" or is_tcp_impaired else {}
+    return MemberView(
+        state=member.state, last_word=Instant(quiet_since), outcomes=outcomes, is_tcp_impaired=is_tcp_impaired
+    )
 
 
 def recorded_outcomes(replicas: Mapping[AttemptId, ReplicaRecord]) -> dict[AttemptId, Outcome]:
@@ -172,7 +185,7 @@ def loss_commands(
 
 @dataclass(slots=True, kw_only=True)
 class _Suspect:
-    """The probe state of a node that is suspect or dead."""
+    """The probe state of a node that is suspect, dead or without TCP."""
 
     since: Instant
     try_at: Instant
@@ -181,6 +194,8 @@ class _Suspect:
     unanswered: set[NodeId] = field(default_factory=set)
     rounds: int = 0
     """Consecutive rounds without a response."""
+    confirmed_rounds: int = 0
+    """Those of the rounds in which a helper reported the same, or there was no helper."""
     silent_since: Instant = NEVER
 
 
@@ -197,6 +212,8 @@ class LossDetector:
         """Suspect or dead nodes whose host has responded."""
         self._silent: set[NodeId] = set()
         """Suspect or dead nodes whose host is silent."""
+        self._blocked: set[NodeId] = set()
+        """Nodes whose host has been silent for BLOCKED_ROUNDS, which suffices even if gossip still hears them."""
         self._judged = HostsClassified()
         self._given_up: set[NodeId] = set()
         """Lost nodes with no assignments left. They get none until they return."""
@@ -262,10 +279,19 @@ class LossDetector:
         sight = self._members.get(node)
         return sight.state if sight is not None else "dead"
 
+    def _is_away(self, node: NodeId) -> bool:
+        """Return whether a peer is suspect, dead or without TCP."""
+        state = self._state_of(node)
+        is_cut = state == "alive" and self._members[node].is_tcp_impaired
+        return node != self._own and (is_cut or state in ("suspect", "dead"))
+
+    def _is_reachable(self, node: NodeId) -> bool:
+        return node == self._own or (self._state_of(node) == "alive" and not self._is_away(node))
+
     def _last_word(self, node: NodeId) -> Instant:
-        """Return when a node was last heard. For one never seen, which may be new, return when it was first missed."""
+        """Return when a dead node was last heard. For one that is blocked or never seen, return when it was missed."""
         sight = self._members.get(node)
-        return sight.last_word if sight is not None else self._doubts[node].since
+        return sight.last_word if sight is not None and sight.state == "dead" else self._doubts[node].since
 
     def _doubt(self, now: Instant) -> None:
         for node in self._state.nodes.values():
@@ -273,23 +299,24 @@ class LossDetector:
                 self._given_up.discard(node.id)
             elif node.id not in self._given_up and not self._of(node.id):
                 self._given_up.add(node.id)
-            is_doubted = node.id != self._own and self._state_of(node.id) in ("suspect", "dead")
-            if not is_doubted or (node.id in self._given_up and self._is_settled(node.id)):
+            if not self._is_away(node.id) or (node.id in self._given_up and self._is_settled(node.id)):
                 self._doubts.pop(node.id, None)
             elif node.id not in self._doubts:
                 self._doubts[node.id] = _Suspect(since=now, try_at=now)
         for gone in self._doubts.keys() - self._state.nodes.keys():
             del self._doubts[gone]
-        away = {node for node in self._state.nodes if self._state_of(node) in ("suspect", "dead")}
+        away = {node for node in self._state.nodes if self._is_away(node)}
         self._answering &= away
+        self._blocked &= away
         self._silent &= away
 
     def _is_settled(self, node: NodeId) -> bool:
         """Return whether a lost node's host status is known. It only affects what users are shown."""
-        return node not in self._members or node in self._answering or node in self._silent
+        silent = self._silent if self._state_of(node) == "dead" else self._blocked
+        return node not in self._members or node in self._answering or node in silent
 
     def _judge_hosts(self) -> list[LossEffect]:
-        judged = HostsClassified(up=self._dead_of(self._answering), silent=self._dead_of(self._silent))
+        judged = HostsClassified(up=self._dead_of(self._answering), silent=self._dead_of(self._silent) | self._blocked)
         if judged == self._judged:
             return []
         self._judged = judged
@@ -308,7 +335,7 @@ class LossDetector:
                 continue
             if self._own in doubt.unanswered:
                 self._unanswered_round(node, doubt, now)  # a helper that does not report counts as no response
-            helpers = [id for id, seen in sorted(self._members.items()) if seen.state == "alive" and id != node]
+            helpers = [id for id in sorted(self._members) if self._is_reachable(id)]
             doubt.asked = frozenset({self._own, *helpers[:HELPERS]})
             doubt.unanswered = set()
             doubt.try_at = Instant(now + TRY_INTERVAL)
@@ -320,17 +347,21 @@ class LossDetector:
         if doubt is None:
             return
         if tried.has_answered:
-            doubt.rounds, doubt.silent_since = 0, NEVER
+            doubt.rounds, doubt.confirmed_rounds, doubt.silent_since = 0, 0, NEVER
             doubt.asked, doubt.unanswered = frozenset(), set()
             self._silences.pop(tried.node, None)
             self._answering.add(tried.node)
             self._silent.discard(tried.node)
+            self._blocked.discard(tried.node)
         elif tried.by in doubt.asked:
             doubt.unanswered.add(tried.by)
             if doubt.unanswered == doubt.asked:
                 self._unanswered_round(tried.node, doubt, now)
 
     def _unanswered_round(self, node: NodeId, doubt: _Suspect, now: Instant) -> None:
+        doubt.confirmed_rounds += len(doubt.unanswered) >= min(2, len(doubt.asked))
+        if doubt.confirmed_rounds >= BLOCKED_ROUNDS:
+            self._blocked.add(node)
         doubt.asked, doubt.unanswered = frozenset(), set()
         doubt.rounds += 1
         if doubt.rounds == SILENT_ROUNDS:
@@ -347,7 +378,7 @@ class LossDetector:
         self._silences = {
             node: since
             for node, since in self._silences.items()
-            if since + BRAKE_WINDOW > now and node in self._state.nodes and self._state_of(node) != "alive"
+            if since + BRAKE_WINDOW > now and node in self._state.nodes and not self._is_reachable(node)
         }
         most = max(BRAKE_NODES, len(here | self._silences.keys()) * BRAKE_PERCENT // 100)
         if len(self._silences) > most and self._braked_until is None:
@@ -378,7 +409,7 @@ class LossDetector:
 
     def _reaches_half(self) -> bool:
         members = [node.id for node in self._state.nodes.values() if node.lost_at_utc is None]
-        reached = sum(node == self._own or self._state_of(node) == "alive" for node in members)
+        reached = sum(map(self._is_reachable, members))
         return 2 * reached >= len(members)
 
     def _give_up(self, now: Instant) -> list[LossEffect]:
@@ -387,7 +418,7 @@ class LossDetector:
             return []
         found: list[LossEffect] = []
         for node, doubt in sorted(self._doubts.items()):
-            if node in self._in_flight or self._state_of(node) != "dead":
+            if node in self._in_flight:
                 continue
             not_before = max(self._may_from(), self._retry_at.get(node, now))
             held = [(max(not_before, self._lost_at(node, doubt, spec)), copy) for copy, spec in self._of(node)]
@@ -415,9 +446,11 @@ class LossDetector:
         return max(lost_at, Instant(leased_at + LEASE_FACTOR * lasts + LEASE_MARGIN))
 
     def _lost_without_lease(self, node: NodeId, doubt: _Suspect, spec: JobSpec | None) -> Instant:
-        if doubt.silent_since != NEVER:
+        is_dead = self._state_of(node) == "dead"
+        if doubt.silent_since != NEVER and (is_dead or node in self._blocked):
             return Instant(doubt.silent_since + (spec.silent_host_grace_seconds if spec is not None else 0.0))
-        return Instant(self._last_word(node) + (spec.lost_after_seconds if spec is not None else LOST_AFTER_SECONDS))
+        lost_after = spec.lost_after_seconds if spec is not None else LOST_AFTER_SECONDS
+        return Instant(self._last_word(node) + (lost_after if is_dead else max(lost_after, BLOCKED_LOST_AFTER)))
 
     def _proposals(self, node: NodeId, doubt: _Suspect, due: Iterable[Assignment], now: Instant) -> list[LossEffect]:
         """Propose the outcomes in the node's record, and declare the other attempts lost."""
@@ -425,6 +458,8 @@ class LossDetector:
         outcomes = sight.outcomes if sight is not None else {}
         quiet = format_duration(max(1, round(now - self._last_word(node))))
         what = "the host is not responding" if doubt.silent_since != NEVER else "the daemon is down"
+        if self._state_of(node) != "dead":
+            what = "it sends gossip, but cannot be connected to; check its firewall"
         why = Reason(code="node_lost", text=f"{known.name} unreachable for {quiet} ({what})")
         reports, command = loss_commands(known, due, outcomes, why)
         self._in_flight[node] = command

@@ -131,6 +131,8 @@ def _state_of(member: Member, now: float, *, host_answers: bool, host_is_silent:
     if member.state == "dead" and host_is_silent:
         # The TCP probe overrides whatever was known when the daemon went down.
         return "silent", f"unreachable for {quiet}"
+    if host_is_silent and (member.state == "suspect" or member.flags & TCP_IMPAIRED):
+        return "silent", "sends gossip, but accepts no connections; check its firewall"
     if member.flags & RESTARTING:
         if member.state == "dead":
             return "unsupervised", f"daemon announced a restart, but has been down for {quiet}"

@@ -11,6 +11,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Command, MarkLost, ReplicaEnded
 from gpulayer.core.leader.core import ProposalFailed, Propose, StateAdvanced
 from gpulayer.core.leader.node_loss import (
+    BLOCKED_ROUNDS,
     BRAKE_HOLDS,
     BRAKED_INTERVAL,
     FailoverPauseChanged,
@@ -46,6 +47,7 @@ class Host:
     state: MemberState = "alive"
     answers: bool = True
     last_word: float = 0.0
+    is_tcp_impaired: bool = False
 
 
 class World:
@@ -101,7 +103,12 @@ class World:
         self.step(
             MembersObserved(
                 members={
-                    id_of(name): MemberView(state=host.state, last_word=Instant(host.last_word), outcomes=self.outcomes)  # type: ignore[arg-type]
+                    id_of(name): MemberView(
+                        state=host.state,
+                        last_word=Instant(host.last_word),
+                        outcomes=self.outcomes,  # type: ignore[arg-type]
+                        is_tcp_impaired=host.is_tcp_impaired,
+                    )
                     for name, host in self.hosts.items()
                 }
             )
@@ -394,3 +401,45 @@ def test_what_was_begun_a_moment_ago_has_a_lease_that_nobody_has_asked_for() -> 
     world.fall_silent("n3")
     world.go(60)
     assert world.loss_commands[0][0] >= doubted_at + 1.1 * 30 + 5
+
+
+# --- firewalls --------------------------------------------------------------------------------------------------------
+
+
+def firewalled(state: MemberState, *, answers: bool) -> World:
+    """Return a world in which gossip still hears n3: as a suspect, or alive but without TCP."""
+    world = World(4, submit(service("web", replicas=4)))
+    world.hosts["n3"].is_tcp_impaired = state == "alive"
+    world.see("n3", state, answers=answers)
+    return world
+
+
+@pytest.mark.parametrize("state", ["suspect", "alive"])
+def test_a_node_that_gossips_but_answers_no_probe_is_lost_and_published_as_silent(state: MemberState) -> None:
+    world = firewalled(state, answers=False)
+    world.go(BLOCKED_ROUNDS - 1.0)
+    assert (world.loss_commands, world.hosts_silent) == ([], set())
+    world.go(1.0)
+    [(_, lost)] = world.loss_commands
+    assert (lost.node, len(lost.attempts), world.hosts_silent) == (id_of("n3"), 1, {"n3"})
+    pin(lost.reason.text)
+    world.hosts["n3"].is_tcp_impaired = False
+    world.see("n3", "alive", answers=True)
+    assert world.hosts_silent == set()
+
+
+@pytest.mark.parametrize("state", ["suspect", "alive"])
+def test_a_node_with_only_its_peer_port_blocked_keeps_its_replicas_until_lost_after(state: MemberState) -> None:
+    world = firewalled(state, answers=True)
+    world.go(LOST_AFTER_SECONDS - 1.0)
+    assert world.loss_commands == []
+    world.go(2.0)
+    assert [lost.node for _, lost in world.loss_commands] == [id_of("n3")]
+
+
+def test_the_leaders_own_failed_probes_do_not_prove_that_a_gossiping_node_is_blocked() -> None:
+    world = firewalled("suspect", answers=False)
+    for _ in range(int(4 * BLOCKED_ROUNDS / STEP)):
+        world.tries = [probe for probe in world.tries if probe.by == id_of("n1")]
+        world.go(STEP)
+    assert (world.loss_commands, world.hosts_silent) == ([], set())
