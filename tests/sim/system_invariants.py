@@ -158,7 +158,7 @@ class Across:
                 self._look_at_brake(leading, lost)
         else:
             probed = self._working.now - tries[0][0]
-            assert probed * CLOCKS >= BLOCKED_LOST_AFTER, f"{lost} is marked lost, but its host responds: {tries[-5:]}"
+            assert probed * CLOCKS >= BLOCKED_LOST_AFTER, f"{lost} is marked lost, and its host answers: {tries[-5:]}"
 
     def _look_at_brake(self, leading: Leading, lost: NodeId) -> None:
         now, known = self._working.now, self._losses[leading.obeying.node, leading.term]
