@@ -412,7 +412,7 @@ def _join_token(options: UpOptions, environ: Mapping[str, str], file: object) ->
 
 def _read_token_file(path: str, *, may_lack: bool) -> str | None:
     try:
-        return read_text(path, "--token-file" if not may_lack else "join_token_file")
+        return read_text(path, "--token-file")
     except InvalidRequest as error:
         if may_lack and isinstance(error.__cause__, FileNotFoundError):
             return None
