@@ -8,6 +8,7 @@ import select
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -97,7 +98,7 @@ class _Node:
         self._directory: Path | None = None
         self._is_ready = False
         # An anonymous file needs no clean-up.
-        self._log = os.fdopen(os.memfd_create("gpulayer-local"), "rb+", buffering=0)
+        self._log = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
         words = [] if data_dir is None else [os.path.abspath(os.path.expanduser(data_dir))]
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "gpulayer.node.private", *words],

@@ -139,7 +139,7 @@ def connectable(path: str) -> Iterator[str]:
         yield path
         return
     # A path through the open directory is always short enough.
-    directory = os.open(os.path.dirname(path), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield f"/proc/self/fd/{directory}/{os.path.basename(path)}"
     finally:

@@ -15,6 +15,7 @@ import trio
 
 from gpulayer.core.base import Tick
 from gpulayer.model.units import Instant
+from gpulayer.shim import linux
 
 E = TypeVar("E")
 F_co = TypeVar("F_co", covariant=True)
@@ -25,7 +26,6 @@ E_contra = TypeVar("E_contra", contravariant=True)
 EVENTS_PER_TURN = 512
 # Far above normal use (a few events per replica). If a core stalls, failing is better than unbounded memory.
 INBOX_MAX = 100_000
-_UPTIME_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 # Shorter suspensions are ignored.
 SLEPT_SECONDS_MIN = 0.1
 
@@ -89,7 +89,7 @@ def now() -> Instant:
 
 def uptime() -> float:
     """Return the seconds since boot. Unlike `now`, this includes time spent suspended."""
-    return time.clock_gettime(_UPTIME_CLOCK)
+    return linux.boot_time()
 
 
 class HostSleep:

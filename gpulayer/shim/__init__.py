@@ -7,7 +7,8 @@
     launch      fork and exec, and the explanation of exec failures
     notes       runs/NNNNNN: a run's start marker and exit note
     log_format, log_writer    logs/NNNNNNNN.log
+    linux       constants and system calls that some Python builds lack
     tree        finding and killing process trees
 
-The daemon also imports tree, notes and the log modules.
+The daemon also imports tree, linux, notes and the log modules.
 """

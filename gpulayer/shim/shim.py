@@ -24,7 +24,7 @@ import signal
 import time
 from typing import Any, TypeAlias
 
-from gpulayer.shim import launch, log_format, notes, requests, tree
+from gpulayer.shim import launch, linux, log_format, notes, requests, tree
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
 from gpulayer.shim.log_writer import LogWriter
 from gpulayer.shim.requests import BadAttempt, BadRequest
@@ -153,7 +153,7 @@ class Shim:
         self._epoll = select.epoll()
         self._wakeup_fd, self._wakeup_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._watch_signals()
-        self._timer_fd = _LIBC.timerfd_create(time.CLOCK_BOOTTIME, os.O_CLOEXEC | os.O_NONBLOCK)
+        self._timer_fd = _LIBC.timerfd_create(linux.CLOCK_BOOTTIME, os.O_CLOEXEC | os.O_NONBLOCK)
         if self._timer_fd < 0:
             raise OSError(ctypes.get_errno(), "timerfd_create: " + os.strerror(ctypes.get_errno()))
         for fd in (self._wakeup_fd, self._timer_fd, self._tether_fd):
@@ -354,7 +354,7 @@ class Shim:
         return self._execute(run, command)
 
     def _mark(self, number: int, request: Json) -> Run:
-        started_boottime = _boottime()
+        started_boottime = linux.boot_time()
         marker = {
             **self._attempt.identity,
             "run": number,
@@ -537,7 +537,7 @@ class Shim:
     def _drain(self, run: Run) -> None:
         """Log the main process's last output. Reads at most one pipe capacity, as other processes may keep writing."""
         for fd in list(run.pipes):
-            unread = fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ)
+            unread = fcntl.fcntl(fd, linux.F_GETPIPE_SZ)
             while unread > 0 and fd in run.pipes:
                 size = self._read_pipe(run, fd)
                 unread = unread - size if size else 0
@@ -612,7 +612,7 @@ class Shim:
             "signal": signal_number,
             "ended_by": run.ended_by,
             "ended_at_utc": time.time(),
-            "uptime_seconds": round(_boottime() - run.marker["started_boottime"], 6),
+            "uptime_seconds": round(linux.boot_time() - run.marker["started_boottime"], 6),
             "left_background": len(left),
             "left_names": [stat.comm for stat in left[:LEFT_NAMES_MAX]],
             "core_dumped": core_dumped,
@@ -754,7 +754,7 @@ class Shim:
             text, ended_by, reason = "the lease was not renewed in time", "stop:lease_expired", "lease_expired"
             assert self._lease_until_boottime is not None
             # The grace period counts from the lease's end: after a suspension, the replica may be running elsewhere.
-            grace_seconds = max(0.0, self._lease_until_boottime + grace_seconds - _boottime())
+            grace_seconds = max(0.0, self._lease_until_boottime + grace_seconds - linux.boot_time())
         else:
             self._set_timer()
             return
@@ -876,7 +876,7 @@ def _pipe(opened: list[int]) -> tuple[int, int]:
     opened += (read_fd, write_fd)
     os.set_blocking(read_fd, False)
     try:
-        fcntl.fcntl(read_fd, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        fcntl.fcntl(read_fd, linux.F_SETPIPE_SZ, PIPE_BYTES)
     except OSError:
         pass  # over the user's pipe limit; the default 64 KiB only costs more wakeups
     return read_fd, write_fd
@@ -889,11 +889,7 @@ def _boot_id() -> str:
 
 def _is_over(deadline_boottime: float | None) -> bool:
     # Allow for the rounding of the timer's deadline to nanoseconds.
-    return deadline_boottime is not None and _boottime() >= deadline_boottime - 1e-6
-
-
-def _boottime() -> float:
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return deadline_boottime is not None and linux.boot_time() >= deadline_boottime - 1e-6
 
 
 def _send_json(fd: int, message: Json) -> bool:

@@ -14,6 +14,8 @@ import time
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from gpulayer.shim import linux
+
 
 class ProcessStat(NamedTuple):
     """A process's identity and place in the tree. A tuple, because importing dataclasses costs a shim 1.5 MiB."""
@@ -146,7 +148,7 @@ def signal_process(
 ) -> bool:
     """Signal exactly this process. Return False if it is gone, is no longer ours, or may not be signalled."""
     try:
-        pidfd = os.pidfd_open(stat.pid)
+        pidfd = linux.pidfd_open(stat.pid)
     except ProcessLookupError:
         return False
     except OSError as error:
@@ -158,7 +160,7 @@ def signal_process(
         if now is None or now.start_time != stat.start_time or (is_still_ours is not None and not is_still_ours(now)):
             return False
         if pidfd >= 0:
-            signal.pidfd_send_signal(pidfd, signal_number)
+            linux.pidfd_send_signal(pidfd, signal_number)
         else:
             os.kill(stat.pid, signal_number)
         return True

@@ -23,7 +23,7 @@ BELOW: dict[str, frozenset[str]] = {
     "api": frozenset({"model", "core", "wire", "runtime"}),
     "node": frozenset({"model", "core", "wire", "shim", "files", "runtime", "api"}),
     "client": frozenset({"model", "files", "wire"}),
-    "cli": frozenset({"model", "files", "core", "wire", "runtime", "api", "node", "client"}),
+    "cli": frozenset({"model", "files", "core", "wire", "shim", "runtime", "api", "node", "client"}),
 }
 # Of core: these stand on top of the machines, which do not know one another; base is under all of them.
 ON_TOP_OF_THE_MACHINES = frozenset({"replicated_state", "leader", "agent", "orders", "views", "membership"})

@@ -125,7 +125,7 @@ def _bind_unix(path: Path) -> socket.socket:
         _remove_stale(path)
         address = str(path)
         if len(os.fsencode(address)) > UNIX_PATH_BYTES_MAX:
-            directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             address = f"/proc/self/fd/{directory}/{path.name}"
         # bind() creates the file, so only the umask protects it from the start.
         before = os.umask(0o177)

@@ -101,8 +101,10 @@ def _daemon_process(client: Client) -> int | None:
     pid = client.daemon_pid()
     if pid is None:
         return None
+    from gpulayer.shim import linux
+
     try:
-        return os.pidfd_open(pid)
+        return linux.pidfd_open(pid)
     except OSError:
         return None
 

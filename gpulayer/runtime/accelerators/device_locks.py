@@ -29,6 +29,7 @@ from msgspec import Struct
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.locations import default_data_dir
 from gpulayer.model.units import MILLI
+from gpulayer.shim import linux
 from gpulayer.shim.tree import printable
 
 Range: TypeAlias = tuple[int, int]
@@ -411,17 +412,17 @@ def _lock_all(fd: int, kind: int, ranges: Iterable[Range]) -> bool:
     """Lock all ranges or none. Return False after losing a race."""
     for start, end in ranges:
         try:
-            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, end - start, 0))
+            fcntl.fcntl(fd, linux.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, start, end - start, 0))
         except BlockingIOError:
             # Unlocking is safe, because the description is not shared yet.
-            fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, MILLI, 0))
+            fcntl.fcntl(fd, linux.F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, MILLI, 0))
             return False
     return True
 
 
 def _in_the_way(fd: int, kind: int, start: int, end: int) -> Range | None:
     asked = _FLOCK.pack(kind, os.SEEK_SET, start, end - start, 0)
-    found, _, first, length, _ = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))
+    found, _, first, length, _ = _FLOCK.unpack(fcntl.fcntl(fd, linux.F_OFD_GETLK, asked))
     if found == fcntl.F_UNLCK:
         return None
     return first, first + length if length else MILLI  # length 0 means up to the end

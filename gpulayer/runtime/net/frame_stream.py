@@ -21,6 +21,7 @@ from gpulayer.model.address import Address
 from gpulayer.model.errors import PermissionDenied, Unreachable
 from gpulayer.runtime.net.tls import Tls
 from gpulayer.runtime.pki.x509 import Identity, identity_of, member_as_of
+from gpulayer.shim import linux
 from gpulayer.wire.codec import DecodeError
 from gpulayer.wire.peer.frames import FrameReader, encode_frame
 from gpulayer.wire.peer.messages import Goodbye, Hello, PeerFrame
@@ -185,7 +186,7 @@ class FrameStream:
     def set_write_timeout(self, write_seconds: float) -> None:
         """Set the write timeout: longer if the reader may legitimately pause, shorter if reconnecting is cheap."""
         self._write_seconds = write_seconds
-        self._tls.plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(write_seconds * 1000))
+        self._tls.plain.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, int(write_seconds * 1000))
 
     @property
     def is_fresh(self) -> bool:
@@ -420,6 +421,6 @@ def _prepare(plain: trio.SocketStream, write_seconds: float) -> None:
         (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_SECONDS),
         (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_SECONDS),
         (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES),
-        (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(write_seconds * 1000)),
+        (socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, int(write_seconds * 1000)),
     ):
         plain.setsockopt(level, option, value)

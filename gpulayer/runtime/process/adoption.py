@@ -24,7 +24,7 @@ from gpulayer.model.units import MILLI
 from gpulayer.runtime.process.orphans import Leftovers
 from gpulayer.runtime.process.replica_logs import newest_end
 from gpulayer.runtime.process.shim_link import ShimProcess, boot_id
-from gpulayer.shim import log_format, notes
+from gpulayer.shim import linux, log_format, notes
 
 Json: TypeAlias = dict[str, Any]
 
@@ -241,7 +241,7 @@ def _seconds_ago(marker: Mapping[str, Any]) -> float:
 
 
 def boottime() -> float:
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return linux.boot_time()
 
 
 def number(value: object, default: float) -> float:

@@ -173,7 +173,7 @@ class ShimLink:
     async def connect(cls, directory: Path, shim: ShimProcess, on_event: Callable[[Json], None]) -> ShimLink:
         """Connect to the shim's socket. Raises ShimGone if nothing listens there, or a different process does."""
         try:
-            directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
             raise ShimGone(f"{directory}: {error.strerror}") from error
         try:

@@ -1,0 +1,44 @@
+"""Linux constants and system calls that some Python builds lack.
+
+conda-forge builds Python against old kernel headers, so these names are missing from its standard library even though
+the running kernel has them. The numbers are the same on all architectures that GPUs are used with.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import time
+
+CLOCK_BOOTTIME = 7
+F_OFD_GETLK = 36
+F_OFD_SETLK = 37
+F_SETPIPE_SZ = 1031
+F_GETPIPE_SZ = 1032
+TCP_USER_TIMEOUT = 18
+
+_SYS_PIDFD_SEND_SIGNAL = 424
+_SYS_PIDFD_OPEN = 434
+_LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+def boot_time() -> float:
+    """Return the seconds since boot, including time spent suspended."""
+    return time.clock_gettime(CLOCK_BOOTTIME)
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a close-on-exec descriptor for a process. Raises OSError, with ENOSYS before Linux 5.3."""
+    return _syscall(_SYS_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, signal_number: int) -> None:
+    _syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, signal_number, 0, 0)
+
+
+def _syscall(*arguments: int) -> int:
+    result: int = _LIBC.syscall(*map(ctypes.c_long, arguments))
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result

@@ -1,0 +1,76 @@
+"""gpulayer on conda-forge's Pythons and on RHEL 8's SQLite, and installed from git and with uv."""
+
+from __future__ import annotations
+
+import ast
+import json
+import sys
+
+import pytest
+
+import gpulayer
+from tests.platforms.tools import REPOSITORY, conda_environment, passed_in_pytest, run
+
+pytestmark = pytest.mark.full
+
+SYSTEM_MODULES = ("errno", "fcntl", "mmap", "os", "resource", "select", "signal", "socket", "time")
+CORE_TESTS = [
+    *(f"tests/integration/test_{name}.py" for name in ("services", "supervision", "daemon_restart", "gpu_locks")),
+    "tests/cli/test_local_run.py",
+]
+
+
+def system_names_used():
+    for path in (REPOSITORY / "gpulayer").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        imported = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
+        for node in nodes:
+            module = getattr(getattr(node, "value", None), "id", None)
+            if isinstance(node, ast.Attribute) and module in SYSTEM_MODULES and module in imported:
+                yield module, node.attr
+
+
+@pytest.mark.parametrize("version", ["3.11.9", "3.13"])
+def test_conda_python_has_every_system_name_that_the_source_uses(version):
+    names = sorted(set(system_names_used()))
+    assert ("os", "fork") in names
+    program = (
+        "import json, sys; print([each for each in json.load(sys.stdin) if not hasattr(__import__(each[0]), each[1])])"
+    )
+    python = conda_environment(f"python={version}") / "bin/python"
+    assert run(python, "-c", program, input=json.dumps(names)).stdout == "[]\n"
+
+
+def test_the_core_integration_tests_pass_on_conda_python(tmp_path):
+    run(conda_environment("python=3.13") / "bin/python", "-m", "venv", tmp_path / "venv")
+    python = tmp_path / "venv/bin/python"
+    run(python, "-m", "pip", "install", "-q", "-e", REPOSITORY, "pytest", "pytest-trio", "pytest-xdist", "hypothesis")
+    assert run(python, "-c", "import os; print(hasattr(os, 'pidfd_open'))").stdout == "False\n"
+    assert passed_in_pytest(*CORE_TESTS, temporary=tmp_path / "t", python=python) > 30
+
+
+def test_storage_works_with_sqlite_3_26(tmp_path):
+    libraries = tmp_path / "lib"
+    libraries.mkdir()
+    (libraries / "libsqlite3.so.0").symlink_to(conda_environment("sqlite=3.26") / "lib/libsqlite3.so.0")
+    environment = {"LD_LIBRARY_PATH": libraries}
+    version = run(sys.executable, "-c", "import sqlite3; print(sqlite3.sqlite_version)", env=environment, check=False)
+    if not version.stdout.startswith("3.26."):
+        pytest.skip(f"this Python cannot load another SQLite: {version.stdout}{version.stderr[-200:]}")
+    tests = [f"tests/runtime/storage/test_{name}_store.py" for name in ("raft", "event")]
+    assert passed_in_pytest(
+        *tests, "tests/integration/test_daemon_restart.py", temporary=tmp_path / "t", env=environment
+    )
+
+
+def test_pip_installs_from_git_and_uv_installs_a_tool(tmp_path):
+    if not (REPOSITORY / ".git").exists():
+        pytest.skip("needs a git checkout")
+    run(sys.executable, "-m", "venv", tmp_path / "venv")
+    run(tmp_path / "venv/bin/pip", "install", "-q", f"git+file://{REPOSITORY}", "uv")
+    places = {"UV_TOOL_DIR": tmp_path / "tools", "UV_TOOL_BIN_DIR": tmp_path / "bin"}
+    run(tmp_path / "venv/bin/uv", "tool", "install", "--python", sys.executable, REPOSITORY, env=places)
+    for program in (tmp_path / "venv/bin/gpulayer", tmp_path / "bin/gpulayer"):
+        assert run(program, "--version", cwd=tmp_path).stdout.strip() == gpulayer.__version__
+        local = ("submit", "--target", "local", "--data-dir", tmp_path / "data", "--", "echo", "hello")
+        assert run(program, *local, cwd=tmp_path).stdout == "hello\n"

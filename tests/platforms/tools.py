@@ -1,0 +1,54 @@
+"""Provide conda-forge environments, and run commands and test files in them."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+REPOSITORY = Path(__file__).parents[2]
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gpulayer-tests"
+
+
+def run(*command, check=True, env=None, **options):
+    environment = os.environ | {name: str(value) for name, value in (env or {}).items()}
+    done = subprocess.run(
+        [*map(str, command)], capture_output=True, text=True, timeout=550, env=environment, check=False, **options
+    )
+    assert not check or done.returncode == 0, f"{command}:\n{done.stdout[-5000:]}\n{done.stderr[-5000:]}"
+    return done
+
+
+def conda_environment(package):
+    """Return the prefix of a cached environment with this conda-forge package."""
+    prefix = CACHE / package.replace("=", "-")
+    if not (prefix / ".created").exists():
+        if not shutil.which("micromamba"):
+            pytest.skip("needs micromamba")
+        shutil.rmtree(prefix, ignore_errors=True)
+        run("micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge", package)
+        (prefix / ".created").touch()
+    return prefix
+
+
+def passed_in_pytest(*arguments, temporary, python=sys.executable, env=None):
+    """Run test files in another process, and return how many tests passed. Fails if any did not."""
+    options = ("-q", "-x", "-m", "not full", f"--basetemp={temporary}")
+    done = run(python, "-m", "pytest", *options, *arguments, cwd=REPOSITORY, env=env)
+    return int(re.findall(r"(\d+) passed", done.stdout)[-1])
+
+
+def as_another_version(executable, path, digit="0"):
+    """Copy the executable with another digest in its name, so that it unpacks as a different version."""
+    content, count = re.subn(
+        rb"(gpulayer-[0-9.]+-)[0-9a-f]{16}", lambda found: found[1] + digit.encode() * 16, executable.read_bytes()
+    )
+    assert count
+    path.write_bytes(content)
+    path.chmod(0o755)
+    return path
