@@ -167,7 +167,7 @@ _ENVIRONMENT = (
     "voter",
 )
 # Variables that are read elsewhere, such as by the client or by failpoints.
-_OTHER_ENVIRONMENT = ("config", "url", "token", "ca_file", "failpoints", "join", "join_token")
+_OTHER_ENVIRONMENT = ("config", "url", "token", "ca_file", "failpoints", "join", "join_token", "unpack_dir")
 
 
 def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> Config:

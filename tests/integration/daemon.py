@@ -9,6 +9,7 @@ import http.client
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -25,7 +26,7 @@ from tests.configs import clean_environment, undisturbed
 T = TypeVar("T")
 Json = dict[str, Any]
 
-GPULAYER = (sys.executable, "-m", "gpulayer")
+GPULAYER = tuple(shlex.split(os.environ.get("GPULAYER_TEST_COMMAND", ""))) or (sys.executable, "-m", "gpulayer")
 # The timeout of every wait, generous enough for a busy machine. tests/bench measures speed.
 SECONDS_MAX = 60.0
 LOOKS_SECONDS_MAX = 0.25

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 
 # -I -S skip the environment and site packages, which halves the startup time.
-PYTHON = [sys.executable, "-I", "-S"]
+PYTHON = [os.environ.get("GPULAYER_TEST_PYTHON", sys.executable), "-I", "-S"]
 HERE = Path(__file__).parent
 
 

@@ -1,0 +1,99 @@
+"""The main program of the bundle. launcher.c starts it as the `gpulayer` command.
+
+gpulayer starts its own helper processes through `sys.executable`, which is this program too. Started that way, it acts
+as a minimal interpreter: `[-I] [-S] [-P] (-m MODULE | -c CODE | FILE) ARG...`. The shims' memory includes whatever this
+file imports at the top.
+"""
+
+import os
+import sys
+
+DIRECTORY = os.path.dirname(sys.executable)
+# Allows a rollback without unpacking, and keeps two versions in use from removing each other.
+UNUSED_SECONDS_MAX = 7 * 86400
+
+
+def main() -> int:
+    restore_environment()
+    executable = os.environ.pop("_GPULAYER_EXECUTABLE", None)
+    if executable is None:
+        interpret(sys.argv[1:])
+        return 0
+    if os.environ.pop("_GPULAYER_UNPACKED", None):
+        remove_unused_versions(os.path.dirname(DIRECTORY))
+    if sys.argv[1:] == ["--licenses"]:
+        import signal
+
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+        with open(os.path.join(DIRECTORY, "LICENSES.txt"), "rb") as file:
+            sys.stdout.buffer.write(file.read())
+        return 0
+    from gpulayer.cli.app import main as run_command
+
+    sys.argv[0] = executable
+    return run_command()
+
+
+def restore_environment() -> None:
+    """Undo the changes of PyInstaller's bootloader, which would make child processes load the bundled libraries."""
+    for name in [name for name in os.environ if name.startswith("_PYI_") or name == "LD_LIBRARY_PATH_ORIG"]:
+        del os.environ[name]
+    # The bootloader put its own directory first.
+    if original := os.environ.pop("LD_LIBRARY_PATH", "").partition(":")[2]:
+        os.environ["LD_LIBRARY_PATH"] = original
+
+
+def interpret(arguments: list[str]) -> None:
+    while arguments[:1] in (["-I"], ["-S"], ["-P"]):  # the bundle is always isolated
+        del arguments[0]
+    match arguments:
+        case ["-m", module, *rest]:
+            import runpy
+
+            sys.argv = [module, *rest]
+            runpy.run_module(module, run_name="__main__", alter_sys=True)
+        case ["-c", source, *rest]:
+            sys.argv = ["-c", *rest]
+            exec(source, {"__name__": "__main__"})
+        case [path, *_] if path.endswith(".py"):
+            sys.argv = arguments
+            with open(path, "rb") as file:
+                code = compile(file.read(), path, "exec")
+            exec(code, {"__name__": "__main__", "__file__": path})
+        case _:
+            sys.exit(f"{sys.executable} is internal to gpulayer; run the executable that unpacked it")
+
+
+def remove_unused_versions(base: str) -> None:
+    """Remove the versions that no process runs and that no host has started recently.
+
+    Hosts may share `base` over NFS, and each sees only its own processes. So each host removes its own `used-by` file,
+    and the last one removes the directory.
+    """
+    import re
+    import shutil
+    import time
+    from contextlib import suppress
+
+    running = {DIRECTORY}
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError):
+            running.add(os.path.dirname(os.readlink(f"/proc/{pid}/exe")))
+    own_mark = f"used-by-{os.uname().nodename}"
+    for entry in os.scandir(base):
+        with suppress(OSError):
+            if entry.name.startswith(".partial-") and time.time() - entry.stat().st_mtime > 3600:
+                shutil.rmtree(entry.path)
+            elif re.fullmatch(r"gpulayer-\S+-[0-9a-f]{16}", entry.name) and entry.path not in running:
+                mark = os.path.join(entry.path, own_mark)
+                if time.time() - os.stat(mark).st_mtime > UNUSED_SECONDS_MAX:
+                    os.unlink(mark)
+                    if not any(name.startswith("used-by-") for name in os.listdir(entry.path)):
+                        # Rename it first, so that an interrupted removal does not leave a version that looks complete.
+                        doomed = os.path.join(base, f".partial-{entry.name}")
+                        os.rename(entry.path, doomed)
+                        shutil.rmtree(doomed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

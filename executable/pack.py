@@ -1,0 +1,145 @@
+"""Freeze the installed gpulayer with PyInstaller, and append the result to the launcher. `executable/build` runs this.
+
+Usage: pack.py COMPILER_PREFIX OUTPUT, in an empty working directory.
+"""
+
+from __future__ import annotations
+
+import ast
+import gzip
+import hashlib
+import json
+import os
+import platform
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib import metadata
+from pathlib import Path
+
+import gpulayer
+
+HERE = Path(__file__).parent
+PACKAGE = Path(gpulayer.__file__).parent
+GLIBC_FLOOR = (2, 28)
+# gpulayer starts these files by their path.
+SCRIPTS = ("shim/__main__.py", "runtime/accelerators/nvml_child.py")
+# Imported by name at run time.
+DYNAMIC = ("gpulayer", "anyio._backends", "cyclopts")
+# Only the demo's service imports this.
+EXTRA = ("http.server",)
+# Optional imports of the dependencies. readline is under the GPL.
+EXCLUDED = ("readline", "tkinter", "curses", "pydoc", "unittest", "setuptools", "pkg_resources", "pip", "_pyrepl")
+LICENSE_FILE = re.compile(r"(LICEN[CS]E|COPYING|NOTICE)", re.IGNORECASE)
+
+
+def main(compiler: Path, output: Path) -> None:
+    tools = f"{compiler}/bin/{platform.machine()}-conda-linux-gnu-"
+    # PyInstaller's bootloader would otherwise need the host's zlib.
+    for bootloader in metadata.files("pyinstaller") or ():
+        if bootloader.match("bootloader/Linux-*/run"):
+            subprocess.run(
+                [compiler / "bin/patchelf", "--set-rpath", "$ORIGIN/_internal", bootloader.locate()], check=True
+            )
+    bundle, sources = freeze()
+    # The program itself has an archive appended, and wheels may break if their patched libraries are stripped.
+    for name, source in sources.items():
+        if source.is_relative_to(sys.base_prefix) and is_elf(file := bundle / "_internal" / name):
+            subprocess.run([f"{tools}strip", "--strip-unneeded", file], check=True)
+    notices = licenses(set(sources.values()), compiler)
+    (bundle / "LICENSES.txt").write_text(notices)
+    packed = gzip.compress(b"".join(records(bundle)), mtime=0)
+    name = f"gpulayer-{gpulayer.__version__}-{hashlib.sha256(packed).hexdigest()[:16]}"
+    launcher = Path("launcher")
+    options = ["-O2", "-s", "-Wall", "-Werror", f'-DBUNDLE_NAME="{name}"', f"-DBUNDLE_BYTES={len(packed)}"]
+    zlib = [f"-I{compiler}/include", f"{compiler}/lib/libz.a"]
+    subprocess.run([f"{tools}gcc", *options, HERE / "launcher.c", *zlib, "-o", launcher], check=True)
+    needs = {file: glibc_needed(file, tools) for file in (launcher, *bundle.rglob("*")) if is_elf(file)}
+    if too_new := [str(file) for file, version in needs.items() if version > GLIBC_FLOOR]:
+        sys.exit(f"these files need a glibc newer than {GLIBC_FLOOR[0]}.{GLIBC_FLOOR[1]}: {', '.join(too_new)}")
+    output.parent.mkdir(parents=True, exist_ok=True)
+    temporary = output.with_name(f"{output.name}.new")
+    temporary.write_bytes(launcher.read_bytes() + packed)
+    temporary.chmod(0o755)
+    temporary.replace(output)
+    floor = ".".join(map(str, max(needs.values())))
+    print(f"{output}: {output.stat().st_size / 1e6:.1f} MB, {name}, needs glibc {floor}")
+
+
+def freeze() -> tuple[Path, dict[str, Path]]:
+    """Run PyInstaller. Return its output directory, and the source of each module and library in it."""
+    arguments = ["--onedir", "--name=gpulayer", "--noupx"]
+    arguments += [f"--collect-submodules={name}" for name in DYNAMIC]
+    arguments += [f"--hidden-import={name}" for name in EXTRA]
+    arguments += [f"--exclude-module={name}" for name in EXCLUDED]
+    arguments += [f"--add-data={PACKAGE / script}:gpulayer/{os.path.dirname(script)}" for script in SCRIPTS]
+    # Without this, libraries could be taken from the build host instead of from the Python's own environment.
+    environment = os.environ | {"LD_LIBRARY_PATH": f"{sys.base_prefix}/lib", "PYI_LOG_LEVEL": "ERROR"}
+    subprocess.run([sys.executable, "-m", "PyInstaller", *arguments, HERE / "entry.py"], env=environment, check=True)
+    tables = [ast.literal_eval(Path(f"build/gpulayer/{name}-00.toc").read_text())[-1] for name in ("PYZ", "COLLECT")]
+    sources = {name: Path(source) for table in tables for name, source, kind in table if kind != "SYMLINK"}
+    own = (Path(sys.base_prefix), Path.cwd())
+    if foreign := [
+        str(path) for path in sources.values() if path.is_absolute() and not any(map(path.is_relative_to, own))
+    ]:
+        sys.exit(f"these files would be taken from the build host: {', '.join(foreign)}")
+    return Path("dist/gpulayer"), sources
+
+
+def is_elf(path: Path) -> bool:
+    if path.is_symlink() or not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return file.read(4) == b"\x7fELF"
+
+
+def glibc_needed(file: Path, tools: str) -> tuple[int, ...]:
+    symbols = subprocess.run([f"{tools}objdump", "-p", file], check=True, capture_output=True, text=True).stdout
+    return max(((2, int(minor)) for minor in re.findall(r"GLIBC_2\.(\d+)", symbols)), default=(2, 0))
+
+
+def records(bundle: Path) -> Iterator[bytes]:
+    """Yield the bundle in the format that launcher.c reads, directories before their content."""
+    for path in sorted(bundle.rglob("*")):
+        if path.is_symlink():
+            kind, content = "l", os.fsencode(os.readlink(path))
+        elif path.is_dir():
+            kind, content = "d", b""
+        else:
+            kind, content = "x" if os.access(path, os.X_OK) else "f", path.read_bytes()
+        yield f"{kind} {len(content)} {path.relative_to(bundle)}\n".encode() + content
+
+
+def licenses(sources: set[Path], compiler: Path) -> str:
+    """Return the list of the packages that own `sources`, followed by their licence texts."""
+    used = {source.resolve() for source in sources}
+    found: dict[str, tuple[str, list[Path]]] = {}
+    for wheel in metadata.distributions():
+        files = [Path(str(file.locate())).resolve() for file in wheel.files or ()]
+        if wheel.name == "pyinstaller" or not used.isdisjoint(files):
+            fields = wheel.metadata
+            classified = [each.split(" :: ")[-1] for each in fields.get_all("Classifier", []) if "License ::" in each]
+            name = ", ".join(fields.get_all("License-Expression") or classified or fields.get_all("License") or ())
+            if wheel.name == "pyinstaller":  # its metadata omits the exception that covers the bundled part
+                name = "GPL-2.0-or-later WITH Bootloader-exception"
+            texts = [file for file in files if ".dist-info/" in str(file) and LICENSE_FILE.match(file.name)]
+            found[f"{wheel.name} {wheel.version}"] = (name.partition("\n")[0], texts)
+    for record in (*Path(sys.base_prefix).glob("conda-meta/*.json"), *compiler.glob("conda-meta/zlib-*.json")):
+        package, prefix = json.loads(record.read_text()), record.parents[1]
+        if prefix == compiler or not used.isdisjoint((prefix / file).resolve() for file in package["files"]):
+            texts = [
+                file for file in Path(package["extracted_package_dir"]).glob("info/licenses/**/*") if file.is_file()
+            ]
+            found[f"{package['name']} {package['version']}"] = (package["license"], texts)
+    ordered = sorted(found.items(), key=lambda item: item[0].lower())
+    lines = ["This executable contains the following software.", ""]
+    lines += [f"{title}: {name}" for title, (name, _) in ordered]
+    for title, (_, texts) in ordered:
+        for text in sorted(texts):
+            lines += ["", f"==== {title}: {text.name}", "", text.read_text(errors="replace")]
+    return "\n".join(lines)
+
+
+if __name__ == "__main__":
+    main(*map(Path, sys.argv[1:]))

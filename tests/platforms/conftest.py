@@ -1,0 +1,16 @@
+"""Fixtures for running gpulayer on other Pythons, SQLites and C libraries, and as a single executable."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+
+@pytest.fixture(scope="session")
+def executable() -> Path:
+    path = os.environ.get("GPULAYER_TEST_EXECUTABLE", "")
+    if not os.path.isfile(path):
+        pytest.skip("run executable/build, and set GPULAYER_TEST_EXECUTABLE to its output")
+    return Path(path).absolute()

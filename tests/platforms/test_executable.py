@@ -1,0 +1,200 @@
+"""The single executable: unpacking, upgrades, its environment, and a host without Python."""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import shlex
+import shutil
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+import gpulayer
+from tests.fakes.nvml import FakeNvml, locks_of_fakes  # noqa: F401
+from tests.integration import programs
+from tests.integration.conftest import make_daemon  # noqa: F401
+from tests.integration.daemon import is_alive
+from tests.integration.programs import sh
+from tests.platforms.tools import as_another_version, conda_environment, passed_in_pytest, run
+
+pytestmark = pytest.mark.full
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+NOBODY = 65533
+
+
+@pytest.fixture
+def base(tmp_path):
+    return tmp_path / "unpacked"
+
+
+@pytest.fixture
+def env(base):
+    return {"GPULAYER_UNPACK_DIR": str(base)}
+
+
+def versions(base):
+    return sorted(path.name for path in base.iterdir() if path.name != ".lock")
+
+
+def make_old(base):
+    for mark in base.glob("*/used-by-*"):
+        os.utime(mark, (time.time() - 8 * 86400,) * 2)
+
+
+def test_concurrent_first_runs_unpack_once_into_a_private_directory(executable, base, env):
+    started = [
+        subprocess.Popen([executable, "--version"], env=env, stdout=subprocess.PIPE, text=True, umask=0)
+        for _ in range(4)
+    ]
+    assert {each.communicate(timeout=120)[0] for each in started} == {f"{gpulayer.__version__}\n"}
+    (version,) = versions(base)
+    assert not [path for path in (base, *base.rglob("*")) if not path.is_symlink() and path.stat().st_mode & 0o077]
+    before = (base / version / "gpulayer").stat()
+    run(executable, "--version", env=env)
+    assert (base / version / "gpulayer").stat().st_ctime_ns == before.st_ctime_ns
+
+
+@pytest.mark.parametrize(
+    ("prepare", "cause"),
+    [
+        (lambda base: base.chmod(0o777), "other users can write"),
+        (lambda base: base.parent.chmod(0o777), "parent directories"),
+        pytest.param(lambda base: os.chown(base, NOBODY, NOBODY), "another user owns", marks=needs_root),
+    ],
+    ids=["writable", "parent", "owner"],
+)
+def test_a_directory_that_another_user_controls_is_refused(executable, base, env, prepare, cause):
+    base.mkdir()
+    prepare(base)
+    done = run(executable, "--version", env=env, check=False)
+    assert (done.returncode, versions(base)) == (1, [])
+    assert cause in done.stderr
+    assert "GPULAYER_UNPACK_DIR" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [lambda data: data[:-1000], lambda data: data[:500_000], lambda data: data[:-5000] + bytes(100) + data[-4900:]],
+    ids=["short", "very-short", "corrupt"],
+)
+def test_a_damaged_copy_says_so_and_unpacks_nothing(executable, tmp_path, base, env, damage):
+    copy = tmp_path / "gpulayer"
+    copy.write_bytes(damage(executable.read_bytes()))
+    copy.chmod(0o755)
+    done = run(copy, "--version", env=env, check=False)
+    assert (done.returncode, versions(base)) == (1, [])
+    assert "truncated or damaged" in done.stderr
+
+
+@needs_root
+@pytest.mark.parametrize(("options", "cause"), [("size=5m", "No space left"), ("noexec", "noexec")])
+def test_a_full_or_noexec_file_system_is_named(executable, base, env, options, cause):
+    base.mkdir()
+    script = f'mount -t tmpfs -o mode=700,{options} none {base} && {executable} --version; echo "$?"; ls -A {base}'
+    done = run("unshare", "--mount", "sh", "-c", script, env=env)
+    assert done.stdout.split() in (["1"], ["1", ".lock"])
+    assert cause in done.stderr
+
+
+def test_the_licences_of_everything_in_it_are_included(executable, env):
+    text = run(executable, "--licenses", env=env).stdout
+    for name in ("python", "openssl", "trio", "cryptography", "pyinstaller", "zlib", "gpulayer"):
+        assert f"\n==== {name} " in text.lower()
+    assert "readline " not in text.partition("====")[0]
+
+
+@pytest.mark.parametrize("library_path", [None, "/opt/cuda/lib64:/opt/more"])
+def test_no_variable_of_the_packager_reaches_a_replica(executable, base, env, make_daemon, library_path):  # noqa: F811
+    daemon = make_daemon(command=[str(executable)], env=env)
+    daemon.env.pop("LD_LIBRARY_PATH", None)
+    daemon.env |= {"LD_LIBRARY_PATH": library_path} if library_path else {}
+    daemon.start()
+    for target in ("local", "remote"):
+        done = daemon.cli("submit", "--target", target, "--", "env")
+        variables = dict(line.split("=", 1) for line in done.stdout.splitlines())
+        assert "GPULAYER_RUN_ID" in variables, done.stderr
+        assert variables.get("LD_LIBRARY_PATH") == library_path
+        assert not [name for name, value in variables.items() if name.startswith("_") or str(base) in value]
+
+
+def test_the_hosts_nvml_library_is_found(executable, tmp_path, env):
+    fake = FakeNvml(tmp_path, gpus=2)
+    found = json.loads(run(executable, "resources", "detect", "--json", env=env | fake.env()).stdout)
+    assert (found["gpu_detect"], len(found["devices"])) == ("ok", 2)
+
+
+def test_an_upgrade_keeps_replicas_and_their_version_until_they_end(executable, tmp_path, base, env, make_daemon):  # noqa: F811
+    installed = as_another_version(executable, tmp_path / "gpulayer", "1")
+    daemon = make_daemon(command=[str(installed)], env=env).start()
+    job = daemon.submit(sh("sleep 1000"), port=False)
+    daemon.wait_ready(job)
+    pid = daemon.replica(job)["pid"]
+
+    def upgrade(digit):
+        as_another_version(executable, installed, digit)  # overwrites the file in place, as cp does
+        daemon.stop()
+        make_old(base)
+        daemon.start()
+        return [name[-1] for name in versions(base)]
+
+    assert upgrade("2") == ["1", "2"]
+    assert upgrade("3") == ["1", "3"], "only the shim still uses version 1"
+    daemon.wait_ready(job)
+    assert daemon.replica(job)["pid"] == pid
+    daemon.cancel(job)
+    daemon.wait_nothing_left()
+    assert not is_alive(pid)
+    (base / versions(base)[-1] / "used-by-another-host").touch()
+    assert upgrade("4") == ["3", "4"], "another host may still use version 3"
+
+
+@pytest.fixture(scope="module")
+def bare_host(executable, tmp_path_factory):
+    """Provide a shared directory, and the command that enters a root with only glibc 2.28, busybox and gpulayer."""
+    if os.geteuid() != 0 or platform.machine() != "x86_64" or not shutil.which("busybox"):
+        pytest.skip("needs root, x86-64 and busybox-static")
+    root, shared = tmp_path_factory.mktemp("root"), tmp_path_factory.mktemp("s")
+    sysroot = conda_environment("sysroot_linux-64=2.28") / "x86_64-conda-linux-gnu/sysroot"
+    for name in ("bin", "lib64", "proc", "dev", "sys", "old", "run/lock", f".{shared}", f".{programs.HERE}"):
+        (root / name).mkdir(parents=True, exist_ok=True)
+    for name in (
+        "ld-linux-x86-64.so.2",
+        "libc.so.6",
+        "libm.so.6",
+        "libdl.so.2",
+        "libpthread.so.0",
+        "librt.so.1",
+        "libutil.so.1",
+    ):
+        shutil.copy(sysroot / "lib64" / name, root / "lib64")
+    shutil.copy(shutil.which("busybox"), root / "bin")
+    shutil.copy(executable, root / "bin/gpulayer")
+    shutil.copy(programs.HERE / "serve.py", root / f".{programs.HERE}")
+    script = f"""set -e; mount --bind {root} {root}; cd {root}
+        for each in /proc /dev /sys {shared}; do mount --rbind $each .$each; done
+        pivot_root . old; exec /bin/busybox sh -ec 'busybox --install -s /bin; umount -l /old; echo ready; exec cat'"""
+    with subprocess.Popen(
+        ["unshare", "--mount", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as holder:
+        assert holder.stdout.readline() == b"ready\n"
+        enter = ["nsenter", f"--target={holder.pid}", "--mount"]
+        assert run(*enter, "/bin/find", "/", "-xdev", "-iname", "*python*").stdout == ""
+        yield shared, enter
+
+
+def test_the_demo_runs_on_a_host_without_python(bare_host):
+    assert "cleaned up" in run(*bare_host[1], "/bin/gpulayer", "demo").stdout
+
+
+def test_the_service_tests_pass_on_a_host_without_python(bare_host):
+    shared, enter = bare_host
+    run(*enter, "/bin/gpulayer", "--version")
+    # The tests' own Python programs run on the unpacked program, like the demo's service.
+    (interpreter,) = run(*enter, "/bin/sh", "-c", "ls /var/lib/gpulayer-runtime/*/gpulayer").stdout.split()
+    commands = {"GPULAYER_TEST_COMMAND": shlex.join([*enter, "/bin/gpulayer"]), "GPULAYER_TEST_PYTHON": interpreter}
+    assert passed_in_pytest("tests/integration/test_services.py", temporary=Path(shared, "t"), env=commands) >= 10
