@@ -7,7 +7,8 @@ from collections.abc import Sequence
 # Command -> (function in gpulayer.cli.commands, summary), in the order in which the help lists them.
 COMMANDS = {
     "up": ("up:up", "Run the daemon in the foreground."),
-    "systemd": ("systemd:systemd", "Install or print the daemon's systemd unit."),
+    "systemd": ("systemd:systemd", "Install and start the daemon as a systemd unit."),
+    "doctor": ("doctor:doctor", "Check this host, and show what to fix."),
     "demo": ("demo:demo", "Run a three-node demo cluster on this host."),
     "status": ("status:status", "Show the cluster on one screen."),
     "submit": ("submit:submit", "Submit a batch job, or with --service a service."),

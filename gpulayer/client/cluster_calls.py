@@ -54,6 +54,11 @@ def audit(self: object) -> Call[Document]:
     return get("/v1/audit?all=1")
 
 
+def check_connectivity(self: object) -> Call[Document]:
+    """Have the other nodes test the connected node's ports, and return each one's result in `peers`."""
+    return post("/v1/connectivity")
+
+
 def events(self: object, after: str | None = None, follow: bool = False) -> Feed[Document]:
     """Yield each of the cluster's events once, after the offset `after` or from the oldest that is kept.
 

@@ -102,6 +102,7 @@ class Client:
     status = _method(cluster_calls.status)
     resources = _method(cluster_calls.resources)
     audit = _method(cluster_calls.audit)
+    check_connectivity = _method(cluster_calls.check_connectivity)
     events = _stream(cluster_calls.events)
     nodes = _method(cluster_calls.nodes)
     node = _method(cluster_calls.node)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Collection, Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from hashlib import sha256
 from pathlib import Path
 
@@ -78,6 +78,8 @@ class Facade:
         self.node_name = config.name
         self.started_at_utc = time.time()
         self.events = events
+        self.bind_address = config.bind
+        self.service_ports = range(config.service_ports[0], config.service_ports[1] + 1)
         self.stop_requested = trio.Event()
         self.is_ready = False
         self.has_left = False
@@ -383,6 +385,13 @@ class Facade:
 
     def keep_empty(self, node: NodeId, seconds: float) -> None:
         self._placeable.keep_empty(node, seconds)
+
+    def is_port_reserved(self, port: int) -> bool:
+        return self._supervisor.ports.is_held(port)
+
+    def expect_datagram(self, content: bytes) -> AbstractContextManager[trio.Event]:
+        assert self._context.mesh is not None, "only called for a peer"
+        return self._context.mesh.socket.expecting(content)
 
     async def audit(self) -> AuditReport:
         return await audit_host(

@@ -40,6 +40,13 @@ def service(whole: Cluster) -> str:
 # Between nodes
 
 
+def test_the_other_nodes_reach_the_ports_of_a_follower(cluster: Cluster) -> None:
+    cluster.wait_for_one_view()
+    peers = cluster[3].client().check_connectivity()["peers"]
+    results = [(peer["node"], peer["peer_tcp"], peer["peer_udp"], peer["service_ports"]) for peer in peers]
+    assert results == [("n1", True, True, True), ("n2", True, True, True)], peers
+
+
 def test_a_service_that_one_node_was_told_of_runs_on_another_and_is_found_on_a_third(
     cluster: Cluster, service: str
 ) -> None:

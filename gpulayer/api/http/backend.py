@@ -6,10 +6,11 @@ For a consistent view, read `state` once and keep using that value.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from pathlib import Path
 from typing import Any, Protocol
 
+import trio
 from msgspec import Struct
 
 from gpulayer.core.cluster.commands import Command
@@ -263,6 +264,18 @@ class NodeFacade(Protocol):
 
     def loop_lag_seconds(self, part: float) -> float:
         """Return this quantile (0 to 1) of the event loop's lag over the last minute."""
+        ...
+
+    @property
+    def bind_address(self) -> str: ...
+    @property
+    def service_ports(self) -> range: ...
+    def is_port_reserved(self, port: int) -> bool:
+        """Return whether a replica has this service port, which it may not have bound yet."""
+        ...
+
+    def expect_datagram(self, content: bytes) -> AbstractContextManager[trio.Event]:
+        """Provide an event that is set when exactly this datagram arrives at the peer port."""
         ...
 
     def sandbox(self, attempt: AttemptId) -> Path: ...

@@ -139,14 +139,14 @@ class Mesh:
         self.keys = KeySync(ring, self.links, self.peers, access, self._use_ring)
         self._gate = PacketFilter(own, cluster_id, ring, entropy[:32], packet_bytes_max=profile.packet_bytes_max)
         self._gate.set_allowed(lambda node: access.accepts_datagrams(node, is_leader=self._is_leader))
-        self._socket = GossipSocket(
+        self.socket = GossipSocket(
             sockets.datagrams,
             self._gate,
             on_unknown_key=self.keys.unknown_key,
             on_duplicate=lambda run, at: self._warnings.duplicate(run.node, at),
             uptime=uptime,
         )
-        self.clones: CloneCheck = CloneCheck(self.gossip, self._socket, self.links, self.peers)
+        self.clones: CloneCheck = CloneCheck(self.gossip, self.socket, self.links, self.peers)
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -158,7 +158,7 @@ class Mesh:
         """Gossip until cancelled. Raise Refused if a peer reports that this node is a clone."""
         self.peers.listening_since = trio.current_time()
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._socket.run, self._inbox.put_nowait)
+            await nursery.start(self.socket.run, self._inbox.put_nowait)
             nursery.start_soon(self._drive)
             nursery.start_soon(self._cache.run)
             nursery.start_soon(self._expire_removals)
@@ -186,7 +186,7 @@ class Mesh:
             self.gossip,
             self._inbox,
             self._perform,
-            refill=self._socket.drain,
+            refill=self.socket.drain,
             slept=lambda seconds: swim.Suspended(seconds=seconds),
             uptime=self._uptime,
         )
@@ -296,7 +296,7 @@ class Mesh:
     def counters(self) -> dict[str, int]:
         return {
             **{f"gossip_{name}": value for name, value in self.gossip.counters().items()},
-            **{f"datagrams_{name}": value for name, value in self._socket.counters().items()},
+            **{f"datagrams_{name}": value for name, value in self.socket.counters().items()},
             **{f"links_{name}": value for name, value in self.links.counts.items()},
         }
 
@@ -328,7 +328,7 @@ class Mesh:
     def _perform(self, effect: swim.GossipEffect) -> None:
         match effect:
             case swim.SendDatagram(to=to, address=address, messages=messages):
-                self._socket.send(to, address, messages)
+                self.socket.send(to, address, messages)
             case swim.SendFrame(to=to, addresses=addresses, messages=messages):
                 is_probe = any(isinstance(message, swim.Ping) for message in messages)
                 try:

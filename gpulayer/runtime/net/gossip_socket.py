@@ -209,6 +209,7 @@ class GossipSocket:
         self._deliver: Deliver | None = None
         self._counters: dict[str, int] = {}
         self._warned_at: dict[str, float] = {}
+        self._expected: dict[bytes, trio.Event] = {}
         self.port = sockets.port
 
     async def run(self, deliver: Deliver, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -263,12 +264,23 @@ class GossipSocket:
         if not self._transmit(address, packet) and self._deliver is not None:
             self._deliver(SendFailed(address=address))
 
+    @contextmanager
+    def expecting(self, content: bytes) -> Iterator[trio.Event]:
+        """Provide an event that is set when this unencrypted datagram arrives. `gpulayer doctor` tests UDP with it."""
+        try:
+            yield self._expected.setdefault(content, trio.Event())
+        finally:
+            del self._expected[content]
+
     def counters(self) -> dict[str, int]:
         """Return the counters of the packet filter and the sockets."""
         return {**self._gate.counters(), **self._counters}
 
     def _take(self, data: bytes, source: tuple[object, ...], now: float) -> None:
         assert self._deliver is not None
+        if self._expected and data in self._expected:
+            self._expected[data].set()
+            return
         try:
             at = _address(source)
             opened = self._gate.open(data, at, now)

@@ -105,7 +105,7 @@ def find_mount(mountinfo: str) -> tuple[str, str] | None:
         before, _, after = line.partition(" - ")
         fields, kinds = before.split(), after.split()
         if len(fields) >= 5 and kinds[:1] == ["cgroup2"]:
-            found = (_unescaped(fields[4]), _unescaped(fields[3]))  # a later mount hides an earlier one
+            found = (unescaped(fields[4]), unescaped(fields[3]))  # a later mount hides an earlier one
     return found
 
 
@@ -117,7 +117,8 @@ def own_path(cgroup: str) -> str | None:
     return None
 
 
-def _unescaped(text: str) -> str:
+def unescaped(text: str) -> str:
+    """Decode a path in /proc/self/mountinfo."""
     for escaped, character in (("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")):
         text = text.replace(escaped, character)
     return text

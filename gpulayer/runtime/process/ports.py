@@ -94,6 +94,9 @@ class Ports:
         self._held |= dict.fromkeys(range(port, port + count), attempt)
         self.remember(attempt.replica, port)
 
+    def is_held(self, port: int) -> bool:
+        return port in self._held
+
     def remember(self, replica: ReplicaId, port: int) -> None:
         """Record that a run of `replica` used `port`."""
         recent = self._recent.pop(replica, deque(maxlen=REMEMBERED_PER_REPLICA))

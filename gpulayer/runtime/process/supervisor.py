@@ -108,10 +108,11 @@ class Supervisor:
         self._is_tethered = tethered
         self._cgroups_unavailable = ""
         checks = ListenerChecks(advertise=advertise, emit=self._publish)
+        self.ports = Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1))
         self._services = Services(
             sandboxes=Sandboxes(data_dir.absolute()),
             spawner=Spawner(nofile, tethered=tethered),
-            ports=Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1)),
+            ports=self.ports,
             checks=checks,
             emit=lambda attempt, event: self._publish(AttemptEvent(attempt=attempt, event=event)),
             node_id=node_id,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import subprocess
@@ -10,7 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from gpulayer.cli.commands.systemd import unit_text
+from gpulayer.cli.app import main
+from gpulayer.node.config import UpOptions, load_config
+from gpulayer.wire.peer.join_token import JoinTokenText
+
+TOKEN = JoinTokenText(secret=bytes(32), pin="sha256:" + "0" * 64)
 
 
 def printed(*words: str) -> str:
@@ -25,7 +30,8 @@ def test_the_unit_keeps_replicas_and_notifies_systemd() -> None:
     unit = printed().splitlines()
     for line in (
         "Type=notify", "NotifyAccess=main", "KillMode=process", "Delegate=yes", "WatchdogSec=30", "Restart=on-failure",
-        "StartLimitIntervalSec=0", "After=network-online.target",
+        "StartLimitIntervalSec=0", "LimitMEMLOCK=infinity", "TasksMax=infinity",
+        "After=network-online.target nvidia-fabricmanager.service nvidia-persistenced.service",
     ):  # fmt: skip
         assert line in unit
     command = next(line for line in unit if line.startswith("ExecStart=")).removeprefix("ExecStart=").split()
@@ -35,7 +41,11 @@ def test_the_unit_keeps_replicas_and_notifies_systemd() -> None:
 
 def test_paths_are_absolute_and_quoted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    line = next(line for line in unit_text("a b", "50%.toml").splitlines() if line.startswith("ExecStart="))
+    line = next(
+        line
+        for line in printed("--data-dir", "a b", "--config", "50%.toml").splitlines()
+        if line.startswith("ExecStart=")
+    )
     assert line.endswith(f'up --data-dir "{tmp_path}/a b" --config {tmp_path}/50%%.toml')
 
 
@@ -56,3 +66,44 @@ def test_only_root_may_install_it() -> None:
     )
     assert done.returncode == 5
     assert "gpulayer systemd --print" in done.stderr
+
+
+def test_a_printed_unit_has_the_settings_and_only_the_path_of_the_token() -> None:
+    unit = printed("--user", "--bind", "10.0.0.6", "--join", "a", "--join", "b:1", "--token-file", "/a $b/token")
+    assert " up --bind 10.0.0.6 --join a --join b:1\n" in unit
+    assert '\nEnvironment="GPULAYER_JOIN_TOKEN_FILE=/a $b/token"\n' in unit
+    assert "WantedBy=default.target" in unit
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setattr(gc, "disable", lambda: None)
+    (tmp_path / "gpulayer").mkdir()
+    (tmp_path / "gpulayer/gpulayer.toml").write_text('# ours\nname = "gpu1"\n\n[labels]\nzone = "a"\n')
+    (tmp_path / "token").write_text(TOKEN.text)
+    return tmp_path
+
+
+def test_settings_are_added_to_the_configuration_and_survive_a_reinstall(home):
+    assert main(["systemd", "--user", "--bind", "10.0.0.6", "--join", "n1", "--token-file", str(home / "token")]) == 0
+    assert main(["systemd", "--user"]) == 0
+    path, unit = home / "gpulayer/gpulayer.toml", (home / "systemd/user/gpulayer.service").read_text()
+    config = load_config(UpOptions(config=str(path)), {}, uid=1000)
+    assert (config.name, config.bind, str(config.seeds[0])) == ("gpu1", "10.0.0.6", "n1:7451")
+    assert (config.labels, config.join_token) == ((("zone", "a"),), TOKEN)
+    assert path.read_text().startswith("# ours\n")
+    assert f" up --config {path}\n" in unit
+    assert TOKEN.text not in unit + path.read_text()
+    assert (home / "gpulayer/join-token").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["--bind", "eth0"], ["--join", "a b"], ["--token-file", "/dev/null"], ["--name", "a\nb"], ["--now", "--print"]],
+    ids=lambda words: words[0],
+)
+def test_invalid_settings_change_no_file(home, words):
+    before = {path: path.read_bytes() for path in home.rglob("*") if path.is_file()}
+    assert main(["systemd", "--user", *words]) == 2
+    assert {path: path.read_bytes() for path in home.rglob("*") if path.is_file()} == before

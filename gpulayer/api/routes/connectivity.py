@@ -1,0 +1,171 @@
+"""Test whether the other nodes can reach this one, for `gpulayer doctor`.
+
+This node listens on two of its service ports and asks its peers to connect to them and to its peer port. Each peer also
+sends a datagram from a new socket, so that a stateful firewall does not take it for a reply. A peer probes only the
+address that it knows for the named node.
+"""
+
+import json
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Annotated, TypedDict
+
+import trio
+from msgspec import Meta, Struct
+from starlette.requests import Request
+
+from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import node_of
+from gpulayer.api.http.to_leader import ask_node
+from gpulayer.api.remote.replica_owner import LOCAL_PREFIX
+from gpulayer.model.address import Address
+from gpulayer.model.errors import GpulayerError, Unreachable
+from gpulayer.model.ids import NodeId
+from gpulayer.model.node_view import NodeView
+from gpulayer.runtime.net.tcp_listener import listen_tcp
+from gpulayer.runtime.net.tcp_probe import probe_tcp
+from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.peer.messages import RequestHead
+
+PROBE_PATH = LOCAL_PREFIX + "probe"
+PEERS_MAX = 32
+# Long enough for one lost SYN, which is sent again after a second.
+PROBE_SECONDS = 2.0
+PEER_SECONDS_MAX = 6.0
+DATAGRAMS = 3
+# How many ports at each end of the range are tried.
+PORT_TRIES_MAX = 64
+
+
+class _Peer(TypedDict):
+    node: str
+    error: Annotated[str | None, doc("Why the node could not run the test. The results are then null.")]
+    peer_tcp: bool | None
+    peer_udp: bool | None
+    service_ports: Annotated[bool | None, doc("Whether it reached every tested port; null if none was free.")]
+    clock_offset_seconds: Annotated[float | None, doc("How far its clock is at least ahead of this node's.")]
+
+
+class ConnectivityJson(TypedDict):
+    node: str
+    address: Annotated[str | None, doc("The advertised peer address; null if the node has no peer port.")]
+    service_ports: Annotated[str, doc("The configured range, such as 20000-29999.")]
+    service_ports_tested: list[Count]
+    peers: Annotated[list[_Peer], doc(f"The results of at most {PEERS_MAX} other nodes.")]
+
+
+class _ProbeBody(Struct, frozen=True):
+    node: str
+    ports: Annotated[tuple[Annotated[int, Meta(ge=1, le=65535)], ...], Meta(min_length=0, max_length=2)]
+    nonce: Annotated[str, Meta(max_length=64)]
+
+
+class _Probed(TypedDict):
+    peer_tcp: bool
+    service_ports: bool
+    now_utc: float
+
+
+@operation("POST", "/v1/connectivity", role="admin", served_by="any_node")
+async def connectivity(request: Request) -> ConnectivityJson:
+    """Test whether the other nodes can reach this node's peer port and service ports."""
+    node = node_of(request)
+    nodes = node.table().nodes
+    own = nodes[node.node_id].peer_address
+    others = [seen for seen in nodes.values() if not seen.is_self and seen.state != "left"]
+    others.sort(key=lambda seen: (seen.state != "alive", seen.name))
+    peers: list[_Peer] = []
+
+    async def ask(seen: NodeView) -> None:
+        peers.append(await _probed_by(node, seen, ports))
+
+    with _service_listeners(node) as ports:
+        async with trio.open_nursery() as nursery:
+            for seen in others[:PEERS_MAX]:
+                nursery.start_soon(ask, seen)
+    return {
+        "node": node.node_name,
+        "address": None if own is None else str(own),
+        "service_ports": f"{node.service_ports[0]}-{node.service_ports[-1]}",
+        "service_ports_tested": ports,
+        "peers": sorted(peers, key=lambda peer: peer["node"]),
+    }
+
+
+@contextmanager
+def _service_listeners(node: NodeFacade) -> Iterator[list[int]]:
+    """Listen on the lowest and the highest free service port. The kernel completes connections without an accept."""
+    with ExitStack() as listeners:
+        ports = []
+        for candidates in (node.service_ports, node.service_ports[::-1]):
+            for port in candidates[:PORT_TRIES_MAX]:
+                if not node.is_port_reserved(port):
+                    with suppress(GpulayerError):
+                        listeners.enter_context(listen_tcp(node.bind_address, port, PEERS_MAX, flag="service_ports"))
+                        ports.append(port)
+                        break
+        yield ports
+
+
+async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> _Peer:
+    result = _Peer(
+        node=seen.name or str(seen.id),
+        error=f"no response within {PEER_SECONDS_MAX:g}s",
+        peer_tcp=None,
+        peer_udp=None,
+        service_ports=None,
+        clock_offset_seconds=None,
+    )
+    nonce = node.new_secret().hex()
+    body = json.dumps({"node": node.node_id, "ports": ports, "nonce": nonce}).encode()
+    headers = (("content-type", "application/json"),)
+    head = RequestHead(method="POST", path=PROBE_PATH, query="", headers=headers, role="node", body=body)
+    with trio.move_on_after(PEER_SECONDS_MAX), node.expect_datagram(nonce.encode()) as arrived:
+        try:
+            sent_at = node.now_utc()
+            probed = json.loads(await ask_node(node, seen.id, head))
+            # The peer read its clock between these two readings of ours.
+            now = float(probed["now_utc"])
+            result["clock_offset_seconds"] = round(now - min(max(now, sent_at), node.now_utc()), 3)
+            result["peer_tcp"] = bool(probed["peer_tcp"])
+            result["service_ports"] = bool(probed["service_ports"]) if ports else None
+        except GpulayerError as error:
+            result["error"] = "its version cannot run the test" if error.code == "not_found" else error.message
+        except (LookupError, TypeError, ValueError):
+            result["error"] = "its response is malformed"
+        else:
+            result["error"], result["peer_udp"] = None, False
+            with trio.move_on_after(PROBE_SECONDS / 2):
+                await arrived.wait()
+                result["peer_udp"] = True
+    return result
+
+
+@operation("POST", PROBE_PATH, role="peer", served_by="any_node")
+async def peer_probe(request: Request, body: _ProbeBody) -> _Probed:
+    """Connect to another node's peer port and service ports, and send `nonce` to its UDP port."""
+    node = node_of(request)
+    seen = node.table().nodes.get(NodeId(body.node))
+    if seen is None or seen.peer_address is None:
+        raise Unreachable(f"{node.node_name} does not know this node's address yet")
+    address, reached = seen.peer_address, set()
+
+    async def probe(port: int) -> None:
+        if await probe_tcp(address.host, port) == "reached":
+            reached.add(port)
+
+    _send_datagrams(address, body.nonce.encode())
+    with trio.move_on_after(PROBE_SECONDS):
+        async with trio.open_nursery() as nursery:
+            for port in (address.port, *body.ports):
+                nursery.start_soon(probe, port)
+    return {"peer_tcp": address.port in reached, "service_ports": reached >= set(body.ports), "now_utc": node.now_utc()}
+
+
+def _send_datagrams(address: Address, content: bytes) -> None:
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
+        for _ in range(DATAGRAMS):
+            sender.sendto(content, (address.host, address.port))

@@ -1,0 +1,196 @@
+"""The checks of `gpulayer doctor`. Each returns findings, with the fix for every problem."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import resource
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal
+
+from msgspec import Struct
+
+from gpulayer.model.units import counted, format_duration, format_size
+from gpulayer.runtime.accelerators.survey import Survey
+from gpulayer.runtime.host.detect import Host
+from gpulayer.runtime.process import cgroups
+
+# Three descriptors per replica, and a few for each peer and client.
+OPEN_FILES_MIN = 4096
+# A PyTorch job with data loaders has hundreds of threads per GPU.
+TASKS_MIN = 8192
+# NCCL registers gigabytes of memory for RDMA.
+LOCKED_BYTES_MIN = 2**32
+DISK_FREE_MIB_ADVISED = 1024
+CLOCK_OFFSET_SECONDS_MAX = 2.0
+NODES_NAMED_MAX = 5
+NETWORK_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "cifs", "smb3", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "9p"})
+_TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
+_USE_THE_UNIT = "run the daemon with `gpulayer systemd --now`, whose unit sets"
+_SYNCHRONIZE = "synchronize the clocks, for example with `timedatectl set-ntp true`"
+
+
+class Finding(Struct, frozen=True):
+    check: str
+    status: Literal["ok", "skipped", "warning", "error"]
+    text: str
+    hint: str | None = None
+
+
+def check_driver(found: Survey) -> Iterator[Finding]:
+    for text in found.undetected:
+        if found.gpu_detect == "error":
+            yield Finding("driver", "error", text, "repair the driver; `gpulayer resources detect` shows the details")
+        elif found.devices:
+            yield Finding("driver", "warning", text, "see `gpulayer resources detect`")
+    for each in found.devices:
+        if each.state == "unhealthy":
+            hint = "see `dmesg` and `nvidia-smi -q`; reset the GPU, or list it in devices.exclude"
+            yield Finding("driver", "error", f"{each.device.uuid} is unhealthy: {each.why_not}", hint)
+    usable = [each for each in found.devices if each.state in ("usable", "in_use")]
+    if usable:
+        versions = "".join(f", {name} {version}" for name, version in found.drivers)
+        yield Finding("driver", "ok", f"{counted(len(usable), 'GPU')}{versions}")
+    elif found.gpu_detect != "error":
+        text = "; ".join(("no usable GPU, so this host can run only CPU jobs", *found.undetected))
+        yield Finding("driver", "warning", text, "if it has GPUs, install their driver; see docs/gpus.md")
+
+
+def check_cgroups(pid: int, mode: cgroups.CgroupMode) -> Iterator[Finding]:
+    """Check the cgroup of the process `pid`."""
+    base = cgroups.prepare(f"gpulayer-doctor-{os.getpid()}", mode=mode, own=_read(f"/proc/{pid}/cgroup"))
+    if isinstance(base, cgroups.CgroupBase):
+        yield Finding("cgroups", "ok", "each replica gets a cgroup")
+    elif mode == "off":
+        yield Finding("cgroups", "skipped", base.reason)
+    else:
+        text = f"replicas get no cgroup, so a process that detaches itself may survive its job ({base.reason})"
+        yield Finding("cgroups", "warning", text, f"mount cgroup v2, and {_USE_THE_UNIT} Delegate=yes")
+
+
+def check_limits(pid: int) -> Iterator[Finding]:
+    """Check the limits of the process `pid`, which replicas inherit."""
+    files = _limit(pid, resource.RLIMIT_NOFILE)[1]  # the daemon raises its soft limit
+    locked = _limit(pid, resource.RLIMIT_MEMLOCK)[0]
+    tasks = _tasks_max(pid)
+    problems = []
+    if files < OPEN_FILES_MIN:
+        problems.append((f"only {files:.0f} files can be open", "LimitNOFILE"))
+    if locked < LOCKED_BYTES_MIN:
+        text = f"only {locked / 2**20:.3g}MiB of memory can be locked, too little for NCCL over InfiniBand"
+        problems.append((text, "LimitMEMLOCK"))
+    if tasks < TASKS_MIN:
+        problems.append((f"all jobs together can have only {tasks:.0f} processes and threads", "TasksMax"))
+    for text, setting in problems:
+        yield Finding(
+            "limits", "warning", text, f"{_USE_THE_UNIT} {setting}; a user's unit cannot exceed that user's limit"
+        )
+    if not problems:
+        yield Finding("limits", "ok", "open files, locked memory and tasks are sufficient")
+
+
+def _limit(pid: int, kind: int) -> list[float]:
+    return [float("inf") if value == resource.RLIM_INFINITY else value for value in resource.prlimit(pid, kind)]
+
+
+def _tasks_max(pid: int) -> float:
+    """Return the lowest `pids.max` of the process's cgroup and its ancestors, in cgroup v1 or v2."""
+    lowest = float("inf")
+    for line in _read(f"/proc/{pid}/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers in ("", "pids"):
+            for directory in (Path(path), *Path(path).parents):
+                with suppress(ValueError):  # "max", or no such file
+                    lowest = min(lowest, int(_read(f"/sys/fs/cgroup/{controllers}{directory}/pids.max")))
+    return lowest
+
+
+def check_disk(host: Host, free_min_mib: int) -> Iterator[Finding]:
+    path, elsewhere = host.disk_path, "choose a directory on a local disk with --data-dir"
+    kind = file_system_of(os.path.realpath(path), _read("/proc/self/mountinfo"))
+    text = f"{format_size(host.disk_free_mib)} free at {path} ({kind})"
+    if not os.path.isdir(path) or not os.access(path, os.W_OK):
+        yield Finding("disk", "error", f"{path} is not a directory that this user can write", elsewhere)
+    elif host.disk_free_mib < max(free_min_mib, DISK_FREE_MIB_ADVISED):
+        is_full = host.disk_free_mib < free_min_mib
+        hint = f"free some space; below {format_size(free_min_mib)}, the node gets no new replicas"
+        yield Finding("disk", "error" if is_full else "warning", text, hint)
+    elif kind in NETWORK_FILE_SYSTEMS or kind.startswith("fuse."):
+        yield Finding("disk", "warning", f"{text}: the daemon needs reliable locks and a fast fsync", elsewhere)
+    elif kind in ("tmpfs", "ramfs"):
+        yield Finding("disk", "warning", f"{text}: a reboot erases the node and its jobs", elsewhere)
+    else:
+        yield Finding("disk", "ok", text)
+
+
+def file_system_of(path: str, mountinfo: str) -> str:
+    """Return the type of the file system that holds `path`."""
+    kind, longest = "unknown", 0
+    for line in mountinfo.splitlines():
+        before, _, after = line.partition(" - ")
+        point = cgroups.unescaped(before.split()[4])
+        if len(point) >= longest and Path(path).is_relative_to(point):  # a later mount hides an earlier one
+            kind, longest = after.split()[0], len(point)
+    return kind
+
+
+def check_clock(peers: list[Mapping[str, Any]]) -> Iterator[Finding]:
+    """Compare the clock with those of `peers`. Without any, ask the kernel whether it is synchronized."""
+    offsets = {peer["node"]: peer["clock_offset_seconds"] for peer in peers if peer["clock_offset_seconds"] is not None}
+    if offsets:
+        node, offset = max(offsets.items(), key=lambda item: abs(item[1]))
+        if abs(offset) <= CLOCK_OFFSET_SECONDS_MAX:
+            yield Finding("clock", "ok", f"agrees with {counted(len(offsets), 'other node')}")
+        else:
+            text = f"{format_duration(round(abs(offset)))} {'behind' if offset > 0 else 'ahead of'} the clock of {node}"
+            yield Finding("clock", "warning", text, _SYNCHRONIZE)
+        return
+    # A zeroed `struct timex` only reads the state.
+    state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512))
+    if state < 0:
+        yield Finding("clock", "skipped", "the kernel does not report whether the clock is synchronized")
+    elif state == _TIME_ERROR:
+        yield Finding("clock", "warning", "not synchronized; a host that is a day behind cannot join", _SYNCHRONIZE)
+    else:
+        yield Finding("clock", "ok", "synchronized")
+
+
+def check_network(report: Mapping[str, Any]) -> Iterator[Finding]:
+    """Interpret the response of POST /v1/connectivity."""
+    address, peers = report["address"] or "", report["peers"]
+    if not peers:
+        hint = "start it with --bind to let other hosts join" if address.startswith(("127.", "[::1]")) else None
+        yield Finding("network", "skipped", "the cluster has no other node", hint)
+    port = address.rpartition(":")[2]
+    targets = {
+        "peer_tcp": (f"the peer port {address} over TCP", f"TCP port {port}"),
+        "peer_udp": (f"the peer port {address} over UDP", f"UDP port {port}"),
+        "service_ports": ("the service ports", f"TCP ports {report['service_ports']}"),
+    }
+    for key, (target, rule) in targets.items():
+        tested = [peer for peer in peers if peer[key] is not None]
+        if failed := [peer["node"] for peer in tested if not peer[key]]:
+            hint = f"allow {rule} from the other hosts, in this host's firewall and in any security group"
+            yield Finding("network", "error", f"{_names(failed)} cannot reach {target}", hint)
+        elif tested:
+            yield Finding("network", "ok", f"{counted(len(tested), 'node')} can reach {target}")
+    if untested := [peer for peer in peers if peer["error"]]:
+        text = f"{_names([peer['node'] for peer in untested])} could not run the test: {untested[0]['error']}"
+        hint = (
+            f"check that they are up to date and running, and that TCP and UDP port {port} is open in both directions"
+        )
+        yield Finding("network", "error" if len(untested) == len(peers) else "warning", text, hint)
+
+
+def _names(names: list[str]) -> str:
+    more = len(names) - NODES_NAMED_MAX
+    return ", ".join(names[:NODES_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def _read(path: str) -> str:
+    try:
+        return Path(path).read_text(errors="replace")
+    except OSError:
+        return ""

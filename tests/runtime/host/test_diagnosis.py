@@ -1,0 +1,74 @@
+"""The checks of `gpulayer doctor`."""
+
+from __future__ import annotations
+
+import json
+import resource
+import subprocess
+import sys
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.runtime.host import diagnosis
+from gpulayer.runtime.host.detect import detect_host
+from tests.configs import clean_environment
+from tests.wording import pin
+
+
+def peer(name, **results):
+    passed = {"error": None, "peer_tcp": True, "peer_udp": True, "service_ports": True, "clock_offset_seconds": 0.0}
+    return {"node": name, **passed, **results}
+
+
+def summary(findings):
+    return "\n".join(f"{each.status}: {each.text}; {each.hint}" for each in findings)
+
+
+def test_without_a_daemon_it_checks_the_host_and_skips_the_network(tmp_path):
+    (tmp_path / "file").touch()
+    command = [sys.executable, "-m", "gpulayer", "doctor", "--json", "--config", "/dev/null", "--data-dir"]
+    done = subprocess.run([*command, tmp_path / "file"], capture_output=True, env=clean_environment(), timeout=60)
+    statuses = {each["check"]: each["status"] for each in json.loads(done.stdout)["findings"]}
+    assert list(statuses) == ["daemon", "driver", "cgroups", "limits", "disk", "clock", "network"]
+    assert (done.returncode, statuses["disk"], statuses["network"]) == (1, "error", "skipped")
+
+
+def test_the_limits_are_those_of_the_given_process():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (100, 200))
+        resource.prlimit(process.pid, resource.RLIMIT_MEMLOCK, (0, 0))
+        files, locked, *_ = diagnosis.check_limits(process.pid)
+    assert "200" in files.text
+    assert "LimitNOFILE" in files.hint
+    assert "LimitMEMLOCK" in locked.hint
+
+
+@pytest.mark.parametrize(("free_mib", "status"), [(10, "error"), (500, "warning")])
+def test_little_disk_space_is_reported(tmp_path, free_mib, status):
+    (finding,) = diagnosis.check_disk(replace(detect_host(tmp_path), disk_free_mib=free_mib), 64)
+    assert finding.status == status
+
+
+def test_the_innermost_and_latest_mount_decides_the_file_system():
+    mounts = [("/", "ext4"), ("/my\\040home", "xfs"), ("/my\\040home", "nfs4"), ("/my", "tmpfs")]
+    mountinfo = "".join(f"1 0 0:1 / {point} rw - {kind} source rw\n" for point, kind in mounts)
+    assert [diagnosis.file_system_of(path, mountinfo) for path in ("/my home/a", "/myself")] == ["nfs4", "ext4"]
+
+
+def test_the_largest_clock_offset_is_reported():
+    (finding,) = diagnosis.check_clock([peer("n1"), peer("n2", clock_offset_seconds=90.0)])
+    assert finding.status == "warning"
+    pin(finding.text)
+
+
+def test_network_findings_name_the_nodes_and_the_ports():
+    silent = peer("n3", error="no response within 6s", peer_tcp=None, peer_udp=None, service_ports=None)
+    report = {
+        "address": "10.0.0.5:7451",
+        "service_ports": "20000-29999",
+        "peers": [peer("n1"), peer("n2", peer_udp=False), silent],
+    }
+    findings = list(diagnosis.check_network(report))
+    assert [each.status for each in findings] == ["ok", "error", "ok", "warning"]
+    pin(summary(findings))
