@@ -12,7 +12,9 @@ from tests.own_ports import service_ports
 def clean_environment() -> dict[str, str]:
     """Return this process's environment without gpulayer's settings, except for the timing of the current test."""
     return {
-        key: value for key, value in os.environ.items() if key == timing.VARIABLE or not key.startswith("GPULAYER_")
+        key: value
+        for key, value in os.environ.items()
+        if key == timing.VARIABLE or not (key.startswith("GPULAYER_") or key.endswith("_VISIBLE_DEVICES"))
     }
 
 

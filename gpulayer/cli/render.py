@@ -176,11 +176,13 @@ def short_names(devices: Sequence[Mapping[str, Any]], node_id: str) -> dict[str,
     """Return a short name for each device by UUID: its index, a UUID prefix, or its id without the node prefix."""
     own = {device["uuid"]: device["uuid"].removeprefix(f"{node_id}-") for device in devices}
     begun_by = Counter(name[:_UUID_BEGINNING] for name in own.values())
+    # NVIDIA and AMD GPUs on one host are numbered separately.
+    numbered = Counter(device["index"] for device in devices if not device["parent"])
     names = {}
     for device in devices:
         name = own[device["uuid"]]
         beginning = name[:_UUID_BEGINNING]
-        if device["index"] is not None and not device["parent"]:
+        if device["index"] is not None and not device["parent"] and numbered[device["index"]] == 1:
             name = str(device["index"])
         elif name.startswith(("GPU-", "MIG-")) and begun_by[beginning] == 1:
             name = beginning

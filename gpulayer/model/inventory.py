@@ -23,10 +23,16 @@ class DeviceReading(Struct, frozen=True, kw_only=True):
 
     index: int
     """The driver's index. A MIG instance has that of its GPU."""
+    kind: str = "cuda"
+    """`cuda` or `rocm`. Each kind has its own driver and its own indices."""
     uuid: str = ""
     """Empty if it could not be read; see `problems`."""
     model: str = ""
     memory_mib: int = 0
+    shares_host_memory: bool = False
+    """The GPU uses the host's memory, so a declared size overrides `memory_mib`."""
+    needs_declaration: bool = False
+    """An integrated display GPU, which jobs use only if the configuration declares it."""
     compute_capability: str = ""
     pci_bus_id: str = ""
     numa_node: int | None = None

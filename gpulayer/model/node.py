@@ -32,11 +32,11 @@ class Accelerator(Struct, frozen=True, kw_only=True):
     model: str
     memory_mib: int
     source: str = "declared"
-    """How it was found: `declared` (in the configuration file) or `nvml` (by NVIDIA's driver)."""
+    """How it was found: `declared` (in the configuration file), `nvml` (NVIDIA's driver) or `kfd` (AMD's driver)."""
     index: int | None = None
     """The driver's index, for display only. It differs from CUDA's and may change with a reboot."""
     compute_capability: str = ""
-    """Such as `9.0`; empty if unknown."""
+    """Such as `9.0`, or an AMD architecture such as `gfx942`; empty if unknown."""
     pci_bus_id: str = ""
     numa_node: int | None = None
     nvlink_peers: tuple[str, ...] = ()

@@ -23,6 +23,7 @@ _WITHOUT_DOT = re.compile(
     r"(?:(?:sm|compute)_?|(?<![0-9.])(?!1[0-9](?![0-9])))([0-9]{1,2})([0-9])[a-z]?(?![0-9.])", re.IGNORECASE
 )
 _PARTS = re.compile(r"(>=|<=|==|!=|<|>)([0-9.]+)")
+_REQUIRED_PATCH = re.compile(r"([>=]=[0-9]+\.[0-9]+)\.[0-9.]+")
 _VERSION = re.compile(r"[0-9]{1,9}(?:\.[0-9]{1,9})*")
 
 
@@ -57,6 +58,11 @@ def accepts(wanted: str, version: str) -> bool:
         return False
     numbers = tuple(map(int, match[0].split(".")))
     return all(_holds(sign, numbers, bound) for sign, bound in _terms(wanted))
+
+
+def serves_cuda(wanted: str, version: str) -> bool:
+    """Return whether a driver's CUDA version is in a range. A driver reports 12.4, and serves every toolkit 12.4.x."""
+    return accepts(_REQUIRED_PATCH.sub(r"\1", wanted) if version.count(".") == 1 else wanted, version)
 
 
 @lru_cache(maxsize=1024)

@@ -24,6 +24,7 @@ from gpulayer.api.http.application import make_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, serve
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.agent.gpu_health import Inventory
+from gpulayer.core.agent.gpu_mask import masks_of
 from gpulayer.core.cluster.commands import Command
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
@@ -127,6 +128,7 @@ class Daemon:
                 declared=declared_accelerators(config.accelerators, node_id=owner.node_id),
                 known=known.capabilities.accelerators if known is not None else self._known_devices.accelerators,
                 is_excluded=lambda device: is_excluded(device, config.devices_excluded),
+                masks=masks_of(os.environ),
                 foreign_processes=config.foreign_processes,
             ),
             locks=DeviceLocks(_lock_directory(), owner.data_dir),

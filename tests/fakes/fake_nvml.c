@@ -18,6 +18,7 @@ enum {
     NOT_SUPPORTED = 3,
     NOT_FOUND = 6,
     INSUFFICIENT_SIZE = 7,
+    TIMEOUT = 10,
     FUNCTION_NOT_FOUND = 13,
 };
 
@@ -26,6 +27,7 @@ enum {
 #define PROCESSES_MAX 64
 #define RULES_MAX 64
 #define TEXT_MAX 256
+#define XIDS_MAX 16
 
 typedef struct {
     unsigned pid;
@@ -53,6 +55,8 @@ typedef struct {
     int capability_major, capability_minor;
     int ecc, retired, remap[4]; /* -1: not supported */
     int fault, handle_error;
+    int recovery, compute_mode, fabric_state, fabric_status;
+    unsigned xids[XIDS_MAX], xid_count;
     unsigned slices;
     Link links[LINKS_MAX];
     unsigned link_count;
@@ -67,7 +71,7 @@ typedef struct {
 
 static struct {
     char driver[TEXT_MAX], print[TEXT_MAX], answer[TEXT_MAX];
-    int cuda, init, is_frozen;
+    int cuda, init, is_frozen, has_wide_processes;
     unsigned device_count, rule_count;
     Device devices[DEVICES_MAX];
     Rule rules[RULES_MAX];
@@ -128,6 +132,7 @@ static void read_line(char *line)
     else if (!strcmp(line, "cuda")) state.cuda = atoi(value);
     else if (!strcmp(line, "init")) state.init = atoi(value);
     else if (!strcmp(line, "frozen")) state.is_frozen = atoi(value);
+    else if (!strcmp(line, "wide")) state.has_wide_processes = atoi(value);
     else if (!strcmp(line, "print")) copy(state.print, TEXT_MAX, value);
     else if (!strcmp(line, "answer")) copy(state.answer, TEXT_MAX, value);
     else if (!strcmp(line, "rule")) read_rule(value);
@@ -146,6 +151,10 @@ static void read_line(char *line)
     else if (!strcmp(line, "retired")) device->retired = atoi(value);
     else if (!strcmp(line, "remap"))
         sscanf(value, "%d %d %d %d", &device->remap[0], &device->remap[1], &device->remap[2], &device->remap[3]);
+    else if (!strcmp(line, "recovery")) device->recovery = atoi(value);
+    else if (!strcmp(line, "mode")) device->compute_mode = atoi(value);
+    else if (!strcmp(line, "fabric")) sscanf(value, "%d %d", &device->fabric_state, &device->fabric_status);
+    else if (!strcmp(line, "xid") && device->xid_count < XIDS_MAX) device->xids[device->xid_count++] = atoi(value);
     else if (!strcmp(line, "fault")) device->fault = atoi(value);
     else if (!strcmp(line, "handle")) device->handle_error = atoi(value);
     else if (!strcmp(line, "mig")) device->mig = atoi(value);
@@ -476,6 +485,8 @@ static int give_processes(const Processes *processes, unsigned *count, void *to,
     *count = total;
     for (unsigned i = 0; i < total && i < room; i++) {
         ProcessV1 *process = (ProcessV1 *)((char *)to + i * size);
+        if (size > sizeof(ProcessV1)) /* not in a MIG instance */
+            ((ProcessV2 *)process)->gpu_instance = ((ProcessV2 *)process)->compute_instance = ~0U;
         if (i < processes->count) {
             process->pid = processes->listed[i].pid;
             process->bytes = processes->listed[i].bytes;
@@ -487,23 +498,106 @@ static int give_processes(const Processes *processes, unsigned *count, void *to,
     return total > room ? INSUFFICIENT_SIZE : SUCCESS;
 }
 
-#define PROCESSES(name, kind, layout)                                                                                  \
+#define PROCESSES(name, kind, size)                                                                                    \
     int name(void *handle, unsigned *count, void *to)                                                                  \
     {                                                                                                                  \
         BEGIN(handle);                                                                                                 \
-        return give_processes(&device->processes[kind], count, to, sizeof(layout));                                    \
+        return give_processes(&device->processes[kind], count, to, size);                                              \
     }
 
-PROCESSES(nvmlDeviceGetComputeRunningProcesses, COMPUTE, ProcessV1)
-PROCESSES(nvmlDeviceGetGraphicsRunningProcesses, GRAPHICS, ProcessV1)
+PROCESSES(nvmlDeviceGetComputeRunningProcesses, COMPUTE, sizeof(ProcessV1))
+PROCESSES(nvmlDeviceGetGraphicsRunningProcesses, GRAPHICS, sizeof(ProcessV1))
 
 /* --- what old drivers lack ----------------------------------------------------------------------------------------- */
 
 #ifndef OLD
 
-PROCESSES(nvmlDeviceGetComputeRunningProcesses_v3, COMPUTE, ProcessV2)
-PROCESSES(nvmlDeviceGetGraphicsRunningProcesses_v3, GRAPHICS, ProcessV2)
-PROCESSES(nvmlDeviceGetMPSComputeRunningProcesses_v3, MPS, ProcessV2)
+#define V3_SIZE (sizeof(ProcessV2) + (state.has_wide_processes ? 8 : 0))
+
+PROCESSES(nvmlDeviceGetComputeRunningProcesses_v3, COMPUTE, V3_SIZE)
+PROCESSES(nvmlDeviceGetGraphicsRunningProcesses_v3, GRAPHICS, V3_SIZE)
+PROCESSES(nvmlDeviceGetMPSComputeRunningProcesses_v3, MPS, V3_SIZE)
+
+int nvmlDeviceGetComputeMode(void *handle, int *mode)
+{
+    BEGIN(handle);
+    *mode = device->compute_mode;
+    return SUCCESS;
+}
+
+typedef struct {
+    unsigned id, scope;
+    long long timestamp, latency;
+    unsigned type, status;
+    unsigned long long value;
+} Field;
+
+int nvmlDeviceGetFieldValues(void *handle, int count, Field *fields)
+{
+    BEGIN(handle);
+    for (int i = 0; i < count; i++) {
+        fields[i].status = fields[i].id == 230 ? SUCCESS : NOT_SUPPORTED;
+        fields[i].type = 1; /* unsigned int */
+        fields[i].value = (unsigned)device->recovery;
+    }
+    return SUCCESS;
+}
+
+typedef struct {
+    unsigned char cluster[16];
+    unsigned status, clique;
+    unsigned char state;
+} Fabric;
+
+int nvmlDeviceGetGpuFabricInfo(void *handle, Fabric *fabric)
+{
+    BEGIN(handle);
+    fabric->state = (unsigned char)device->fabric_state;
+    fabric->status = (unsigned)device->fabric_status;
+    return SUCCESS;
+}
+
+/* One event set. As with the real library, it receives only the events that occur after registration. */
+static struct {
+    int is_registered;
+    unsigned delivered;
+} watched[DEVICES_MAX];
+
+typedef struct {
+    void *device;
+    unsigned long long type, data;
+    unsigned gpu_instance, compute_instance;
+} Event;
+
+int nvmlEventSetCreate(void **set)
+{
+    BEGIN_WITHOUT_DEVICE();
+    memset(watched, 0, sizeof watched);
+    *set = watched;
+    return SUCCESS;
+}
+
+int nvmlDeviceRegisterEvents(void *handle, unsigned long long types, void *set)
+{
+    BEGIN(handle);
+    if (set != watched)
+        return INVALID_ARGUMENT;
+    watched[device - state.devices].is_registered = (types & 8) != 0;
+    watched[device - state.devices].delivered = device->xid_count;
+    return SUCCESS;
+}
+
+int nvmlEventSetWait_v2(void *set, Event *event, unsigned milliseconds)
+{
+    (void)set, (void)milliseconds;
+    BEGIN_WITHOUT_DEVICE();
+    for (uintptr_t i = 0; i < state.device_count; i++)
+        if (watched[i].is_registered && watched[i].delivered < state.devices[i].xid_count) {
+            *event = (Event){(void *)(i + 1), 8, state.devices[i].xids[watched[i].delivered++], ~0U, ~0U};
+            return SUCCESS;
+        }
+    return TIMEOUT;
+}
 
 int nvmlDeviceGetRemappedRows(void *handle, int *correctable, int *uncorrectable, int *is_pending, int *has_failed)
 {

@@ -99,6 +99,12 @@ class FakeGpu:
     retired_pending: bool | None = None
     remapped: tuple[int, int, bool, bool] | None = (0, 0, False, False)
     """Remapped rows: (correctable count, uncorrectable count, is pending, has failed)."""
+    xids: list[int] = field(default_factory=list)
+    """The Xid events so far, at most 16."""
+    recovery_action: int = 0
+    compute_mode: int = 0
+    fabric: tuple[int, int] = (0, 0)
+    """The NVLink fabric's state and status. State 0 means that there is no fabric."""
     fault: int = 0
     handle_error: int = 0
     links: list[Link] = field(default_factory=list)
@@ -134,6 +140,10 @@ class FakeGpu:
             f"fault {self.fault}",
             f"handle {self.handle_error}",
             f"flood {self.flood}",
+            f"recovery {self.recovery_action}",
+            f"mode {self.compute_mode}",
+            f"fabric {self.fabric[0]} {self.fabric[1]}",
+            *(f"xid {xid}" for xid in self.xids),
             f"slices {self.slices}",
             *(f"{key} {value}" for key, value in optional.items() if value),
             *(f"link {int(link.is_active)} {2 if link.kind == 'switch' else 0} {link.to}" for link in self.links),
@@ -158,6 +168,8 @@ class FakeNvml:
         self.init_error = 0
         self.is_frozen = False
         """If set, the library sees only the GPUs that existed at initialization, like the real one."""
+        self.has_wide_processes = False
+        """If set, process records have 32 bytes, as in early 535 drivers."""
         self.printed = ""
         """Text that the library prints on stdout."""
         self.answered = ""
@@ -191,6 +203,7 @@ class FakeNvml:
             f"cuda {self.cuda}",
             f"init {self.init_error}",
             f"frozen {int(self.is_frozen)}",
+            f"wide {int(self.has_wide_processes)}",
             f"print {self.printed}",
             f"answer {self.answered}",
             *(f"rule {rule}" for rule in self.rules),

@@ -119,6 +119,8 @@ def _device_document(found: SurveyedDevice) -> dict[str, Any]:
             for user in found.users
         ],
         "process_count": found.user_count,
+        "busy_percent": found.usage.busy_percent,
+        "memory_used_mib": found.usage.memory_used_mib,
     }
 
 
@@ -177,6 +179,10 @@ def _device_row(found: SurveyedDevice, name: str) -> Row:
     device = found.device
     users = found.users or ()
     notes = [found.why_not] if found.why_not and not found.is_explained_by_users else []
+    busy_percent, used_mib = found.usage
+    usage = [f"{busy_percent}% busy"] if busy_percent is not None else []
+    usage += [f"{format_size(used_mib)} used"] if used_mib is not None else []
+    notes += [", ".join(usage)] if usage else []
     notes += [_user_words(user) for user in users[:USERS_SHOWN_MAX]]
     more = max(found.user_count, len(users)) - USERS_SHOWN_MAX
     notes += [f"and {more} more processes"] if more > 0 else []

@@ -4,10 +4,12 @@
   unaffected.
 - A device that the driver stops reporting stays listed as unhealthy, so a GPU never disappears silently.
 - Use by others (`foreign`) is tracked separately from health, because it needs a different remedy.
+- NVIDIA's and AMD's drivers are read separately, and a failure of one does not affect the other's devices.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,16 +18,20 @@ from typing import Literal, TypeAlias, assert_never
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.core.agent.gpu_mask import Masks, hidden_by
 from gpulayer.model.inventory import CONFIRM_SECONDS, DeviceProcess, DeviceReading, Reading, ReadingFailed
-from gpulayer.model.node import Accelerator, Fault, GpuDetect
+from gpulayer.model.node import VENDOR_OF_KIND, Accelerator, Fault, GpuDetect
 from gpulayer.model.units import MILLI, Instant, format_size
 
-SOURCE = "nvml"
+SOURCE_OF_KIND = {"cuda": "nvml", "rocm": "kfd"}
 GOOD_READINGS_NEEDED = 3
 PROCESSES_NAMED = 3
 NOT_CONFIRMED = "not confirmed free"
 # Ignore changes in a foreign process's memory below this share of the device, because each change is a log entry.
 NEWS_PART = 0.1
+_INTEGRATED = "as an integrated GPU; to use it, declare it under [[accelerators]] with its uuid"
+# What ROCR_VISIBLE_DEVICES accepts: an index, or a UUID or a prefix of one.
+_ROCM_ID = re.compile(r"[0-9]+|GPU-[0-9a-f]{1,16}", re.IGNORECASE)
 
 
 class SeenProcess(Struct, frozen=True, kw_only=True):
@@ -62,6 +68,8 @@ class DevicesRead(Struct, frozen=True, kw_only=True):
     held: frozenset[str] = frozenset()
     """The UUIDs of the devices in this node's assignments."""
     evidence: tuple[str, ...] = ()
+    kind: str = "cuda"
+    """The kind of device that the queried driver serves."""
 
 
 class ExternalLocksChecked(Struct, frozen=True, kw_only=True):
@@ -117,11 +125,26 @@ class _Device:
         return replace(self.facts, unhealthy=unhealthy, fault=self.fault, foreign=foreign, foreign_milli=milli)
 
 
+@dataclass(slots=True, kw_only=True)
+class _Driver:
+    """The result of the latest query of one driver."""
+
+    detect: GpuDetect = "none"
+    failure: ReadingFailed | None = None
+    notes: tuple[str, ...] = ()
+    versions: tuple[tuple[str, str], ...] = ()
+    gpus: tuple[DeviceReading, ...] = ()
+    """Every physical GPU, including excluded and unreadable ones."""
+    processes: tuple[GpuProcess, ...] = ()
+    excluded: tuple[Accelerator, ...] = ()
+
+
 class Inventory:
     """The declared and detected devices.
 
     `known` is this node's devices according to the log, and `is_excluded` selects those that the configuration
-    disables. `foreign_processes` says whether a device with a foreign process may be used.
+    disables. `masks` hides further devices. `foreign_processes` says whether a device with a foreign process may be
+    used.
     """
 
     def __init__(
@@ -130,6 +153,7 @@ class Inventory:
         declared: Iterable[Accelerator] = (),
         known: Iterable[Accelerator] = (),
         is_excluded: Callable[[Accelerator], bool] = lambda _: False,
+        masks: Masks = (),
         foreign_processes: Literal["skip", "allow"] = "skip",
     ) -> None:
         self._declared = {device.uuid: _Device(facts=device) for device in declared}
@@ -144,20 +168,24 @@ class Inventory:
                 good_readings=0 if device.unhealthy else GOOD_READINGS_NEEDED - 1,
             )
             for device in known
-            if device.source == SOURCE and not is_excluded(device)
+            if device.source in SOURCE_OF_KIND.values() and not is_excluded(device)
         }
         self._overruled = set(self._declared.keys() & self._found.keys())
         """Declared devices that the driver has also reported. The driver takes precedence, even after a MIG split."""
         self._seen: dict[str, DeviceReading] = {}
         """The latest readings by UUID; empty while the driver is unresponsive."""
-        self._gpus: tuple[DeviceReading, ...] = ()
-        """Every physical GPU in the latest reading, including excluded and unreadable ones."""
-        self._processes: tuple[GpuProcess, ...] = ()
-        self._failure: ReadingFailed | None = None
-        self._notes: tuple[str, ...] = ()
-        self._detect: GpuDetect = "error" if self._found else "none"
-        self._drivers: tuple[tuple[str, str], ...] = ()
-        self._excluded: tuple[Accelerator, ...] = ()
+        self._drivers = {kind: _Driver(detect="error" if self._found_of(kind) else "none") for kind in SOURCE_OF_KIND}
+        self._declarations: dict[str, Accelerator] = {}
+        """The declaration that describes each detected device, by the device's UUID."""
+        self._completing: set[str] = set()
+        """Declarations that supply what the driver cannot report."""
+        self._has_detected_rocm = bool(self._found_of("rocm"))
+        self._masks = masks
+        self._hidden: dict[str, str] = {}
+        """Why each detected device is masked, or "". Decided once, because indices shift when a GPU disappears."""
+        self._hidden_declared: dict[str, str] = {}
+        for kind in SOURCE_OF_KIND:
+            self._hidden_declared |= hidden_by(masks, kind, self._declared_of(kind), {})
 
     # --- queries ----------------------------------------------------------------------------------------------------
 
@@ -165,41 +193,74 @@ class Inventory:
     def accelerators(self) -> tuple[Accelerator, ...]:
         """All assignable devices, healthy or not: detected ones in the driver's order, then declared ones."""
         found = [device.accelerator() for device in self._found.values()]
-        found.sort(key=lambda device: (device.index is None, device.index or 0, device.uuid))
-        declared = [device.accelerator() for uuid, device in self._declared.items() if uuid not in self._overruled]
+        found.sort(key=lambda device: (device.kind, device.index is None, device.index or 0, device.uuid))
+        declared = [device.accelerator() for uuid, device in self._declared.items() if self._is_offered(uuid)]
         return (*found, *declared)
 
     @property
     def excluded(self) -> tuple[Accelerator, ...]:
-        """Detected devices that the configuration excludes."""
-        return self._excluded
+        """Devices that the configuration excludes or a mask hides, and undeclared integrated GPUs."""
+        declared = (self._declared[uuid].facts for uuid in self._hidden_declared if not self._is_replaced(uuid))
+        return (*(device for driver in self._drivers.values() for device in driver.excluded), *declared)
+
+    def why_hidden(self, uuid: str) -> str:
+        """Return why a device is in `excluded`, or "" if only the configuration excludes it."""
+        if uuid in self._declared and not self._is_replaced(uuid):
+            return self._hidden_declared.get(uuid, "")
+        is_integrated = any(gpu.uuid == uuid and gpu.needs_declaration for gpu in self._drivers["rocm"].gpus)
+        return self._hidden.get(uuid) or (_INTEGRATED if is_integrated else "")
 
     @property
     def gpu_detect(self) -> GpuDetect:
-        return self._detect
+        states = {driver.detect for driver in self._drivers.values()}
+        return "error" if "error" in states else "ok" if "ok" in states else "none"
 
     @property
     def drivers(self) -> tuple[tuple[str, str], ...]:
-        return self._drivers
+        return self._drivers["cuda"].versions
 
     @property
     def undetected(self) -> tuple[str, ...]:
         """Notes on what could not be detected, and why."""
         doubled = [
             f"{uuid} is both declared in the configuration and detected; using the driver's data"
-            for uuid in sorted(self._overruled)
+            for uuid in sorted(self._overruled - self._completing)
         ]
-        return (*self._notes, *doubled)
+        paired = {declaration.uuid for declaration in self._declarations.values()}
+        surplus = [
+            f"{uuid} is declared in the configuration, but AMD's driver reports no GPU for it"
+            for uuid in self._declared_of("rocm")
+            if self._drivers["rocm"].gpus and uuid not in paired
+        ]
+        nvidia, amd = self._drivers["cuda"], self._drivers["rocm"]
+        # An AMD host does not need NVIDIA's driver.
+        notes = () if nvidia.detect == "none" and amd.detect != "none" else nvidia.notes
+        return (*notes, *amd.notes, *doubled, *surplus)
 
     @property
     def failure(self) -> ReadingFailed | None:
-        """Why the last driver query failed."""
-        return self._failure
+        """Why the last query of NVIDIA's driver failed."""
+        return self._drivers["cuda"].failure
+
+    def failure_of(self, uuid: str) -> ReadingFailed | None:
+        """Return why the last query of a detected device's driver failed."""
+        return self._drivers[self._found[uuid].facts.kind].failure if uuid in self._found else None
 
     @property
     def processes(self) -> tuple[GpuProcess, ...]:
         """The processes in the latest reading, including those on excluded devices."""
-        return self._processes
+        return tuple(process for driver in self._drivers.values() for process in driver.processes)
+
+    def rocm_id(self, uuid: str) -> str:
+        """Return a ROCm device's entry for ROCR_VISIBLE_DEVICES: its UUID if ROCm knows it, otherwise its index.
+
+        The index of a declared device is its position among the declared ROCm devices.
+        """
+        if _ROCM_ID.fullmatch(uuid):
+            return uuid
+        if uuid in self._found:
+            return str(self._found[uuid].facts.index)
+        return str(self._declared_of("rocm").index(uuid)) if uuid in self._declared else uuid
 
     def cuda_index(self, uuid: str) -> int | str:
         """Return a device's CUDA index under CUDA_DEVICE_ORDER=PCI_BUS_ID, or the reason why it cannot be proven.
@@ -211,30 +272,31 @@ class Inventory:
             return f"{uuid} is declared in the configuration, not detected by NVIDIA's driver"
         if uuid not in self._seen:
             return f"the driver does not report {uuid}"
-        if split := next((gpu for gpu in self._gpus if gpu.is_split), None):
+        gpus = self._drivers["cuda"].gpus
+        if split := next((gpu for gpu in gpus if gpu.is_split), None):
             return f"GPU {split.index} is in MIG mode, which changes how CUDA numbers devices"
-        for index, gpu in enumerate(self._gpus):
+        for index, gpu in enumerate(gpus):
             if gpu.index != index:
                 return f"the daemon has no permission to read GPU {index}"
             if not gpu.pci_bus_id:
                 return f"the driver does not report the PCI address of GPU {index}"
         address = _pci_address(self._seen[uuid].pci_bus_id)
-        earlier = [gpu for gpu in self._gpus if gpu.uuid != uuid and _pci_address(gpu.pci_bus_id) <= address]
+        earlier = [gpu for gpu in gpus if gpu.uuid != uuid and _pci_address(gpu.pci_bus_id) <= address]
         for gpu in earlier:
             if gpu.is_lost or not gpu.uuid or (gpu.problems and not gpu.memory_mib):
                 return f"GPU {gpu.index} is lost or unreadable, so CUDA may skip it"
             if _pci_address(gpu.pci_bus_id) == address:
                 return f"GPU {gpu.index} reports the same PCI address as {uuid}"
-        listed = {gpu.uuid for gpu in self._gpus}
-        for missing in (device.facts for device in self._found.values() if device.facts.uuid not in listed):
+        listed = {gpu.uuid for gpu in gpus}
+        for missing in (self._found[each].facts for each in self._found_of("cuda") if each not in listed):
             if not missing.is_instance and _pci_address(missing.pci_bus_id) <= address:
                 return f"{missing.uuid} has disappeared from the driver (add it to devices.exclude if it was removed)"
         return len(earlier)
 
     def device(self, uuid: str) -> Accelerator | None:
         device = self._found.get(uuid)
-        if device is None and uuid not in self._overruled:
-            device = self._declared.get(uuid)
+        if device is None and uuid in self._declared and self._is_offered(uuid):
+            device = self._declared[uuid]
         return device.accelerator() if device is not None else None
 
     def users_of(self, uuid: str) -> str:
@@ -249,7 +311,7 @@ class Inventory:
 
     def gone_on(self, uuid: str) -> frozenset[int] | None:
         """Return the dead pids that the driver still lists on a device, or None if it cannot tell now."""
-        if self._failure is not None or uuid not in self._seen or self._seen[uuid].processes is None:
+        if uuid not in self._seen or self._seen[uuid].processes is None:
             return None
         return frozenset(self._found[uuid].gone_since) if uuid in self._found else None
 
@@ -264,11 +326,11 @@ class Inventory:
 
     def step(self, event: InventoryEvent, now: Instant) -> None:
         match event:
-            case DevicesRead(result=result, evidence=evidence):
+            case DevicesRead(result=result):
                 if isinstance(result, Reading):
                     self._read(result, event, now)
                 else:
-                    self._failed(result, evidence)
+                    self._failed(result, event)
             case ExternalLocksChecked(elsewhere=elsewhere, only=only):
                 for uuid, device in self._all():
                     if only is None or uuid in only:
@@ -286,37 +348,99 @@ class Inventory:
     def _all(self) -> list[tuple[str, _Device]]:
         return [*self._found.items(), *self._declared.items()]
 
-    def _failed(self, failure: ReadingFailed, evidence: tuple[str, ...]) -> None:
-        self._failure, self._seen = failure, {}
-        self._gpus, self._processes = (), ()
-        is_error = failure.code != "no_driver" or bool(evidence) or bool(self._found)
-        self._detect = "error" if is_error else "none"
+    def _found_of(self, kind: str) -> list[str]:
+        return [uuid for uuid, device in self._found.items() if device.facts.kind == kind]
+
+    def _declared_of(self, kind: str) -> list[str]:
+        return [uuid for uuid, device in self._declared.items() if device.facts.kind == kind]
+
+    def _is_replaced(self, uuid: str) -> bool:
+        """Return whether a detected device stands for a declared one. AMD's driver lists all usable AMD GPUs."""
+        return uuid in self._overruled or (self._has_detected_rocm and self._declared[uuid].facts.kind == "rocm")
+
+    def _is_offered(self, uuid: str) -> bool:
+        return not self._is_replaced(uuid) and uuid not in self._hidden_declared
+
+    def _failed(self, failure: ReadingFailed, event: DevicesRead) -> None:
+        driver, evidence, found = self._drivers[event.kind], event.evidence, self._found_of(event.kind)
+        self._seen = {uuid: seen for uuid, seen in self._seen.items() if seen.kind != event.kind}
+        driver.failure, driver.gpus, driver.processes = failure, (), ()
+        is_error = failure.code != "no_driver" or bool(evidence) or bool(found)
+        driver.detect = "error" if is_error else "none"
         there = f" (found {', '.join(evidence)})" if evidence else ""
         hint = f": {failure.hint}" if failure.hint and is_error else ""
-        self._notes = (f"NVIDIA GPUs: {failure.text}{there}{hint}",)
-        for device in self._found.values():
-            _mark_unhealthy(device, failure.text)
+        note = f"{VENDOR_OF_KIND[event.kind].upper()} GPUs: {failure.text}{there}{hint}"
+        driver.notes = (note,) if is_error or event.kind == "cuda" else ()
+        for uuid in found:
+            _mark_unhealthy(self._found[uuid], failure.text)
+
+    def _pair_declarations(self, devices: Sequence[DeviceReading]) -> None:
+        """Match declarations to devices by UUID. Other ROCm declarations take the device that is closest in memory."""
+        declared = {uuid.casefold(): device.facts for uuid, device in self._declared.items()}
+        for device in devices:
+            if device.uuid.casefold() in declared:
+                self._declarations[device.uuid] = declared[device.uuid.casefold()]
+        paired = {declaration.uuid for declaration in self._declarations.values()}
+        for declaration in (each for each in declared.values() if each.kind == "rocm" and each.uuid not in paired):
+            candidates = [
+                (each.needs_declaration, abs(each.memory_mib - declaration.memory_mib), each.index, each.uuid)
+                for each in devices
+                if each.kind == "rocm" and each.uuid not in self._declarations
+            ]
+            if candidates:
+                self._declarations[min(candidates)[-1]] = declaration
+
+    def _completed(self, device: DeviceReading) -> DeviceReading:
+        """Fill in from a device's declaration what its driver cannot report."""
+        declared = self._declarations.get(device.uuid)
+        if declared is None or (device.problems and not device.memory_mib):
+            return device
+        completed = replace(
+            device,
+            # An AMD card's name depends on which packages are installed, and jobs already request the declared one.
+            model=device.model if device.model and device.kind == "cuda" else declared.model,
+            memory_mib=(not device.shares_host_memory and device.memory_mib) or declared.memory_mib,
+            compute_capability=device.compute_capability or declared.compute_capability,
+            needs_declaration=False,
+        )
+        if completed != device:
+            self._completing.add(declared.uuid)
+        return completed
 
     def _read(self, reading: Reading, event: DevicesRead, now: Instant) -> None:
-        self._failure, self._detect = None, "ok"
-        self._drivers = tuple(
+        kind, driver = event.kind, self._drivers[event.kind]
+        driver.failure, driver.detect = None, "ok" if reading.devices or kind == "cuda" else "none"
+        driver.versions = tuple(
             sorted((name, v) for name, v in (("cuda", reading.cuda_version), ("nvidia", reading.driver_version)) if v)
         )
         devices = sorted(reading.devices, key=lambda device: (device.index, device.uuid))
+        if self._declared:
+            self._pair_declarations(devices)
+            devices = [self._completed(device) for device in devices]
+        self._has_detected_rocm |= kind == "rocm" and bool(devices)
         named = _named_once(devices)
-        self._gpus = tuple(device for device in devices if not device.parent)
-        self._processes = _processes_on(named.values(), event.processes)
-        excluded = {uuid for uuid, device in named.items() if self._is_excluded(facts_of(device))}
+        driver.gpus = tuple(device for device in devices if not device.parent)
+        driver.processes = _processes_on(named.values(), event.processes)
+        if self._masks:
+            parents = {uuid: device.parent for uuid, device in named.items() if device.parent}
+            hidden = hidden_by(self._masks, kind, [gpu.uuid for gpu in driver.gpus], parents)
+            self._hidden = {uuid: hidden.get(uuid, "") for uuid in named} | self._hidden
+        excluded = {
+            uuid
+            for uuid, device in named.items()
+            if self._hidden.get(uuid) or device.needs_declaration or self._is_excluded(facts_of(device))
+        }
         excluded |= {uuid for uuid, device in named.items() if device.parent in excluded}
         self._overruled |= self._declared.keys() & named.keys()
-        self._excluded = tuple(facts_of(device) for uuid, device in named.items() if uuid in excluded)
+        driver.excluded = tuple(facts_of(device) for uuid, device in named.items() if uuid in excluded)
         for uuid in excluded:
             self._found.pop(uuid, None)
-        self._seen = {uuid: device for uuid, device in named.items() if uuid not in excluded and not device.is_split}
-        for device in self._seen.values():
+        usable = {uuid: device for uuid, device in named.items() if uuid not in excluded and not device.is_split}
+        self._seen = {uuid: seen for uuid, seen in self._seen.items() if seen.kind != kind} | usable
+        for device in usable.values():
             self._read_device(device, event, now)
         nameless = unexplained = [device for device in devices if not device.uuid]
-        for uuid in [uuid for uuid in self._found if uuid not in self._seen]:
+        for uuid in [uuid for uuid in self._found_of(kind) if uuid not in usable]:
             instead = _instead_of(self._found[uuid].facts, named, nameless)
             unexplained = [device for device in unexplained if device is not instead]
             self._not_reported(uuid, named, instead, is_held=uuid in event.held)
@@ -327,7 +451,7 @@ class Inventory:
             for uuid, device in named.items()
             if device.is_split and uuid not in excluded and not any(each.parent == uuid for each in devices)
         ]
-        self._notes = (*reading.notes, *numbered, *useless)
+        driver.notes = (*reading.notes, *numbered, *useless)
 
     def _read_device(self, seen: DeviceReading, event: DevicesRead, now: Instant) -> None:
         facts = facts_of(seen)
@@ -414,11 +538,11 @@ def facts_of(device: DeviceReading) -> Accelerator:
     """Return the static properties of a device that has a UUID."""
     return Accelerator(
         uuid=device.uuid,
-        kind="cuda",
-        vendor="nvidia",
+        kind=device.kind,
+        vendor=VENDOR_OF_KIND[device.kind],
         model=device.model,
         memory_mib=max(0, device.memory_mib),
-        source=SOURCE,
+        source=SOURCE_OF_KIND[device.kind],
         index=device.index,
         compute_capability=device.compute_capability,
         pci_bus_id=device.pci_bus_id,

@@ -5,6 +5,7 @@ All numbers come from the replicated state. The node's own ledger makes the fina
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -41,7 +42,12 @@ from gpulayer.model.job import Requirements
 from gpulayer.model.node import DRIVER_OF_VENDOR, Accelerator, Node, excluded_by
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.units import MILLI
-from gpulayer.model.versions import accepts
+from gpulayer.model.versions import accepts, serves_cuda
+
+# Drivers report slightly less than the nominal size: 24,564 MiB for 24 GiB, and 81,559 MiB for 80 GiB.
+_MEMORY_PERCENT_NEEDED = 99
+# A model pattern that names MIG, or a profile such as 1g.10gb.
+_ASKS_FOR_MIG = re.compile(r"mig|[0-9*?\]]g\.", re.IGNORECASE)
 
 
 class Free(Struct, frozen=True, kw_only=True):
@@ -202,10 +208,13 @@ class DeviceKind(NamedTuple):
     model: str
     memory_mib: int
     compute_capability: str
+    is_instance: bool = False
 
 
 def kind_of(device: Accelerator) -> DeviceKind:
-    return DeviceKind(device.kind, device.vendor, device.model, device.memory_mib, device.compute_capability)
+    return DeviceKind(
+        device.kind, device.vendor, device.model, device.memory_mib, device.compute_capability, device.is_instance
+    )
 
 
 def could_use(needs: Requirements, device: DeviceKind) -> bool:
@@ -213,7 +222,8 @@ def could_use(needs: Requirements, device: DeviceKind) -> bool:
     return (
         needs.accelerator in (None, device.kind)
         and (needs.vendor is None or needs.vendor.casefold() == device.vendor.casefold())
-        and (not needs.gpu_models or _is_named(device.model, needs.gpu_models))
+        and (not needs.gpu_models or _is_named(device, needs.gpu_models))
+        and _is_combinable(needs, device)
         and _has_memory(needs, device.memory_mib)
         and (not needs.compute_capability or accepts(needs.compute_capability, device.compute_capability))
         and (not needs.cuda or device.kind == "cuda")
@@ -221,13 +231,22 @@ def could_use(needs: Requirements, device: DeviceKind) -> bool:
     )
 
 
-def _is_named(model: str, patterns: Iterable[str]) -> bool:
-    return any(fnmatchcase(model.casefold(), pattern.casefold()) for pattern in patterns)
+def _is_named(device: Accelerator | DeviceKind, patterns: Iterable[str]) -> bool:
+    """Return whether a pattern matches the device's model, or an AMD architecture such as gfx942."""
+    names = (device.model, device.compute_capability) if device.compute_capability[:3] == "gfx" else (device.model,)
+    return any(fnmatchcase(name.casefold(), pattern.casefold()) for pattern in patterns for name in names)
+
+
+def _is_combinable(needs: Requirements, device: Accelerator | DeviceKind) -> bool:
+    """Return False for a MIG instance that a multi-GPU replica did not ask for: a CUDA process sees only one."""
+    if needs.gpus_milli <= MILLI or not device.is_instance:
+        return True
+    return _is_named(device, filter(_ASKS_FOR_MIG.search, needs.gpu_models))
 
 
 def _has_memory(needs: Requirements, memory_mib: int) -> bool:
     """Return whether the requested share of a device has enough memory, in integer arithmetic."""
-    return memory_mib * min(needs.gpus_milli, MILLI) >= needs.gpu_memory_mib * MILLI
+    return memory_mib * min(needs.gpus_milli, MILLI) * 100 >= needs.gpu_memory_mib * MILLI * _MEMORY_PERCENT_NEEDED
 
 
 def _version(what: str, device: Accelerator, drivers: Mapping[str, str]) -> str:
@@ -265,17 +284,18 @@ def _matching(needs: Requirements, node: Node) -> list[Accelerator] | Refusal:
             return WrongVendor(node=node.name, needed=needs.vendor, there=there)
     if needs.gpu_models:
         there = tuple(sorted(device.model for device in devices))
-        devices = [device for device in devices if _is_named(device.model, needs.gpu_models)]
+        devices = [device for device in devices if _is_named(device, needs.gpu_models)]
         if not devices:
             return WrongModel(node=node.name, needed=needs.gpu_models, there=there)
     for what, wanted in needs.versions:
         drivers = dict(node.capabilities.drivers)
         versions = {device.uuid: _version(what, device, drivers) for device in devices}
+        is_in_range = serves_cuda if what == "cuda" else accepts
         # An unresponsive driver reports no version. Let the device match, since that may be temporary.
         found = [
             device
             for device in devices
-            if accepts(wanted, versions[device.uuid]) or (device.unhealthy and not versions[device.uuid])
+            if is_in_range(wanted, versions[device.uuid]) or (device.unhealthy and not versions[device.uuid])
         ]
         if not found:
             there = tuple(sorted({version for version in versions.values() if version}))
@@ -301,6 +321,7 @@ def _of_one_kind(
     whole = needs.gpus_milli >= MILLI
     number = needs.gpus_milli // MILLI if whole else 1
     milli = MILLI if whole else needs.gpus_milli
+    matching, devices = len(devices), [device for device in devices if _is_combinable(needs, device)]
     healthy = [device for device in devices if not device.unhealthy]
     unblocked = [device for device in healthy if not node.blocked(device)] if node.blocks else healthy
     # Select by free share, so that a shared GPU is never assigned whole, nor a whole one shared.
@@ -344,6 +365,7 @@ def _of_one_kind(
             all=len(devices),
             others=others,
             excluded=node.capabilities.gpus_excluded if number > len(devices) else 0,
+            instances=matching - len(devices) if number > len(devices) else 0,
         )
     largest = max((free.gpu_milli.get(device.uuid, 0) for device in undivided), default=0)
     return NoShareFree(

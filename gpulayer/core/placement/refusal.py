@@ -168,6 +168,8 @@ class NotEnoughGpusFree(Struct, frozen=True, kw_only=True):
     all: int
     others: NotFree = NotFree()
     excluded: int = 0
+    instances: int = 0
+    """MIG instances that do not count, because the replica did not ask for MIG."""
 
 
 class NoShareFree(Struct, frozen=True, kw_only=True):
@@ -309,7 +311,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return _too_few(where, refusal.free, refusal.all, refusal.needed_milli, refusal.others)
         case NotEnoughGpusFree(needed=needed, all=all_gpus, excluded=excluded) if is_permanent(refusal):
             such = f"only {all_gpus} matching GPU{'' if all_gpus == 1 else 's'}"
-            return f"{such} on {where}{_excluded(excluded, ' more')}, {needed} needed"
+            mig = " (MIG instances count only with --gpu-model '*MIG*')" if refusal.instances else ""
+            return f"{such} on {where}{_excluded(excluded, ' more')}, {needed} needed{mig}"
         case NotEnoughGpusFree(needed=needed, free=free, all=all_gpus, others=others):
             return _too_few(where, free, all_gpus, needed * MILLI, others)
         case NoShareFree(needed_milli=needed, largest_free_milli=0, all=all_gpus, others=others):
@@ -355,7 +358,8 @@ def _unavailable(others: NotFree) -> str:
 
 
 def _excluded(number: int, more: str = "") -> str:
-    return f" ({number}{more} {'is' if number == 1 else 'are'} excluded by the configuration)" if number else ""
+    verb = "is" if number == 1 else "are"
+    return f" ({number}{more} {verb} excluded by the configuration or *_VISIBLE_DEVICES)" if number else ""
 
 
 def _distinct_sizes(there_mib: int, needed_mib: int) -> tuple[str, str]:

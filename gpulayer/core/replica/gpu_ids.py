@@ -7,6 +7,7 @@ gets UUIDs and a warning.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from msgspec import Struct
@@ -16,6 +17,7 @@ from gpulayer.core.replica.shell_line import read
 from gpulayer.model.job import GpuIds, JobSpec
 from gpulayer.model.replica import DeviceShare, Reason
 
+_BARE_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 UUID_REJECTED = Reason(
     code="gpu_uuid_rejected",
     text="the program tried to parse a GPU UUID in CUDA_VISIBLE_DEVICES as a number",
@@ -28,6 +30,8 @@ class GpuNames(Struct, frozen=True, kw_only=True):
 
     indices: tuple[int, ...] = ()
     uses_indices: bool = False
+    rocm_ids: tuple[str, ...] = ()
+    """The entries of ROCR_VISIBLE_DEVICES, if the run's devices are ROCm devices."""
     warning: Reason | None = None
     """The run gets UUIDs although indices were preferred."""
     error: Reason | None = None
@@ -54,9 +58,16 @@ def gpu_names(
     return GpuNames(warning=Reason(code="no_gpu_index", text=text, hint=hint))
 
 
+def cuda_uuid(uuid: str) -> str:
+    """Return a device's UUID as CUDA_VISIBLE_DEVICES needs it. Jetson's driver reports UUIDs without `GPU-`."""
+    return f"GPU-{uuid}" if _BARE_UUID.fullmatch(uuid) else uuid
+
+
 def rejects_uuid(output: bytes, shares: Sequence[DeviceShare]) -> bool:
     """Return whether `output` has Python's error for `int(uuid)`, for one of the held devices."""
-    return any(f"invalid literal for int() with base 10: '{share.uuid}".encode() in output for share in shares)
+    return any(
+        f"invalid literal for int() with base 10: '{cuda_uuid(share.uuid)}".encode() in output for share in shares
+    )
 
 
 def _indices_wanted_by(spec: JobSpec, default: GpuIds) -> str:

@@ -117,7 +117,7 @@ class OwnRecord:
             undetected=(
                 *host.undetected,
                 *inventory.undetected,
-                *cards_of_other_vendors(self._cards, inventory.accelerators),
+                *cards_of_other_vendors(self._cards, inventory),
             ),
             gpu_detect=inventory.gpu_detect,
             # The library's version overrides the kernel module's. They may differ after an upgrade.

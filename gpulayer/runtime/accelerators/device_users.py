@@ -33,7 +33,7 @@ def sees_host_pids() -> bool:
 
 def without_unusable_pids(reading: Reading) -> Reading:
     """Return the reading, without its process lists if their pids belong to another namespace."""
-    if sees_host_pids():
+    if not reading.devices or sees_host_pids():
         return reading
     blind = tuple(replace(device, processes=None, process_count=0) for device in reading.devices)
     return replace(reading, devices=blind, notes=(*reading.notes, _BLIND))

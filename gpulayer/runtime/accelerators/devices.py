@@ -32,6 +32,7 @@ from gpulayer.model.replica import DeviceShare, Reason
 from gpulayer.model.units import MILLI, Instant, format_gpus
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Held, Hold
 from gpulayer.runtime.accelerators.device_users import DeviceUsers, pids_of, without_unusable_pids
+from gpulayer.runtime.accelerators.kfd import KfdReader, kfd_root
 from gpulayer.runtime.accelerators.nvml import NO_DRIVER, NvmlChild, PciGpu, driver_is_likely
 from gpulayer.runtime.accelerators.survey import cards_not_listed
 from gpulayer.runtime.ticks import next_tick_at
@@ -96,7 +97,8 @@ class Devices:
         self._changed = changed
         self._cards = cards
         self._child = NvmlChild()
-        self._users = DeviceUsers()
+        self._kfd = KfdReader(kfd_root())
+        self._users = {"cuda": DeviceUsers(), "rocm": DeviceUsers()}
         self._holds: dict[AttemptId, tuple[Hold, ...]] = {}
         self._unlocked: dict[AttemptId, Sequence[DeviceShare]] = {}
         """Running attempts whose lock was lost while the daemon was down, and is now held by another process."""
@@ -118,6 +120,7 @@ class Devices:
         """Running attempts whose lock file was removed and could not be locked again, and the error."""
         self._listed: tuple[tuple[str, ...], tuple[str, ...]] | None = None
         self._has_driver = False
+        self._has_kfd = False
         self._absent_until = -1.0
         self._readings = 0
         self._begun = 0
@@ -161,10 +164,13 @@ class Devices:
         self._begun += 1
         begun = self._begun
         now = trio.current_time()
-        if self._has_driver or now >= self._absent_until:
+        checks_absent = now >= self._absent_until
+        if checks_absent:
+            self._absent_until = now + ABSENT_POLL_SECONDS - LOOK_SECONDS / 2
+        if self._has_kfd or checks_absent:
+            await self._read_kfd()
+        if self._has_driver or checks_absent:
             await self._read_driver()
-            if not self._has_driver:
-                self._absent_until = now + ABSENT_POLL_SECONDS - LOOK_SECONDS / 2
         if self._attempts_found is not None:
             with trio.move_on_after(FIRST_READING_SECONDS_MAX):
                 await self._attempts_found.wait()
@@ -230,11 +236,19 @@ class Devices:
             evidence = tuple(f"NVIDIA card {card.bus_id}" for card in self._cards if card.vendor == "nvidia")
         else:
             result = replace(result, notes=(*result.notes, *self._not_listed(result)))
+        await self._record("cuda", result, evidence)
+
+    async def _read_kfd(self) -> None:
+        result = await self._kfd.read()
+        self._has_kfd = not isinstance(result, ReadingFailed) or result.code != "no_driver"
+        await self._record("rocm", result)
+
+    async def _record(self, kind: str, result: Reading | ReadingFailed, evidence: tuple[str, ...] = ()) -> None:
         held = frozenset(share.uuid for shares in self._assigned().values() for share in shares)
         processes: Mapping[int, SeenProcess] = {}
         if isinstance(result, Reading):
-            result, processes = await self._with_users(result)
-        event = DevicesRead(result=result, processes=processes, held=held, evidence=evidence)
+            result, processes = await self._with_users(result, self._users[kind])
+        event = DevicesRead(result=result, processes=processes, held=held, evidence=evidence, kind=kind)
         self.inventory.step(event, Instant(trio.current_time()))
 
     def _not_listed(self, reading: Reading) -> tuple[str, ...]:
@@ -244,12 +258,12 @@ class Devices:
             self._listed = listed, tuple(cards_not_listed(reading, self._cards))
         return self._listed[1]
 
-    async def _with_users(self, reading: Reading) -> tuple[Reading, Mapping[int, SeenProcess]]:
+    async def _with_users(self, reading: Reading, users: DeviceUsers) -> tuple[Reading, Mapping[int, SeenProcess]]:
         reading = without_unusable_pids(reading)
         pids = pids_of(reading)
-        if len(pids) > PROCESSES_AT_ONCE_MAX or not self._users.knows(pids):
-            return reading, await trio.to_thread.run_sync(self._users.look, pids)
-        return reading, self._users.look(pids)
+        if len(pids) > PROCESSES_AT_ONCE_MAX or not users.knows(pids):
+            return reading, await trio.to_thread.run_sync(users.look, pids)
+        return reading, users.look(pids)
 
     # --- locks ---
 
@@ -346,9 +360,13 @@ class Devices:
             unhealthy = [
                 device for share in shares if (device := self.inventory.device(share.uuid)) and device.unhealthy
             ]
-            if not unhealthy:
+            # Nor on one that is now excluded, or was declared and is now detected under another id.
+            gone = [share for share in shares if self._readings and self.inventory.device(share.uuid) is None]
+            if not unhealthy and not gone:
                 return None
             self.release(attempt)
+            if gone:
+                return self._failure(shares, self._obstacle(gone))
             return self._failure(shares, f"{unhealthy[0].label} is unhealthy: {unhealthy[0].unhealthy}")
         with trio.move_on_after(ACQUIRE_SECONDS_MAX):
             return await self._take(attempt, shares, missing)
@@ -546,7 +564,9 @@ class Devices:
             for uuid in list(left):
                 gone = self.inventory.gone_on(uuid)
                 if gone is not None:
-                    gone = frozenset(pid for pid in gone if not self._users.was_foreign(pid))
+                    gone = frozenset(
+                        pid for pid in gone if not any(users.was_foreign(pid) for users in self._users.values())
+                    )
                     ours[uuid] = ours[uuid] & gone if uuid in ours else gone
                 if not self.inventory.can_tell(uuid) or (gone is not None and not ours[uuid]):
                     left.remove(uuid)
@@ -570,7 +590,7 @@ class Devices:
         return device.label if device is not None else uuid
 
     def _why_not_clear(self, uuid: str) -> str:
-        failure = self.inventory.failure
+        failure = self.inventory.failure_of(uuid)
         if failure is not None:
             return f"cannot confirm that {uuid} is free: {failure.text}"
         if self.inventory.gone_on(uuid) is None:

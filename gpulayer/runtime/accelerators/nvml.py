@@ -512,6 +512,7 @@ def _device(value: object) -> DeviceReading:
         uuid=_uuid(entry["uuid"]),
         model=_text(entry["model"]),
         memory_mib=_number(entry["memory_mib"]),
+        shares_host_memory=_boolean(entry.get("shares_host_memory", False)),
         compute_capability=_text(entry["compute_capability"]),
         pci_bus_id=_text(entry["pci_bus_id"]),
         numa_node=None if numa_node is None else _number(numa_node),

@@ -40,6 +40,10 @@ TEXT_CHARACTERS_MAX = 200
 PEERS_MAX = 128
 # Graphics-only processes up to this size are ignored: an idle X server permanently holds 4 to 30 MiB of every GPU.
 DRAWING_MIB_IGNORED = 64
+# An idle MPS server holds about 30 MiB. Its clients are listed separately, or before Volta as part of its memory.
+MPS_SERVER_MIB_IGNORED = 128
+# Events handled per reading. A faulty program can raise thousands.
+EVENTS_MAX = 1024
 
 _LIBRARY = "libnvidia-ml.so.1"
 _REQUEST_BYTES = 64 * 1024
@@ -78,6 +82,22 @@ _INIT_HINTS = {
     pynvml.NVML_ERROR_FUNCTION_NOT_FOUND: "install a driver from 2018 or later",
 }
 _FAILED_HINT = "check that nvidia-smi works, and check dmesg for NVRM errors"
+# The Xids that mean a hardware or firmware failure. Most others, such as 13, 31, 43 and 45, come from faulty programs.
+_HARDWARE_XIDS = {
+    48: "double-bit ECC error",
+    62: "internal microcontroller halt",
+    64: "memory remapping failed",
+    74: "NVLink error",
+    79: "fell off the bus",
+    95: "uncontained ECC error",
+    119: "GSP timeout",
+    120: "GSP error",
+    140: "unrecovered ECC error",
+    143: "initialization failed",
+}
+# NVML_FI_DEV_GET_GPU_RECOVERY_ACTION and its values, which older versions of pynvml lack.
+_RECOVERY_ACTION_FIELD = 230
+_RECOVERY_ACTIONS = {1: "a GPU reset", 2: "a reboot", 3: "an end to peer-to-peer traffic", 4: "a drain and a GPU reset"}
 
 Json = dict[str, Any]
 
@@ -86,6 +106,12 @@ class _ProcessV1(ctypes.Structure):
     """The process record of drivers before 2020, which pynvml lacks."""
 
     _fields_ = (("pid", ctypes.c_uint), ("usedGpuMemory", ctypes.c_ulonglong))
+
+
+class _WideProcess(ctypes.Structure):
+    """The 32-byte process record that early 535 drivers return from the functions that otherwise use 24 bytes."""
+
+    _fields_ = (*_ProcessV1._fields_, ("instances", ctypes.c_uint * 2), ("protectedMemory", ctypes.c_ulonglong))
 
 
 # Function name suffixes and their record types, newest first.
@@ -159,6 +185,11 @@ class Driver:
         """The last known MIG instances of each GPU, reported if it is lost."""
         self._notes: list[str] = []
         self._room = 0
+        self._events: Any = None
+        """The event set for Xids; None until it is created."""
+        self._watched: set[str] = set()
+        self._xids: dict[str, int] = {}
+        """The first hardware Xid of each GPU. It stays until this process ends, which a GPU reset requires."""
 
     def read(self) -> Json:
         """Return a reading, or `failed` with a code, text and hint."""
@@ -190,7 +221,7 @@ class Driver:
 
     def _forget(self) -> None:
         if self._is_initialised:
-            self._is_initialised = False
+            self._is_initialised, self._events, self._watched = False, None, set()
             try:
                 pynvml.nvmlShutdown()
             except pynvml.NVMLError:
@@ -203,6 +234,7 @@ class Driver:
             self._note(f"the driver reports {count} GPUs; only the first {DEVICES_MAX} are inspected")
         handles = self._handles(min(count, DEVICES_MAX))
         self._refresh_uuids(handles)
+        self._collect_xids(handles)
         devices = [device for index, query in handles.items() for device in self._gpu(index, query)]
         if len(devices) > DEVICES_MAX:
             self._note(f"the driver reports {len(devices)} GPUs and MIG instances; only {DEVICES_MAX} are inspected")
@@ -272,16 +304,40 @@ class Driver:
             self._uuids = answered
             self._peers = self._linked(handles)
 
+    def _collect_xids(self, handles: dict[int, _DeviceQuery]) -> None:
+        """Subscribe to the Xid events of new GPUs, and record the pending events without waiting."""
+        present = {self._uuids[index]: query.handle for index, query in handles.items() if not query.is_gone}
+        uuids = {_address(handle): uuid for uuid, handle in present.items() if uuid}
+        try:
+            if self._events is None:
+                self._events = pynvml.nvmlEventSetCreate()
+            for uuid in set(uuids.values()) - self._watched:
+                self._watched.add(uuid)
+                subscription = pynvml.nvmlEventTypeXidCriticalError, self._events
+                _DeviceQuery(present[uuid]).ask("events", pynvml.nvmlDeviceRegisterEvents, *subscription)
+            for _ in range(EVENTS_MAX):
+                event = pynvml.nvmlEventSetWait_v2(self._events, 0)
+                if event.eventData in _HARDWARE_XIDS and _address(event.device) in uuids:
+                    self._xids.setdefault(uuids[_address(event.device)], event.eventData)
+        except pynvml.NVMLError:
+            return  # a timeout, when no event is left; or the driver has no events, as under WSL
+
     # --- one device ---
 
     def _gpu(self, index: int, query: _DeviceQuery) -> list[Json]:
         """Return the readings of a GPU and its MIG instances."""
         uuid = self._uuids[index]
         facts = self._facts_of(uuid, query)
-        memory_mib = self._memory_mib(query, f"GPU {index}")
+        shared_mib = _shared_memory_mib(query)
+        memory_mib = shared_mib or self._memory_mib(query, f"GPU {index}")
+        if not facts.model and not query.problems:
+            self._note(f"the driver reports no valid name for GPU {index}; declare its model under [[accelerators]]")
         instances = self._mig_instances(index, uuid, facts, query)
         processes = self._processes(query)
         _check_health(query)
+        _check_readiness(query, uses_fabric=instances is None)
+        if (xid := self._xids.get(uuid)) and not query.is_gone:
+            query.problem(f"Xid {xid} ({_HARDWARE_XIDS[xid]}): stop the daemon and reset the GPU, or reboot")
         if query.is_gone:
             instances = self._instances.get(uuid)
         elif instances is not None:
@@ -293,6 +349,7 @@ class Driver:
             "uuid": uuid,
             "model": facts.model,
             "memory_mib": memory_mib,
+            "shares_host_memory": bool(shared_mib),
             "compute_capability": facts.compute_capability,
             "pci_bus_id": facts.pci_bus_id,
             "numa_node": facts.numa_node,
@@ -396,7 +453,7 @@ class Driver:
             unlisted += kind.claimed - len(kind.memory_mib)
             for pid, mib in kind.memory_mib.items():
                 only_draws_a_little = pid not in computing and mib is not None and mib <= DRAWING_MIB_IGNORED
-                if not only_draws_a_little:
+                if not only_draws_a_little and not _is_idle_mps_server(pid, mib):
                     memory_mib[pid] = max(mib or 0, memory_mib.get(pid) or 0) or mib
         listed = list(memory_mib.items())[: min(PROCESSES_MAX, self._room)]
         self._room -= len(listed)
@@ -478,14 +535,57 @@ def _check_health(query: _DeviceQuery) -> None:
             query.problem("memory rows are pending remapping: reset the GPU")
 
 
+def _check_readiness(query: _DeviceQuery, *, uses_fabric: bool) -> None:
+    """Check the states in which a GPU responds to queries, but CUDA programs cannot start on it."""
+    fields = query.ask("recovery action", pynvml.nvmlDeviceGetFieldValues, [_RECOVERY_ACTION_FIELD])
+    if fields is not None and fields[0].nvmlReturn == pynvml.NVML_SUCCESS and (action := fields[0].value.uiVal):
+        query.problem(f"the driver requests {_RECOVERY_ACTIONS.get(action, f'recovery action {action}')}")
+    if query.ask("compute mode", pynvml.nvmlDeviceGetComputeMode) == pynvml.NVML_COMPUTEMODE_PROHIBITED:
+        query.problem("its compute mode is Prohibited: run nvidia-smi -c DEFAULT")
+    fabric = pynvml.c_nvmlGpuFabricInfo_t()
+    if uses_fabric:
+        query.ask("fabric state", pynvml.nvmlDeviceGetGpuFabricInfo, ctypes.byref(fabric))
+    if fabric.state in (pynvml.NVML_GPU_FABRIC_STATE_NOT_STARTED, pynvml.NVML_GPU_FABRIC_STATE_IN_PROGRESS):
+        query.problem("it has not joined the NVLink fabric: start nvidia-fabricmanager")
+    elif fabric.state == pynvml.NVML_GPU_FABRIC_STATE_COMPLETED and fabric.status and fabric.status not in _UNAVAILABLE:
+        query.problem(f"it failed to join the NVLink fabric (NVML error {fabric.status}): check nvidia-fabricmanager")
+
+
+def _address(handle: Any) -> int | None:
+    return ctypes.cast(handle, ctypes.c_void_p).value
+
+
+def _shared_memory_mib(query: _DeviceQuery) -> int:
+    """Return the host's memory size if the GPU has no memory of its own (GB10, Jetson), otherwise 0."""
+    if not query.is_gone:
+        try:
+            pynvml.nvmlDeviceGetMemoryInfo(query.handle)
+        except pynvml.NVMLError as error:
+            if error.value == pynvml.NVML_ERROR_NOT_SUPPORTED:
+                return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // _MIB
+    return 0
+
+
+def _is_idle_mps_server(pid: int, memory_mib: int | None) -> bool:
+    if (memory_mib or 0) > MPS_SERVER_MIB_IGNORED:
+        return False
+    try:
+        return Path(f"/proc/{pid}/comm").read_bytes() == b"nvidia-cuda-mps\n"  # the kernel keeps 15 characters
+    except OSError:
+        return False
+
+
 def _model(query: _DeviceQuery) -> str:
-    name = query.ask("name", pynvml.nvmlDeviceGetName)
-    if name is None:
+    """Return the GPU's name, or "" if it is invalid. Driver 555 under WSL returns garbage for working GPUs."""
+    name = query.ask("name", _name)
+    return _clean(name.strip()) if name and name.isprintable() else ""
+
+
+def _name(handle: Any) -> str:
+    try:
+        return str(pynvml.nvmlDeviceGetName(handle))
+    except UnicodeDecodeError:
         return ""
-    if not name.strip() or not name.isprintable():
-        query.problem(f"invalid name {_clean(name)!r}")
-        return ""
-    return _clean(name.strip())
 
 
 def _instance_model(query: _DeviceQuery, gpu_model: str, memory_mib: int) -> str:
@@ -534,7 +634,7 @@ def _running(handle: Any, kind: str) -> _Processes:
 def _fetch(function: Any, handle: Any, layout: Any) -> _Processes:
     room = _ROOM_AT_FIRST
     while True:
-        entries, count = (layout * room)(), ctypes.c_uint(room)
+        entries, count = (_WideProcess * room)(), ctypes.c_uint(room)
         status = function(handle, ctypes.byref(count), entries)
         if status == pynvml.NVML_SUCCESS or (status == pynvml.NVML_ERROR_INSUFFICIENT_SIZE and room == PROCESSES_MAX):
             break
@@ -542,9 +642,21 @@ def _fetch(function: Any, handle: Any, layout: Any) -> _Processes:
             raise pynvml.NVMLError(status)
         room = min(max(count.value, room) * 2, PROCESSES_MAX)
     # With too small a buffer, the driver fills in what fits or nothing; unfilled entries are zero.
-    found = [entries[place] for place in range(min(count.value, room))]
+    found = _records(entries, layout, min(count.value, room))
     memory_mib = {entry.pid: _used_mib(entry.usedGpuMemory) for entry in found if entry.pid}
     return _Processes(max(count.value if status else 0, len(memory_mib)), memory_mib)
+
+
+def _records(buffer: Any, layout: Any, count: int) -> list[Any]:
+    """Return the process records in a buffer that was zeroed before the call, detecting their size from the data.
+
+    Wide records extend beyond the end of `count` ordinary ones, or have zeros in place of the second pid.
+    """
+    ordinary, wide = list((layout * count).from_buffer(buffer)), list(buffer[:count])
+    if layout is _ProcessV1 or count < 2 or not all(record.pid for record in wide):
+        return ordinary
+    beyond = bytes(buffer)[count * ctypes.sizeof(layout) : count * ctypes.sizeof(_WideProcess)]
+    return wide if any(beyond) or not ordinary[1].pid else ordinary
 
 
 def _used_mib(used_bytes: int) -> int | None:

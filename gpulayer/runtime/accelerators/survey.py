@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from threading import Thread
@@ -26,6 +27,7 @@ from gpulayer.core.agent.gpu_health import (
     SeenProcess,
     facts_of,
 )
+from gpulayer.core.agent.gpu_mask import masks_of
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.inventory import DeviceReading, Reading, ReadingFailed
@@ -34,6 +36,7 @@ from gpulayer.model.units import Instant
 from gpulayer.runtime.accelerators.declared import declared_accelerators
 from gpulayer.runtime.accelerators.device_users import DeviceUsers, pids_of, without_unusable_pids
 from gpulayer.runtime.accelerators.exclude import exclusion_of, is_excluded, pci_bus_id, unmatched_exclusions
+from gpulayer.runtime.accelerators.kfd import HANGS, Usage, kfd_root, read_kfd, read_usage
 from gpulayer.runtime.accelerators.nvml import NO_DRIVER, PciGpu, driver_is_likely, pci_gpus, read_once
 from gpulayer.shim.tree import printable
 
@@ -43,7 +46,10 @@ COMMAND_BYTES_MAX = 4096
 _NODE_JSON_BYTES_MAX = 65536
 # Replaces the node id in the UUIDs of declared devices until the first daemon start creates one.
 _NODE_TO_BE = NodeId("NODE")
-_VENDOR_NAMES = {"amd": "AMD", "intel": "Intel"}
+_NOT_DETECTED = {
+    "amd": "AMD card {}: not listed by the amdgpu compute driver (KFD); check `dmesg`, or declare the card",
+    "intel": "Intel card {}: only NVIDIA and AMD GPUs are detected; to use this card, declare it",
+}
 _SPLIT = "its instances are allocated instead"
 _SPLIT_INTO_NOTHING = "it has no instances"
 
@@ -77,6 +83,8 @@ class SurveyedDevice(Struct, frozen=True, kw_only=True):
     """None if no driver lists the processes."""
     user_count: int = 0
     """Includes processes omitted from an overlong list."""
+    usage: Usage = Usage()
+    """Reported for AMD cards only."""
 
 
 class Survey(Struct, frozen=True, kw_only=True):
@@ -92,7 +100,7 @@ class Survey(Struct, frozen=True, kw_only=True):
 
 
 class DriverQuery:
-    """A query to the NVIDIA driver that runs in a background thread."""
+    """A query to NVIDIA's and AMD's drivers that runs in background threads."""
 
     def __init__(self, *, root: str = "/") -> None:
         """Start the query if a driver appears to be installed under `root`."""
@@ -101,6 +109,22 @@ class DriverQuery:
         self._thread = Thread(target=self._ask)
         if driver_is_likely(root=root):
             self._thread.start()
+        self._amd_answer: Reading | ReadingFailed = HANGS
+        self._usage: dict[str, Usage] = {}
+        self._deadline = time.monotonic() + DRIVER_SECONDS_MAX
+        self._amd_thread = Thread(target=self._ask_amd, daemon=True)
+        self._amd_thread.start()
+
+    def _ask_amd(self) -> None:
+        root = kfd_root(self._root)
+        self._amd_answer = answer = read_kfd(root)
+        for card in dict.fromkeys(each.pci_bus_id for each in answer.devices) if isinstance(answer, Reading) else ():
+            self._usage[card] = read_usage(root, card)
+
+    def amd_answer(self) -> tuple[Reading | ReadingFailed, Mapping[str, Usage]]:
+        """Wait up to DRIVER_SECONDS_MAX for AMD's GPUs, and for the use of each card by PCI bus id."""
+        self._amd_thread.join(max(0.0, self._deadline - time.monotonic()))
+        return self._amd_answer, dict(self._usage)
 
     def _ask(self) -> None:
         self._answer = read_once(DRIVER_SECONDS_MAX, root=self._root)
@@ -121,31 +145,40 @@ def survey(
     foreign_processes: Literal["skip", "allow"],
     root: str = "/",
 ) -> Survey:
-    """Wait for the driver and classify each device, using the configured values and the file system at `root`."""
+    """Wait for the drivers and classify each device.
+
+    Uses the configured values, the file system at `root`, and this process's *_VISIBLE_DEVICES variables.
+    """
     node_id = _node_id(data_dir)
     cards = tuple(pci_gpus(root=root))
-    reading = asked.answer()
-    processes: Mapping[int, SeenProcess] = {}
-    not_listed: list[str] = []
-    unmatched: tuple[str, ...] = ()
-    if isinstance(reading, Reading):
-        reading, processes = _with_users(reading)
-        not_listed = cards_not_listed(reading, cards)
-        unmatched = unmatched_exclusions(reading.devices, excluded)
+    nvidia, (amd, usage) = asked.answer(), asked.amd_answer()
+    not_listed = cards_not_listed(nvidia, cards) if isinstance(nvidia, Reading) else []
     inventory = Inventory(
         declared=declared_accelerators(declared, node_id=node_id),
         is_excluded=lambda device: is_excluded(device, excluded),
+        masks=masks_of(os.environ),
         foreign_processes=foreign_processes,
     )
     evidence = tuple(f"NVIDIA card {card.bus_id}" for card in cards if card.vendor == "nvidia")
-    inventory.step(DevicesRead(result=reading, processes=processes, evidence=evidence), Instant(0.0))
+    read: list[DeviceReading] = []
+    processes: dict[int, SeenProcess] = {}
+    for kind, result, signs in (("cuda", nvidia, evidence), ("rocm", amd, ())):
+        if isinstance(result, Reading):
+            result, seen = _with_users(result)
+            read += result.devices
+            processes |= seen
+        inventory.step(DevicesRead(result=result, processes=processes, evidence=signs, kind=kind), Instant(0.0))
     _check_locks(inventory, data_dir)
+    unmatched: tuple[str, ...] = ()
+    if inventory.gpu_detect == "ok":
+        unmatched = unmatched_exclusions([*read, *inventory.excluded], excluded)
+    devices = _surveyed(inventory, read, processes, excluded, foreign_processes)
     return Survey(
         node_id=node_id,
-        devices=_surveyed(inventory, reading, processes, excluded, foreign_processes),
+        devices=tuple(replace(each, usage=usage.get(each.device.pci_bus_id, Usage())) for each in devices),
         gpu_detect=inventory.gpu_detect,
         drivers=inventory.drivers,
-        undetected=(*inventory.undetected, *not_listed, *cards_of_other_vendors(cards, inventory.accelerators)),
+        undetected=(*inventory.undetected, *not_listed, *cards_of_other_vendors(cards, inventory)),
         warnings=tuple(f"devices.exclude: {pattern!r} matches no device on this machine" for pattern in unmatched),
     )
 
@@ -166,13 +199,15 @@ def cards_not_listed(reading: Reading, cards: Iterable[PciGpu]) -> list[str]:
     ]
 
 
-def cards_of_other_vendors(cards: Iterable[PciGpu], devices: Iterable[Accelerator]) -> list[str]:
-    declared = {device.vendor.casefold() for device in devices}
+def cards_of_other_vendors(cards: Iterable[PciGpu], inventory: Inventory) -> list[str]:
+    """Describe the AMD and Intel cards that are neither detected nor declared."""
+    devices = (*inventory.accelerators, *inventory.excluded)
+    declared = {device.vendor.casefold() for device in devices if device.source == "declared"}
+    detected = {device.pci_bus_id for device in devices}
     return [
-        f"{_VENDOR_NAMES[card.vendor]} card {card.bus_id}: only NVIDIA GPUs are detected; to use this card, "
-        "declare it under [[accelerators]] in the configuration"
+        f"{_NOT_DETECTED[card.vendor].format(card.bus_id)} under [[accelerators]] in the configuration"
         for card in cards
-        if card.vendor != "nvidia" and card.vendor not in declared
+        if card.vendor != "nvidia" and card.vendor not in declared and card.bus_id not in detected
     ]
 
 
@@ -206,14 +241,13 @@ def _check_locks(inventory: Inventory, data_dir: Path) -> None:
 
 def _surveyed(
     inventory: Inventory,
-    reading: Reading | ReadingFailed,
+    read: Sequence[DeviceReading],
     processes: Mapping[int, SeenProcess],
     excluded: Sequence[str],
     foreign_processes: Literal["skip", "allow"],
 ) -> tuple[SurveyedDevice, ...]:
     judged = {device.uuid: device for device in inventory.accelerators}
     put_aside = {device.uuid: device for device in inventory.excluded}
-    read = reading.devices if isinstance(reading, Reading) else ()
     found = []
     for seen in read:
         users = _users(seen, processes)
@@ -222,8 +256,8 @@ def _surveyed(
             is_foreign = any(user.kind != "managed" for user in users or ()) and foreign_processes == "skip"
             one = replace(one, is_explained_by_users=one.state == "in_use" and is_foreign)
         elif (device := put_aside.get(seen.uuid)) is not None:
-            pattern = exclusion_of(device, excluded) or exclusion_of(put_aside[device.parent], excluded)
-            why_not = f"by {pattern!r} in [devices] exclude"
+            pattern = exclusion_of(device, excluded) or exclusion_of(put_aside.get(device.parent, device), excluded)
+            why_not = f"by {pattern!r} in [devices] exclude" if pattern else inventory.why_hidden(device.uuid)
             one = SurveyedDevice(device=device, state="excluded", usable_milli=0, why_not=why_not)
         elif seen.uuid:
             has_instances = any(each.parent == seen.uuid for each in read)
@@ -232,7 +266,12 @@ def _surveyed(
         else:
             continue  # it has no UUID; its problems are listed under `undetected`
         found.append(replace(one, users=users, user_count=seen.process_count))
-    return (*found, *(_classify(device) for device in judged.values()))
+    masked = [
+        SurveyedDevice(device=device, state="excluded", usable_milli=0, why_not=inventory.why_hidden(device.uuid))
+        for device in inventory.excluded
+        if device.source == "declared"
+    ]
+    return (*found, *(_classify(device) for device in judged.values()), *masked)
 
 
 def _classify(device: Accelerator) -> SurveyedDevice:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from itertools import zip_longest
 from types import MappingProxyType
 
-from gpulayer.core.replica.gpu_ids import GpuNames
+from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.units import MILLI
 
@@ -46,7 +46,6 @@ def run_environment(
     port: int | None,
     run_id: str,
     sandbox: str,
-    kinds: frozenset[str] = frozenset(),
     node_env: Mapping[str, str] = MappingProxyType({}),
     volumes: Mapping[str, str] = MappingProxyType({}),
     gpus: GpuNames = _UUIDS_ONLY,
@@ -55,8 +54,7 @@ def run_environment(
     identity.
 
     `node_env` is the configuration's [env] table, which ranks just below the job's variables.
-    `kinds` lists the kinds of its accelerators. `volumes` maps the node's volume names to directories; only the
-    requested volumes are exported.
+    `volumes` maps the node's volume names to directories; only the requested volumes are exported.
     """
     assignment, spec = order.assignment, order.spec
     inherited = {key: value for key, value in base.items() if key in INHERITED or key.startswith(INHERITED_PREFIX)}
@@ -70,11 +68,16 @@ def run_environment(
     # Python buffers piped output in 8 KiB blocks, which would delay logs by minutes and lose the last output after a
     # kill. Unbuffered output costs 14 µs per line instead of 1; an empty PYTHONUNBUFFERED restores buffering.
     convenient = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", "PYTHONUNBUFFERED": "1"}
-    if "rocm" in kinds:
+    if gpus.rocm_ids:
         # Leave CUDA_VISIBLE_DEVICES unset: AMD's libraries read it too, and an empty value would hide the device.
-        convenient["ROCR_VISIBLE_DEVICES"] = uuids
+        convenient["ROCR_VISIBLE_DEVICES"] = ",".join(gpus.rocm_ids)
     else:
-        convenient |= {"CUDA_VISIBLE_DEVICES": indices if gpus.uses_indices else uuids, "ROCR_VISIBLE_DEVICES": ""}
+        names = indices if gpus.uses_indices else ",".join(cuda_uuid(uuid) for _, uuid in held)
+        convenient |= {"CUDA_VISIBLE_DEVICES": names, "ROCR_VISIBLE_DEVICES": ""}
+    # On an AMD host, Ray rejects ROCR_VISIBLE_DEVICES without this variable. HIP numbers the GPUs that ROCr leaves.
+    selects_own_gpus = any(name in ("ROCR_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES") for name, _ in spec.env)
+    if (gpus.rocm_ids or not held) and not selects_own_gpus:
+        convenient["HIP_VISIBLE_DEVICES"] = ",".join(map(str, range(len(held))))
     fixed = {
         "GPULAYER_JOB_ID": assignment.replica.job,
         "GPULAYER_JOB_NAME": order.job_name,

@@ -208,13 +208,14 @@ class RunStarter:
             port=run.port,
             run_id=run.run_id,
             sandbox=str(self._context.directory),
-            kinds=self._services.devices.kinds(self._context.shares),
             volumes=self._services.volumes,
             gpus=run.gpus or self._gpu_names(order),
         )
 
     def _gpu_names(self, order: Order) -> GpuNames:
         services, shares = self._services, self._context.shares
-        found = [services.devices.inventory.cuda_index(share.uuid) for share in shares]
-        kinds = services.devices.kinds(shares)
+        inventory, kinds = services.devices.inventory, services.devices.kinds(shares)
+        if "rocm" in kinds:
+            return GpuNames(rocm_ids=tuple(inventory.rocm_id(share.uuid) for share in shares))
+        found = [inventory.cuda_index(share.uuid) for share in shares]
         return gpu_names(order.spec, found, kinds=kinds, default=services.gpu_ids, node_name=services.node_name)

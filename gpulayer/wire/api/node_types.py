@@ -19,12 +19,12 @@ class AcceleratorFields(TypedDict):
     vendor: str
     model: str
     memory_mib: Mib
-    compute_capability: str | None
+    compute_capability: Annotated[str | None, doc("Such as 9.0, or an AMD architecture such as gfx942.")]
     pci_bus_id: str | None
     numa_node: Count | None
     nvlink_peers: Annotated[list[str], doc("UUIDs.")]
     parent: Annotated[str | None, doc("For a MIG instance, the UUID of its GPU.")]
-    source: Annotated[str, doc("How it was found: nvml or declared.")]
+    source: Annotated[str, doc("How it was found: nvml, kfd or declared.")]
     unhealthy: Annotated[str | None, doc("Why nothing is placed on it.")]
     foreign: Annotated[str | None, doc("Who else uses it.")]
     foreign_share: Share

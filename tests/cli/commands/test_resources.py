@@ -157,6 +157,8 @@ def test_the_document_has_every_key(machine: Machine) -> None:
         "why_not": None,
         "processes": [],
         "process_count": 0,
+        "busy_percent": None,
+        "memory_used_mib": None,
     }
 
 

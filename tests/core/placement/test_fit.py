@@ -267,9 +267,9 @@ def test_gpus_that_the_configuration_excludes_are_not_silently_gone(gpus: int) -
     pin(explain(refused(needs(4), on)))
 
 
-def test_a_gpu_is_never_said_to_have_what_is_asked_of_it_in_vain() -> None:
-    """A GPU of 24564 MiB must not be shown as having the 24GiB that it lacks."""
-    small = replace(gpu("a"), memory_mib=24564)
+def test_a_refusal_shows_the_memory_that_a_gpu_really_has() -> None:
+    """A GPU of 24320 MiB must not be shown as having the 24GiB that it lacks."""
+    small = replace(gpu("a"), memory_mib=24320)
     text = explain(refused(needs(1, gpu_memory_mib=24 * GIB), node(small)))
     pin(text)
     assert chosen(needs(1, gpu_memory_mib=parse_size("23.9GiB")), node(small)) == [("a", 1000)]
@@ -282,7 +282,9 @@ def test_a_gpu_is_never_said_to_have_what_is_asked_of_it_in_vain() -> None:
 
 def divided(**gib: int) -> Node:
     """Return a node that lists GPU `p` and its instances, as it does while either is still held."""
-    return node(gpu("p", model="H100"), *(gpu(uuid, gib=size, model="1g", parent="p") for uuid, size in gib.items()))
+    return node(
+        gpu("p", model="H100"), *(gpu(uuid, gib=size, model="1g.10gb", parent="p") for uuid, size in gib.items())
+    )
 
 
 def test_of_a_divided_gpu_only_the_parts_are_given_while_one_of_them_is_held() -> None:
@@ -312,13 +314,42 @@ def test_a_divided_gpu_is_not_said_to_wait_for_others() -> None:
 
 def test_one_replica_is_never_given_a_gpu_together_with_a_part_of_it() -> None:
     on = divided(i=10)
-    assert explain(refused(needs(2), on)) == "1 of 2 GPUs free on n1, 2 needed"
-    assert chosen(needs(2), divided(i=10, j=10)) == [("i", 1000), ("j", 1000)]
+    two = needs(2, gpu_models=("H100", "*1g.*"))
+    assert explain(refused(two, on)) == "1 of 2 GPUs free on n1, 2 needed"
+    assert chosen(two, divided(i=10, j=10)) == [("i", 1000), ("j", 1000)]
     with_another = node(*divided(i=90).capabilities.accelerators, gpu("q", gib=80, model="H100"))
-    assert chosen(needs(2), with_another) == [("p", 1000), ("q", 1000)]
+    assert chosen(two, with_another) == [("p", 1000), ("q", 1000)]
 
 
 def test_a_gpu_that_claims_to_be_a_part_of_itself_excludes_nothing_else() -> None:
-    on = node(gpu("a", parent="a"), gpu("b"))
-    assert chosen(needs(2), on) == [("a", 1000), ("b", 1000)]
+    on = node(gpu("a", parent="a", model="MIG"), gpu("b", model="MIG"))
+    assert chosen(needs(2, gpu_models=("MIG",)), on) == [("a", 1000), ("b", 1000)]
     assert chosen(needs(0.5), on, a=500) == [("a", 500)]
+
+
+def test_a_card_within_one_percent_of_the_requested_memory_fits() -> None:
+    on = node(replace(gpu("4090"), memory_mib=24564), replace(gpu("h100"), memory_mib=81559))
+    assert chosen(needs(1, gpu_memory_mib=24 * GIB), on) == [("4090", 1000)]
+    assert chosen(needs(1, gpu_memory_mib=80 * GIB), on) == [("h100", 1000)]
+    assert chosen(needs(0.5, gpu_memory_mib=40 * GIB), on) == [("h100", 500)]
+    assert code_of(refused(needs(1, gpu_memory_mib=81 * GIB), on)) == "too_little_gpu_memory"
+
+
+def test_a_driver_serves_every_patch_release_of_its_cuda_version() -> None:
+    on = named(replace(capabilities(gpu("a")), drivers=(("cuda", "12.4"), ("nvidia", "550.54"))))
+    for wanted in (">=12.4.1", "==12.4.1", ">=12.4.1,<13"):
+        assert chosen(needs(1, cuda=wanted), on) == [("a", 1000)]
+    for wrong in (needs(1, cuda=">=12.5.0"), needs(1, cuda="==12.3.2"), needs(1, driver=">=550.54.15")):
+        assert code_of(refused(wrong, on)) == "wrong_version"
+
+
+def test_a_multi_gpu_replica_gets_mig_instances_only_if_its_model_pattern_asks_for_them() -> None:
+    slices = [replace(gpu(f"MIG-{n}", gib=10, model="H100 MIG 1g.10gb"), parent="split") for n in range(7)]
+    on = node(*slices, gpu("a", model="H100"), gpu("b", model="H100"))
+    assert chosen(needs(1), on) == [("MIG-0", 1000)]
+    assert chosen(needs(2), on) == chosen(needs(2, gpu_models=("H100*",)), on) == [("a", 1000), ("b", 1000)]
+    for pattern in ("*mig*", "*1g.10gb"):
+        assert chosen(needs(2, gpu_models=(pattern,)), on) == [("MIG-0", 1000), ("MIG-1", 1000)]
+    for refusal in (refused(needs(8), on), refused(needs(2), node(*slices))):
+        assert is_permanent(refusal)
+        pin(explain(refusal))

@@ -235,7 +235,6 @@ def test_an_old_driver_tells_what_it_can(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("functions", "what"),
     [
-        (("nvmlDeviceGetMemoryInfo",), {"memory_mib": 0}),
         (("nvmlDeviceGetName",), {"model": ""}),
         (("nvmlDeviceGetPciInfo_v3",), {"pci_bus_id": ""}),
         (("nvmlDeviceGetCudaComputeCapability",), {"compute_capability": ""}),
@@ -256,8 +255,10 @@ def test_what_a_driver_cannot_tell_is_left_out(
 
 
 def test_memory_that_is_not_told_is_a_note(fake: FakeNvml) -> None:
-    fake.on("nvmlDeviceGetMemoryInfo", "error", 3, gpu=1)
-    (note,) = once(fake).notes
+    fake.on("nvmlDeviceGetMemoryInfo", "error", 4, gpu=1)
+    result = once(fake)
+    assert (healthy(result.devices), result.devices[1].memory_mib) == ([0, 1], 0)
+    (note,) = result.notes
     pin(note)
 
 
@@ -331,9 +332,6 @@ def test_pages_that_wait_to_be_retired_are_a_problem(fake: FakeNvml) -> None:
     [
         {"memory_bytes": 0},
         {"memory_bytes": 2**44 + 1},
-        {"model": "\\xff\\xfe"},
-        {"model": "H100\\x07"},
-        {"model": ""},
         {"uuid": "GPU,1"},
         {"uuid": ""},
         {"uuid": "\\xff"},
@@ -1000,3 +998,67 @@ def test_the_modules_of_the_user_are_not_the_childs(tmp_path: Path, monkeypatch:
     reading = read_once(WAIT_SECONDS_MAX)
     assert isinstance(reading, Reading), reading
     assert len(reading.devices) == 2
+
+
+# --- driver quirks and further health signals ---
+
+
+@pytest.mark.parametrize("is_wide", [True, False])
+async def test_process_records_of_both_sizes_are_read(fake: FakeNvml, child: NvmlChild, is_wide: bool) -> None:
+    fake.has_wide_processes = is_wide
+    for count in (1, 2, 3, 64):
+        expected = {5_000_000 + number: 100 + number for number in range(count)}
+        fake.processes(0, expected)
+        device = (await reading(child)).devices[0]
+        assert {each.pid: each.memory_mib for each in device.processes or ()} == expected
+        assert device.process_count == count
+
+
+def test_an_idle_mps_server_is_not_listed(fake: FakeNvml, tmp_path: Path) -> None:
+    program = tmp_path / "nvidia-cuda-mps-server"
+    program.symlink_to("/bin/cat")
+    with subprocess.Popen([program], stdin=subprocess.PIPE) as server:
+        fake.gpus[0].mps = {os.getpid(): 30}
+        fake.processes(0, {server.pid: 30})
+        fake.processes(1, {server.pid: 9000})  # before Volta, the server holds its clients' memory
+        listed = [([each.pid for each in gpu.processes or ()], gpu.process_count) for gpu in once(fake).devices]
+    assert listed == [([os.getpid()], 1), ([server.pid], 1)]
+
+
+def test_a_gpu_with_unified_memory_has_the_hosts_memory(fake: FakeNvml) -> None:
+    fake.on("nvmlDeviceGetMemoryInfo", "error", 3, gpu=0)
+    unified, discrete = once(fake).devices
+    assert unified.memory_mib == os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2**20
+    assert (unified.shares_host_memory, discrete.shares_host_memory, unified.problems) == (True, False, ())
+
+
+async def test_only_hardware_xids_make_a_gpu_unhealthy(fake: FakeNvml, child: NvmlChild) -> None:
+    await reading(child)
+    fake.gpus[0].xids, fake.gpus[1].xids = [13, 31, 43, 45, 68, 109], [31, 119]
+    fake.write()
+    for _ in range(2):  # the problem outlasts the event
+        healthy, failed = (await reading(child)).devices
+        assert healthy.problems == ()
+        assert len(failed.problems) == 1
+        assert "Xid 119" in failed.problems[0]
+
+
+def test_the_recovery_action_fabric_state_and_compute_mode_are_checked(fake: FakeNvml) -> None:
+    gpus = [*fake.gpus, *fake.add(7)]
+    gpus[0].recovery_action, gpus[1].recovery_action, gpus[2].compute_mode = 1, 2, 2
+    gpus[3].fabric, gpus[4].fabric = (2, 0), (3, 999)
+    gpus[5].fabric, gpus[6].fabric, gpus[7].compute_mode, gpus[8].fabric = (3, 0), (3, 3), 3, (2, 0)
+    fake.split(8, 0)  # MIG disables NVLink
+    problems = [device.problems for device in once(fake).devices]
+    assert [len(each) for each in problems] == [1] * 5 + [0] * 4
+    pin("\n".join(each[0] for each in problems[:5]))
+
+
+def test_a_gpu_with_a_garbage_name_is_usable(fake: FakeNvml) -> None:
+    fake.add()
+    for gpu, name in zip(fake.gpus, ("\\xf8\\x95", "H100\\x07", ""), strict=True):
+        gpu.model = name
+    fake.write()
+    result = once(fake)
+    assert (healthy(result.devices), {device.model for device in result.devices}) == ([0, 1, 2], {""})
+    pin(result.notes[0])
