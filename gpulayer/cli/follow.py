@@ -6,11 +6,13 @@ import signal
 import sys
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
+from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
-from gpulayer.cli.render import clean, exit_text, log_text, note, reason_sentence, say, say_json
+from gpulayer.cli.render import clean, exit_text, note, reason_sentence, say, say_json
 from gpulayer.client.calls import Document
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
@@ -20,6 +22,7 @@ from gpulayer.model.units import format_duration
 
 # The last lines may still be in transit when the job has ended. After this time the rest is fetched.
 _LOG_END_SECONDS_MAX = 2.0
+_LOCK_SECONDS_MAX = 0.1
 
 
 def until_ready(
@@ -149,7 +152,7 @@ class _Output(threading.Thread):
     def __init__(self, job: Job, prefixed: bool) -> None:
         super().__init__(name="output", daemon=True)
         self._job = job
-        self._prefixed = prefixed
+        self._printer = LogPrinter(prefixed=prefixed)
         self._lock = threading.Lock()
         self._is_over = False
         self._last: str | None = None
@@ -157,7 +160,7 @@ class _Output(threading.Thread):
 
     def run(self) -> None:
         try:
-            for line in self._job.logs(follow=True):
+            for line in followed_lines(self._job):
                 with self._lock:
                     if self._is_over:
                         return
@@ -198,13 +201,20 @@ class _Output(threading.Thread):
 
     def _show(self, line: LogLine) -> None:
         self._last = line.offset
-        if line.kind not in ("output", "gap"):
-            # Skip the shim's notes. The exit code and this command's last line cover them.
-            return
-        text = log_text(line, self._prefixed) + "\n"
-        stream = sys.stdout if line.stream == "stdout" else sys.stderr
-        stream.write(text)
-        stream.flush()
+        # Skip the shim's notes, except about lost output. The exit code and this command's last line cover them.
+        if line.kind in ("output", "gap", "rotated"):
+            self._printer.show(line)
+
+    def close(self, *, message_follows: bool) -> None:
+        """Stop showing output, and leave the cursor at the start of a line."""
+        self._is_over = True
+        # Do not wait for a thread that is blocked on a full pipe.
+        if self._lock.acquire(timeout=_LOCK_SECONDS_MAX):
+            with suppress(OSError):  # a failed write is already being reported
+                self._printer.close()
+                if message_follows:
+                    self._printer.end_line(sys.stderr)
+            self._lock.release()
 
 
 def until_ended(job: Job, wait_seconds: float | None, *, replicas: int, in_foreground: bool = False) -> int:
@@ -224,6 +234,7 @@ def until_ended(job: Job, wait_seconds: float | None, *, replicas: int, in_foreg
             if status["state"] in ENDED_STATES:
                 progress.end()
                 output.finish()
+                output.close(message_follows=status["state"] != "succeeded")
                 return _own_exit_code(status)
     except WaitTimeout:
         is_waiting = status is not None and status["state"] == "waiting"
@@ -241,6 +252,7 @@ def until_ended(job: Job, wait_seconds: float | None, *, replicas: int, in_foreg
         raise left_running(job) from None
     finally:
         signal.signal(signal.SIGURG, before)
+        output.close(message_follows=status is None or status["state"] != "succeeded")
         progress.end()
     raise AssertionError("a watch ends with an ended state")
 

@@ -6,10 +6,11 @@ Values are passed around as `keys`: a mapping by option name with underscores, a
 # No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
 import inspect
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Annotated, Any, Literal
 
-from cyclopts import Group, Parameter
+from cyclopts import CoercionError, Group, Parameter, Token
 from msgspec import NODEFAULT, Struct
 
 from gpulayer.cli.check_options import CHECK_FLAGS, CHECK_OPTIONS, whole_check
@@ -94,6 +95,8 @@ def add_job_options(command: Callable[..., Any], *, is_update: bool = False) -> 
         # An option that an update does not name keeps its value, so it has no default there.
         help = flag.help + (f" Default: {flag.default_text}." if flag.default_text and not is_update else "")
         described = Parameter(help=help, group=_GROUPS.get(flag.option.group), metavar=flag.metavar or None)
+        if flag.option.kind == "choice":
+            described = Parameter.combine(described, Parameter(converter=partial(_choice, flag.option)))
         unset: Any = False if flag.type is bool else () if flag.type == _REPEATED else None
         annotation = Annotated[flag.type | None if unset is None else flag.type, described]  # type: ignore[valid-type]
         parameters.append(
@@ -101,6 +104,12 @@ def add_job_options(command: Callable[..., Any], *, is_update: bool = False) -> 
         )
     command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     command.__annotations__ = {each.name: each.annotation for each in parameters}
+
+
+def _choice(option: Option, _type: Any, tokens: Sequence[Token]) -> str:
+    if (value := option.choice(tokens[0].value)) not in option.choices:
+        raise CoercionError(token=tokens[0], target_type=Literal[option.choices])  # type: ignore[arg-type]
+    return value
 
 
 def given_keys(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -17,10 +17,11 @@ from typing import Any, Literal
 
 from gpulayer.cli.connection import Connection
 from gpulayer.cli.follow import until_ended, until_ready
+from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.private_node import Signals, private_node
 from gpulayer.cli.progress import waiting_line
-from gpulayer.cli.render import clean, log_text, note, say
+from gpulayer.cli.render import clean, note, say
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
@@ -208,12 +209,12 @@ class _Log(threading.Thread):
         super().__init__(name="log", daemon=True)
         self._job = job
         self._stopper = stopper
-        self._is_prefixed = is_prefixed
+        self._printer = LogPrinter(sys.stderr, prefixed=is_prefixed)
 
     def run(self) -> None:
         try:
-            for line in self._job.logs(follow=True):
-                note(log_text(line, self._is_prefixed))
+            for line in followed_lines(self._job):
+                self._printer.show(line)
         except OSError:
             # stderr is closed.
             self._stopper.stop()

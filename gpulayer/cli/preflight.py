@@ -5,7 +5,10 @@ The warnings go to stderr, and nothing is refused. For a remote daemon, only the
 
 from __future__ import annotations
 
+import fcntl
 import os
+import stat
+import termios
 from collections.abc import Iterator
 
 from gpulayer.cli.render import clean, note
@@ -22,10 +25,24 @@ def warn_before_submit(spec: JobSpec, client: Client) -> None:
     if client.is_local:
         said += _files_here(spec)
         said += _programs_here(spec, client)
+    if _has_waiting_input():
+        said.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     if suggestion := command_lint.missing_check(spec):
         said.append(str(suggestion))
     for text in said:
         note(f"note: {clean(text)}")
+
+
+def _has_waiting_input() -> bool:
+    """Return whether standard input is a pipe or an unread file with data, as for a here-document. Consumes nothing."""
+    try:
+        found = os.fstat(0)
+        if stat.S_ISREG(found.st_mode):
+            # A partly read file is the input of a surrounding loop or script.
+            return found.st_size > 0 and os.lseek(0, 0, os.SEEK_CUR) == 0
+        return stat.S_ISFIFO(found.st_mode) and any(fcntl.ioctl(0, termios.FIONREAD, bytes(4)))
+    except OSError:
+        return False
 
 
 def _files_here(spec: JobSpec) -> list[str]:

@@ -7,12 +7,10 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from gpulayer.model.errors import escaped
 from gpulayer.model.units import format_duration
-
-if TYPE_CHECKING:
-    from gpulayer.client.logs import LogLine
 
 _GAP = "  "
 # No column is narrowed below this. The line wraps instead.
@@ -47,14 +45,16 @@ def note(text: str) -> None:
 
 def say_json(document: object, *, indent: int | None = 2) -> None:
     """Print a JSON document. With `indent=None` it is one line, and is flushed."""
-    sys.stdout.write(json.dumps(document, ensure_ascii=False, indent=indent) + "\n")
+    # JSON is UTF-8. In any other locale, only its ASCII subset is valid.
+    is_utf8 = sys.stdout.encoding.lower() in ("utf-8", "utf8")
+    sys.stdout.write(json.dumps(document, ensure_ascii=not is_utf8, indent=indent) + "\n")
     if indent is None:
         sys.stdout.flush()
 
 
 def clean(text: object) -> str:
     """Escape control characters, so that untrusted text is safe on one terminal line."""
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in str(text))
+    return escaped(str(text))
 
 
 def ago(at_utc: float | None) -> str:
@@ -208,12 +208,6 @@ def reason_text(reason: Mapping[str, Any] | None) -> str:
 def exit_text(last_exit: Mapping[str, Any]) -> str:
     """Describe a run's exit on one line."""
     return f"run {last_exit['run']}: {clean(last_exit['text'])}, {ago(last_exit['ended_at_utc'])} ago"
-
-
-def log_text(line: LogLine, prefixed: bool) -> str:
-    """Format a log line. The shim's notes are marked with `---`."""
-    marked = line.text if line.kind == "output" else f"--- {line.text}"
-    return f"[{line.replica}] {marked}" if prefixed else marked
 
 
 def job_state(job: Mapping[str, Any]) -> str:

@@ -96,6 +96,12 @@ def not_connected(address: Address, error: OSError) -> GpulayerError:
             f"the daemon's socket {address} belongs to another user",
             hint="run this as that user (sudo), or use --url http://127.0.0.1:7450 with --token",
         )
+    if isinstance(address, UnixSocket):
+        from gpulayer.client.system_daemon import no_access
+
+        if refusal := no_access(address.path):
+            refusal.hint += login_hint()
+            return refusal
     # Use the kernel's text, which asyncio replaces with its own. Resolver errors have negative numbers.
     why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
     return Unreachable(f"no daemon responds at {address} ({why})", hint=start_hint(address))

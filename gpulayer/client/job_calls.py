@@ -105,11 +105,13 @@ def logs(
     tail: int | None = None,
     after: str | None = None,
     run: int | None = None,
+    unfinished: bool = False,
 ) -> Feed[LogLine]:
     """Yield the log lines that are kept, oldest first.
 
     `previous` selects the runs that have ended, and `run` one run. `since` is in UTC seconds, `tail` a number of lines,
     and `after` a line's offset. With `follow`, continue until the job has ended, also across a daemon restart.
+    `unfinished` then adds previews of lines that have no newline yet, such as progress bars.
     """
     from gpulayer.client.logs import log_line
 
@@ -122,6 +124,7 @@ def logs(
             since=since,
             tail=tail if last is None else None,
             follow=1 if follow else None,
+            unfinished=1 if unfinished else None,
             after=after if last is None else last["offset"],
         )
 

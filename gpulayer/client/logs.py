@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from binascii import a2b_base64
 from collections.abc import Mapping
 from typing import Any
 
@@ -24,6 +25,17 @@ class LogLine(Struct, frozen=True, kw_only=True):
     """Pass this as `logs(after=…)` to resume after this line."""
     revision: int | None = None
     """The job revision that wrote the line; None if it is no longer known."""
+    partial: bool = False
+    """No newline follows: the line is longer than 64 KiB, or is not terminated."""
+    base64: str | None = None
+    """The exact bytes, if they are not UTF-8. `content` decodes them."""
+    unfinished_at: int | None = None
+    """With `logs(unfinished=True)`: this previews a line from this byte on. The whole line follows later."""
+
+    @property
+    def content(self) -> bytes:
+        """The bytes that the replica wrote, without the newline."""
+        return self.text.encode() if self.base64 is None else a2b_base64(self.base64)
 
     def __str__(self) -> str:
         return self.text
@@ -41,4 +53,7 @@ def log_line(document: Mapping[str, Any]) -> LogLine:
         text=document["text"],
         offset=document["offset"],
         revision=document.get("revision"),
+        partial=document.get("partial", False),
+        base64=document.get("base64"),
+        unfinished_at=document.get("unfinished_at"),
     )

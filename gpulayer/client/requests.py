@@ -226,8 +226,10 @@ def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "
 def _read(option: Option, key: str, value: Any) -> Any:
     """Return an argument as the model stores it. The model validates choices and bounds."""
     match option.kind:
-        case "text" | "name" | "choice":
+        case "text" | "name":
             return text(key, value)
+        case "choice":
+            return option.choice(text(key, value))
         case "flag":
             return flag(key, value, option.help)
         case "count":

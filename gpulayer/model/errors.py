@@ -119,3 +119,8 @@ BY_CODE: dict[str, type[GpulayerError]] = {
         JobEnded,
     )
 }
+
+
+def escaped(text: str) -> str:
+    """Escape control and bidirectional characters, so that untrusted text is safe on one terminal line."""
+    return text if text.isprintable() else "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)

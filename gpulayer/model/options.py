@@ -86,6 +86,11 @@ class Option(Struct, frozen=True, kw_only=True):
     def default_for(self, job_kind: str) -> Any:
         return self.default if job_kind == "service" or self.batch_default is UNSET else self.batch_default
 
+    def choice(self, text: str) -> str:
+        """Return the choice that `text` spells in another case or with hyphens, or else `text` itself."""
+        folded = text.lower().replace("-", "_")
+        return folded if folded in self.choices else text
+
     def value_in(self, spec: Struct) -> Any:
         return getattr(getattr(spec, self.part) if self.part else spec, self.attribute)
 

@@ -4,23 +4,21 @@ Nothing here waits for the network: fetch.py supplies remote lines. Callers use 
 hang.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
 from pathlib import Path
 from threading import Lock
-from typing import Annotated, TypeAlias, TypedDict
+from typing import Annotated, NotRequired, TypeAlias
 
 from msgspec import Struct
 
-from gpulayer.api.logs.remote import RemoteLog
+from gpulayer.api.logs.remote import ExactnessJson, RemoteLog, exactness
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.runtime.process.replica_logs import Cursor, Kind, LogLine, LogReader, newest_end, tail_cursor
+from gpulayer.runtime.process.replica_logs import Cursor, Kind, LogLine, LogReader, newest_end, output_line, tail_cursor
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.schema import Count, Positive, Utc, doc, one_of
 
@@ -42,7 +40,7 @@ Places: TypeAlias = Mapping[Copy, Cursor]
 """The read position in each log. Attempts that are newer than all those listed for their replica follow."""
 
 
-class LogLineJson(TypedDict):
+class LogLineJson(ExactnessJson):
     at_utc: Utc
     replica: Count
     attempt: Positive
@@ -52,6 +50,11 @@ class LogLineJson(TypedDict):
     kind: Kind
     text: str
     offset: Annotated[str, doc("Pass this as `after` to resume.")]
+    unfinished_at: NotRequired[
+        Annotated[
+            Count, doc("With `unfinished`: this previews a line from this byte on. The whole line follows later.")
+        ]
+    ]
 
 
 def format_place(copy: Copy, cursor: Cursor) -> str:
@@ -151,6 +154,8 @@ class _Reading:
     after_head: Cursor | None = None
     at_utc: float = 0.0
     """The time of its newest line. It never decreases, so a clock step cannot reorder one replica's lines."""
+    previewed: dict[tuple[int, str], int] = field(default_factory=dict)
+    """By run and stream: the bytes of the unfinished line that were previewed since the last returned line."""
 
     def peek(self) -> bool:
         """Return whether there is a next line."""
@@ -337,6 +342,7 @@ class LogMerge:
             assert reading.after_head is not None
             line, reading.head, reading.before = reading.head, None, reading.after_head
             lines.append(self._document(reading, line))
+            reading.previewed.clear()
             chars += len(line.text) + 100
             if reading.peek():
                 heapreplace(queue, (reading.at_utc, copy))
@@ -360,10 +366,24 @@ class LogMerge:
                 for line in reading.log.unfinished()
             ]
 
+    def previews(self) -> list[LogLineJson]:
+        """Return the new part of each unfinished line. Call this only after `batch` has returned all lines."""
+        found: list[LogLineJson] = []
+        with self._using():
+            for reading in self._readings:
+                for line in reading.log.unfinished():
+                    content, start = line.content, reading.previewed.get((line.run, line.stream), 0)
+                    if len(content) > start:
+                        reading.previewed[line.run, line.stream] = len(content)
+                        news = output_line(line.at_utc, line.stream, line.run, content[start:], True)
+                        found.append(self._document(reading, news))
+                        found[-1]["unfinished_at"] = start
+        return found
+
     def _document(self, reading: _Reading, line: LogLine) -> LogLineJson:
         wanted = reading.wanted
         self._offset_parts[wanted.copy] = format_place(wanted.copy, reading.before)
-        return {
+        document: LogLineJson = {
             "at_utc": line.at_utc or reading.at_utc,
             "replica": wanted.replica,
             "attempt": wanted.attempt,
@@ -374,3 +394,5 @@ class LogMerge:
             "text": line.text,
             "offset": "_".join(self._offset_parts.values()),
         }
+        document.update(exactness(line))  # type: ignore[typeddict-item]
+        return document

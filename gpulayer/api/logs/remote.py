@@ -3,13 +3,37 @@
 This module does no I/O. It builds the next request for api/routes/internal.py and consumes the response.
 """
 
-from __future__ import annotations
-
+from base64 import b64decode, b64encode
 from collections import deque
+from typing import Annotated, TypedDict
 
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.runtime.process.replica_logs import Cursor, LogLine
 from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.schema import doc
+
+
+class ExactnessJson(TypedDict, total=False):
+    partial: Annotated[bool, doc("No newline follows: the line is longer than 64 KiB, or is not terminated.")]
+    base64: Annotated[str, doc("The exact bytes, if they are not UTF-8. `text` then has U+FFFD in their place.")]
+
+
+def exactness(line: LogLine) -> ExactnessJson:
+    """Return the keys that are needed, besides the text, to restore a line's bytes. Most lines need none."""
+    keys: ExactnessJson = {"partial": True} if line.partial else {}
+    if line.raw is not None:
+        keys["base64"] = b64encode(line.raw).decode()
+    return keys
+
+
+def _exact(lines: list[LogLine], keys: list[ExactnessJson] | None) -> list[LogLine]:
+    """Apply the results of `exactness`, which a 0.1.0 node does not send."""
+    if keys is None:
+        return lines
+    return [
+        line._replace(partial=bool(each.get("partial")), raw=b64decode(each["base64"]) if "base64" in each else None)
+        for line, each in zip(lines, keys, strict=True)
+    ]
 
 
 class RemoteLog:
@@ -64,12 +88,18 @@ class RemoteLog:
         """Consume a response. Raises LookupError, TypeError or ValueError if it is malformed."""
         self._is_missing = False
         if answer["lines"] is not None:
-            for at_utc, stream, run, text, kind, after in answer["lines"]:
-                self._lines.append((LogLine(float(at_utc), stream, int(run), str(text), kind), Cursor.parse(after)))
-            self._begun = [
+            lines = [
+                LogLine(float(at_utc), stream, int(run), str(text), kind)
+                for at_utc, stream, run, text, kind, _ in answer["lines"]
+            ]
+            cursors = [Cursor.parse(each[-1]) for each in answer["lines"]]
+            self._lines.extend(zip(_exact(lines, answer.get("exact_lines")), cursors, strict=True))
+            begun = [
                 LogLine(float(at_utc), stream, int(run), str(text), "output", True)
                 for at_utc, stream, run, text in answer["begun"]
             ]
+            # Before the end, complete lines that have not been fetched precede these.
+            self._begun = _exact(begun, answer.get("exact_begun")) if answer["is_at_end"] else []
             self._fetched = Cursor.parse(answer["after"])
         self._seen, self._until = answer["seen"], answer["until"]
         self.is_behind = not answer["is_at_end"]

@@ -18,6 +18,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, body_of, node_of
 from gpulayer.api.logs.interleave import BATCH_CHARS, BATCH_LINES, REPLICAS_MAX
 from gpulayer.api.logs.reader_cache import ReaderCache, ReaderPosition
+from gpulayer.api.logs.remote import ExactnessJson, exactness
 from gpulayer.api.logs.tail import last_outputs
 from gpulayer.api.remote.replica_owner import ATTEMPTS_PATH, KEPT_PATH, LOGS_PATH, revisions_kept
 from gpulayer.model.check import status_to_json
@@ -142,15 +143,24 @@ def _reader_for(asked: _LogRequest) -> LogReader:
 
 def _next_lines(reader: LogReader, lines_max: int, chars_max: int) -> Json:
     lines: list[list[object]] = []
+    exact: list[ExactnessJson] = []
     chars, is_at_end = 0, False
     while len(lines) < lines_max and chars < chars_max and not is_at_end:
         found = reader.read_available(1)
         is_at_end = not found
         for line in found:
             lines.append([line.at_utc, line.stream, line.run, line.text, line.kind, str(reader.cursor)])
+            exact.append(exactness(line))
             chars += len(line.text) + 100
     begun = [[line.at_utc, line.stream, line.run, line.text] for line in reader.unfinished()]
-    return {"is_at_end": is_at_end, "lines": lines, "begun": begun, "after": str(reader.cursor)}
+    return {
+        "is_at_end": is_at_end,
+        "lines": lines,
+        "begun": begun,
+        "after": str(reader.cursor),
+        "exact_lines": exact,
+        "exact_begun": [exactness(line) for line in reader.unfinished()],
+    }
 
 
 def _listed(request: Request, most: int = REPLICAS_MAX) -> list[Any]:

@@ -77,6 +77,7 @@ class _Query(Struct, frozen=True):
     ] = None
     tail: Annotated[Annotated[int, Meta(ge=0, le=1_000_000)] | None, doc("Start with this many last lines.")] = None
     follow: Follow = False
+    unfinished: Annotated[bool, doc("With `follow`: also preview lines that have no newline yet.")] = False
     after: Annotated[str | None, resume_offset(OFFSET_PATTERN)] = None
 
 
@@ -91,6 +92,7 @@ class _Selection(Struct, frozen=True, kw_only=True):
     tail: int | None
     follow: bool
     after: Places
+    unfinished: bool = False
     is_all: bool = False
     running: Mapping[tuple[int, int], int] = {}
     """With `previous`: the current run by replica and attempt, which is excluded."""
@@ -156,6 +158,7 @@ def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Sel
         # Ended runs write nothing more.
         follow=query.follow and not previous,
         after=last_seen if after is None else parse_offset(after),
+        unfinished=query.unfinished,
         is_all=chosen is None,
     )
 
@@ -333,6 +336,9 @@ async def _lines(
                 yield items
                 interval = POLL_SECONDS_LEAST
                 keepalive.reset()
+            if asked.unfinished and not is_last and (previews := await _in_thread(reader.merge.previews)):
+                yield _items(previews)
+                interval = POLL_SECONDS_LEAST
             if outlived:
                 await _in_thread(partial(reader.merge.drop, outlived))
             if await _go_to_newer_attempts(node, owners, asked, reached, reader):

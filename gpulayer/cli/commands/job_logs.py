@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import sys
+from contextlib import closing
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 from msgspec.structs import asdict, replace
 
 from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
-from gpulayer.cli.render import log_text, note, say, say_json, say_now, utc
+from gpulayer.cli.render import note, say_json
 from gpulayer.client.calls import Document
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
@@ -78,20 +81,22 @@ def job_logs(
     if chosen is not None and status is not None:
         check_replica(status, chosen)
     prefixed = chosen is None and (status is None or len(status["replicas"]) > 1)
-    lines = asked.logs(follow=follow, replica=chosen, previous=previous, run=run, since=since_utc, tail=tail)
+    which: dict[str, Any] = {"replica": chosen, "previous": previous, "run": run, "since": since_utc, "tail": tail}
+    lines = followed_lines(asked, **which) if follow and not json else asked.logs(follow=follow, **which)
     line = None
     last: dict[int, LogLine] = {}
-    for line in lines:
-        if json:
-            say_json(asdict(line), indent=None)
-            continue
-        at = f"{utc(line.at_utc)} " if timestamps else ""
-        # A run's start line already shows whose lines follow.
-        before = last.get(line.replica, line)
-        if before.attempt != line.attempt and line.kind != "run_started":
-            (say_now if follow else say)(at + log_text(_whose(line, before), prefixed))
-        last[line.replica] = line
-        (say_now if follow else say)(at + log_text(line, prefixed))
+    with closing(LogPrinter(sys.stdout, prefixed=prefixed, timestamps=timestamps, flushes=follow)) as printer:
+        for line in lines:
+            if json:
+                say_json(asdict(line), indent=None)
+                continue
+            # A run's start line already shows whose lines follow. A preview may not be printed at all.
+            if line.unfinished_at is None:
+                before = last.get(line.replica, line)
+                if before.attempt != line.attempt and line.kind != "run_started":
+                    printer.show(_whose(line, before))
+                last[line.replica] = line
+            printer.show(line)
     if line is None and run is not None:
         note(f"no output of run {run} of {job} is retained; gpulayer job status {name} shows the current run")
 

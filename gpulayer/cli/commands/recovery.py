@@ -126,6 +126,7 @@ def cluster_backup(
         return
     from gpulayer.runtime.storage.data_dir import atomic_write
 
+    file = os.path.expanduser(file)
     if os.path.lexists(file):
         raise InvalidRequest(f"{file} already exists", hint="choose another name; backups are never overwritten")
     try:

@@ -99,8 +99,15 @@ def _is_local(target: Literal["remote", "local"] | None, connection: Connection,
         return True
     if connection.names_a_daemon() or connection.wait_for_start() or target == "remote" or detach:
         return False
+    from gpulayer.client.address import UnixSocket
+    from gpulayer.client.discovery import find_address
     from gpulayer.client.exchange import login_hint
+    from gpulayer.client.system_daemon import no_access
 
+    address = find_address(connection.url, connection.data_dir, os.environ)
+    if isinstance(address, UnixSocket) and (refusal := no_access(address.path)):
+        refusal.hint += "; --target local runs the job here without a daemon"
+        raise refusal
     note(f"no daemon is running, so the job runs in the foreground; `gpulayer up` starts one{login_hint()}")
     return True
 

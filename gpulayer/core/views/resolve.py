@@ -8,7 +8,7 @@ from difflib import get_close_matches
 
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import InvalidRequest, NotFound
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.ids import JobId, NodeId, name_from_host
 from gpulayer.model.node import Accelerator, Node
 
 CANDIDATES_SHOWN = 5
@@ -84,13 +84,16 @@ def _is_there(replica: Replica) -> bool:
 
 
 def resolve_node(names: Mapping[NodeId, str], text: str) -> NodeId:
-    """Return the node with this name, id or prefix. Raises InvalidRequest if it is ambiguous, or NotFound."""
+    """Return the node with this name, id, prefix or host name. Raises InvalidRequest if ambiguous, or NotFound."""
     if not text:
         raise InvalidRequest("no node specified", hint="give a node name or id; see `gpulayer node list`")
     found = [id for id, name in names.items() if name == text]
     if not found and text in names:
         return NodeId(text)
     found = found or [id for id, name in names.items() if name.startswith(text) or id.startswith(text)]
+    if not found and not re.fullmatch(r"[0-9.]+", text) and (host := name_from_host(text)) in names.values():
+        # Hosts whose names differ only in the domain get numbered node names, so the match would be a guess.
+        found = [id for id, name in names.items() if re.fullmatch(rf"{host}(-[0-9]+)?", name)]
     if len(found) == 1 and not _is_numbered_otherwise(text, names[found[0]]):
         return found[0]
     if len(found) > 1:

@@ -59,6 +59,8 @@ class Target(Struct, frozen=True, kw_only=True):
     endpoint: Endpoint | None
     env: Mapping[str, str]
     cwd: str
+    secrets: tuple[str, ...] = ()
+    """Further values to redact from the check's output: those of the node's [env] table."""
 
 
 class _Failed(Exception):
@@ -87,7 +89,7 @@ class _Output:
 async def probe(check: HealthCheck, target: Target) -> CheckResult | None:
     """Run the check once. Return None if this node lacks the resources to run it."""
     at_utc, began, output = time.time(), trio.current_time(), _Output()
-    output.secrets += _secret_values(check, target.env)
+    output.secrets += (*target.secrets, *_secret_values(check, target.env))
     status: int | None = None
     passed, summary = False, f"timed out after {format_duration(check.timeout_seconds)}"
     try:

@@ -13,6 +13,8 @@ from typing import NoReturn
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
+from gpulayer.model.errors import escaped
+
 # Rate-limits trio's accept errors, which it logs ten times per second with a traceback.
 ACCEPT_ERROR_LOG_SECONDS = 60.0
 
@@ -55,7 +57,7 @@ class _LineWriter:
         with self._writing:
             if self._lost:
                 event["lines_lost"] = self._lost
-            line = f"{self._render(logger, method, event)!s}\n".encode(errors="backslashreplace")
+            line = escaped(str(self._render(logger, method, event))).encode() + b"\n"
             rest = b"\n" + line if self._is_cut else line
             try:
                 while rest:

@@ -92,7 +92,12 @@ class AttemptShell:
         self._checker = Checker(
             check,
             effect.stage,
-            Target(endpoint=endpoint, env=self._starter.environment(run, order), cwd=self._starter.workdir(order)),
+            Target(
+                endpoint=endpoint,
+                env=self._starter.environment(run, order),
+                cwd=self._starter.workdir(order),
+                secrets=tuple(self._services.node_env.values()),
+            ),
             publish=lambda status: emit(messages.CheckReported(run=effect.run, check=check, status=status)),
             save=partial(self._services.sandboxes.save_check_stage, self.id, effect.run),
         )

@@ -46,6 +46,12 @@ class LogLine(NamedTuple):
     """No newline: the run ended, the reader reached the end, or this is part of an overlong line."""
     lost_bytes: int = 0
     lost_lines: int = 0
+    raw: bytes | None = None
+    """The bytes that were written, if they are not UTF-8. `text` then has U+FFFD in their place."""
+
+    @property
+    def content(self) -> bytes:
+        return self.text.encode() if self.raw is None else self.raw
 
 
 class Cursor(NamedTuple):
@@ -118,7 +124,7 @@ class LogReader:
     def unfinished(self) -> list[LogLine]:
         """Return the lines that are still held back, for a caller that will not read further."""
         lines = [
-            LogLine(at_utc, _STREAMS.get(stream, "supervisor"), run, _text(begun), "output", True)
+            output_line(at_utc, _STREAMS.get(stream, "supervisor"), run, begun, True)
             for (run, stream), (begun, at_utc) in self._unfinished.items()
         ]
         return [line for line in lines if self._since_utc is None or line.at_utc >= self._since_utc]
@@ -295,7 +301,7 @@ class LogReader:
                 for key in [key for key in self._unfinished if key[0] == header.run]:
                     begun, begun_at_utc = self._unfinished.pop(key)
                     stream = _STREAMS.get(key[1], "supervisor")
-                    self._lines.append(LogLine(begun_at_utc, stream, header.run, _text(begun), "output", True))
+                    self._lines.append(output_line(begun_at_utc, stream, header.run, begun, True))
                 text = ended_text(header.run, _json(payload))
                 self._lines.append(LogLine(at_utc, "supervisor", header.run, text, "run_ended"))
             case log_format.SUPERVISOR:
@@ -311,35 +317,39 @@ class LogReader:
         text = f"{lost_bytes} bytes ({lost_lines} lines) of output could not be stored: {gap.get('reason', '')}"
         for key in [key for key in self._unfinished if key[0] == run]:
             begun, begun_at_utc = self._unfinished.pop(key)  # the rest of the line was lost
-            self._lines.append(
-                LogLine(begun_at_utc, _STREAMS.get(key[1], "supervisor"), run, _text(begun), "output", True)
-            )
+            self._lines.append(output_line(begun_at_utc, _STREAMS.get(key[1], "supervisor"), run, begun, True))
         line = LogLine(at_utc, "supervisor", run, text, "gap", lost_bytes=lost_bytes, lost_lines=lost_lines)
         self._lines.append(line)
 
     def _take_output(self, header: RecordHeader, payload: bytes, at_utc: float) -> None:
         key, run, stream = (header.run, header.stream), header.run, _STREAMS.get(header.stream, "supervisor")
         begun, begun_at_utc = self._unfinished.pop(key, (b"", at_utc))
-        content = begun + payload if begun else payload
-        end = content.rfind(b"\n")
-        if end >= 0:
-            first, *others = _text(content[:end]).split("\n")
-            append = self._lines.append
-            for piece, is_partial in _pieces(first):
-                append(LogLine(begun_at_utc, stream, run, piece, "output", is_partial))
-            for text in others:
-                if len(text) <= LINE_BYTES_MAX:
-                    append(LogLine(at_utc, stream, run, text))
-                else:
-                    for piece, is_partial in _pieces(text):
-                        append(LogLine(at_utc, stream, run, piece, "output", is_partial))
+        *complete, rest = (begun + payload).split(b"\n")
+        append = self._lines.append
+        for content in complete:
+            if len(content) > LINE_BYTES_MAX:
+                content = self._take_overlong(content, begun_at_utc, stream, run)
+            append(output_line(begun_at_utc, stream, run, content, False))
             begun_at_utc = at_utc
-        rest = content[end + 1 :]
-        while len(rest) > LINE_BYTES_MAX:
-            self._lines.append(LogLine(begun_at_utc, stream, run, _text(rest[:LINE_BYTES_MAX]), "output", True))
-            rest = rest[LINE_BYTES_MAX:]
-        if rest:
+        if rest := self._take_overlong(rest, begun_at_utc, stream, run):
             self._unfinished[key] = (rest, begun_at_utc)
+
+    def _take_overlong(self, content: bytes, at_utc: float, stream: Stream, run: int) -> bytes:
+        """Queue pieces of a line until the rest is short enough, and return that rest. No character is split."""
+        while len(content) > LINE_BYTES_MAX:
+            # UTF-8 continuation bytes are 10xxxxxx, and a character has at most three.
+            starts = (at for at in range(LINE_BYTES_MAX, LINE_BYTES_MAX - 4, -1) if content[at] & 0xC0 != 0x80)
+            cut = next(starts, LINE_BYTES_MAX)
+            self._lines.append(output_line(at_utc, stream, run, content[:cut], True))
+            content = content[cut:]
+        return content
+
+
+def output_line(at_utc: float, stream: Stream, run: int, content: bytes, partial: bool) -> LogLine:
+    try:
+        return LogLine(at_utc, stream, run, content.decode(), "output", partial)
+    except UnicodeDecodeError:
+        return LogLine(at_utc, stream, run, _text(content), "output", partial, raw=content)
 
 
 def read(
@@ -470,11 +480,6 @@ def _rotated(at_utc: float, run: int, lost_bytes: int) -> LogLine:
     amount = f"{lost_bytes} bytes of older output" if lost_bytes else "some older output"
     text = f"log rotation removed {amount}"
     return LogLine(at_utc, "supervisor", run, text, "rotated", lost_bytes=lost_bytes)
-
-
-def _pieces(line: str) -> Iterator[tuple[str, bool]]:
-    for start in range(0, max(len(line), 1), LINE_BYTES_MAX):
-        yield line[start : start + LINE_BYTES_MAX], start + LINE_BYTES_MAX < len(line)
 
 
 def _text(content: bytes) -> str:
