@@ -4,6 +4,8 @@ No other run holds any port of the block, each can be bound, and the first is no
 Every run gets new ports, so that clients of the old run are refused instead of reaching another service, and so that
 the new run does not collide with sockets of the old one. Another program can still take a port before the service binds
 it; the listener check then names that program, and the next run gets a different port.
+
+If a small range has no such block, the one that the replica used longest ago is reused, even if it is in TIME_WAIT.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 import os
 import socket
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from random import Random
 
@@ -57,11 +59,11 @@ class Ports:
         `in_use` has the ports in the kernel's table of listening sockets.
         """
         listening = set(in_use)
-        recent = set(self._recent.get(attempt.replica, ()))
-        is_taken = cache(lambda port: port in listening or not can_bind(self._address, port))
-        for offset in self._offsets(count):
+        last_use = {port: turn for turn, port in enumerate(self._recent.get(attempt.replica, ()))}
+        is_taken = cache(lambda port, reuse: port in listening or not can_bind(self._address, port, reuse=reuse))
+        for offset, reuse in self._candidates(count, last_use):
             block = self._ports[offset : offset + count]
-            if block[0] not in recent and self._held.keys().isdisjoint(block) and not any(map(is_taken, block)):
+            if self._held.keys().isdisjoint(block) and not any(is_taken(port, reuse) for port in block):
                 self._cursor = (offset + count) % len(self._ports)
                 self.hold(attempt, block[0], count)
                 return block[0]
@@ -70,15 +72,19 @@ class Ports:
             text = f"--ports {count} needs more ports than the {len(self._ports)} in {span}"
         else:
             others = [port for port in self._ports if port not in self._held]
-            had = sum(port in recent for port in others)
-            taken = sum(port not in recent and is_taken(port) for port in others)
+            taken = sum(is_taken(port, True) for port in others)
             text = (
                 f"{'no port is' if count == 1 else f'no {count} consecutive ports are'} free in {span}: "
-                f"{len(self._ports) - len(others)} held by replicas on this node, {taken} used by other "
-                f"programs, {had} recently used by this replica"
+                f"{len(self._ports) - len(others)} held by replicas on this node, {taken} used by other programs"
             )
         hint = "widen supervision.service_ports in the node's configuration, or stop the programs that hold the ports"
         raise NoPort(Reason(code="port_taken", text=text, hint=hint))
+
+    def _candidates(self, count: int, last_use: Mapping[int, int]) -> Iterator[tuple[int, bool]]:
+        """Yield block starts in order of preference, each with whether TIME_WAIT is acceptable."""
+        yield from ((offset, False) for offset in self._offsets(count) if self._ports[offset] not in last_use)
+        for offset in sorted(self._offsets(count), key=lambda offset: last_use.get(self._ports[offset], -1)):
+            yield offset, True
 
     def _offsets(self, count: int) -> Iterator[int]:
         """Yield the possible starts of a block from the cursor on, aligned ones first to avoid unusable gaps."""
@@ -119,15 +125,19 @@ def choose_port(ports: Ports, attempt: AttemptId, order: Order) -> int | None:
     return ports.take(attempt, in_use={each.port for each in listening()}, count=order.spec.ports)
 
 
-def can_bind(address: str, port: int) -> bool:
-    """Return whether the port can be bound on `address` and on the wildcard address, without SO_REUSEADDR."""
+def can_bind(address: str, port: int, *, reuse: bool = False) -> bool:
+    """Return whether the port can be bound on `address` and on the wildcard address.
+
+    `reuse` sets SO_REUSEADDR, as nearly all servers do. Linux then ignores TIME_WAIT, if the old server set it too.
+    """
     wildcard = "::" if ":" in address or _HAS_IPV6 else "0.0.0.0"
-    return _is_free(address, port) and _is_free(wildcard, port)
+    return _is_free(address, port, reuse) and _is_free(wildcard, port, reuse)
 
 
-def _is_free(address: str, port: int) -> bool:
+def _is_free(address: str, port: int, reuse: bool) -> bool:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
         if address == "::":
             probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         try:

@@ -85,3 +85,24 @@ def test_the_same_seed_gives_the_same_ports_and_others_begin_elsewhere() -> None
     span = free_range(50)
     assert make(span, 7).take(ONE, in_use=()) == make(span, 7).take(ONE, in_use=())
     assert len({make(span, seed).take(ONE, in_use=()) for seed in range(8)}) > 1
+
+
+def test_a_small_range_reuses_the_port_that_was_used_longest_ago() -> None:
+    """Regression: once a replica had used every port of the range, it never got another."""
+    ports, used = make(free_range(3)), []
+    for _ in range(9):
+        used.append(ports.take(ONE, in_use=()))
+        ports.release(ONE, used[-1])
+    assert len(set(used)) == 3
+    assert used == used[:3] * 3
+
+
+def test_a_port_in_time_wait_is_used_only_if_no_other_is_free() -> None:
+    span = free_range(2)
+    with socket.create_server(("127.0.0.1", span[0])) as server, socket.create_connection(server.getsockname()) as peer:
+        server.accept()[0].close()  # the side that closes first enters TIME_WAIT
+        assert peer.recv(1) == b""
+    assert not can_bind("127.0.0.1", span[0])
+    ports = make(span)
+    assert [ports.take(ONE, in_use=()), ports.take(TWO, in_use=())] == [span[1], span[0]]
+    socket.create_server(("127.0.0.1", span[0])).close()
