@@ -94,8 +94,8 @@ def restore(path: Path, backup: Backup, name: str) -> NodeId:
         raise Refused(
             f"data directory {path} already belongs to a cluster",
             hint=(
-                "restore into a new directory with --data-dir, or run gpulayer cluster recover to continue from the "
-                "existing log"
+                "move the directory aside, restore into a new one with --data-dir, or run gpulayer cluster recover "
+                "to continue from the existing log"
             ),
         )
     return trio.run(_restore, path, backup, name)

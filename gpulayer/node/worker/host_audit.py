@@ -24,10 +24,12 @@ from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Endpoint, ReplicaStatus
 from gpulayer.runtime.checks.listening_port import ListeningSocket, accepting, inodes_of, listening, owner_of
 from gpulayer.runtime.checks.probes import CHECK_VARIABLE
+from gpulayer.runtime.process.abandoned_shims import abandoned_shims
 from gpulayer.runtime.process.adoption import cgroup_of
 from gpulayer.runtime.process.orphans import attempt_of, variable
 from gpulayer.runtime.process.sandboxes import Sandboxes
-from gpulayer.runtime.process.shim_link import lock_holders
+from gpulayer.runtime.process.shim_link import LockHolder, lock_holders
+from gpulayer.runtime.storage.data_dir import known_node_id
 from gpulayer.shim import notes, tree
 from gpulayer.shim.tree import ProcessStat
 
@@ -61,11 +63,12 @@ class _Host(Struct, frozen=True):
     sandboxes: Mapping[AttemptId, _Sandbox]
     sockets: Sequence[ListeningSocket]
     on_gpus: Sequence[GpuProcess]
+    abandoned: Sequence[LockHolder]
 
     def differences(self) -> dict[_Key, Difference]:
         found: dict[_Key, Difference] = {}
         checks = (self._strays(), self._missing(), self._port_troubles(), self._gpus_not_held(), self._zombies())
-        for attempt, each in chain(*checks):
+        for attempt, each in chain(*checks, self._abandoned()):
             found[each.kind, attempt, each.pids] = each
         return found
 
@@ -94,6 +97,17 @@ class _Host(Struct, frozen=True):
                         {pid},
                         f"inspect it with ps -fp {pid}; stop it with kill {pid}",
                     )
+
+    def _abandoned(self) -> Iterator[_Found]:
+        """Find this node's shims in a data directory that no daemon uses."""
+        for holder in self.abandoned:
+            yield _difference(
+                "abandoned_shim",
+                holder.attempt,
+                f"{holder.attempt} has a shim (pid {holder.shim.pid}) in {holder.root.parent}, which no daemon uses",
+                {holder.shim.pid},
+                "restart this daemon to kill the shim and its replica, and to free their devices",
+            )
 
     def _missing(self) -> Iterator[_Found]:
         """Find replicas that are assigned or reported as running, but do not run."""
@@ -226,7 +240,8 @@ def _look(
     on_gpus: Sequence[GpuProcess],
 ) -> tuple[dict[_Key, Difference], _Host]:
     processes = {stat.pid: stat for stat in tree.all_processes()}
-    host = _Host(orders, claimed, processes, _sandboxes(sandboxes, processes), listening(), on_gpus)
+    abandoned = abandoned_shims(sandboxes, known_node_id(sandboxes.root.parent))
+    host = _Host(orders, claimed, processes, _sandboxes(sandboxes, processes), listening(), on_gpus, abandoned)
     return host.differences(), host
 
 

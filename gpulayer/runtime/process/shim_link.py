@@ -15,6 +15,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -103,34 +104,43 @@ class LockHolder(Struct, frozen=True):
     shim: ShimProcess
     is_in_place: bool
     """Whether its sandbox still exists, so that it can be reached or asked to listen again."""
+    root: Path
+    """The `sandboxes` directory in which its lock is now."""
 
 
 def lock_holders(sandboxes: Path) -> list[LockHolder]:
-    """Return every shim that holds the shim.lock of a sandbox under `sandboxes`.
+    """Return every shim that holds the shim.lock of a sandbox under `sandboxes`."""
+    root = Path(os.path.realpath(sandboxes))
+    return [holder for holder in all_lock_holders() if holder.root == root]
+
+
+def all_lock_holders() -> list[LockHolder]:
+    """Return every shim on this host whose open files this process may list.
 
     The process name only narrows the search. The lock is the proof, because no run inherits it.
     """
-    prefix = f"{os.path.realpath(sandboxes)}/"
     found: dict[int, LockHolder] = {}
     parents: dict[int, int] = {}
     for stat in tree.all_processes():
         if stat.comm != "gpulayer-shim" or stat.is_zombie:
             continue
-        for target in _open_files(stat.pid):
-            name, _, file = target.removeprefix(prefix).partition("/")
-            attempt = attempt_id(name) if target.startswith(prefix) else None
-            if attempt is not None and file in ("shim.lock", "shim.lock (deleted)"):
+        for target in open_files(stat.pid):
+            sandbox, file = os.path.split(target)
+            root, name = os.path.split(sandbox)
+            if file in ("shim.lock", "shim.lock (deleted)") and (attempt := attempt_id(name)) is not None:
                 shim = ShimProcess(stat.pid, stat.start_time)
-                found[stat.pid] = LockHolder(attempt, shim, is_in_place=file == "shim.lock")
+                found[stat.pid] = LockHolder(attempt, shim, is_in_place=file == "shim.lock", root=Path(root))
                 parents[stat.pid] = stat.ppid
     return [holder for pid, holder in found.items() if parents[pid] not in found]  # skips forks that await exec
 
 
-def _open_files(pid: int) -> list[str]:
+def open_files(pid: int) -> list[str]:
+    """Return the paths that a process has open."""
     targets = []
     try:
         for name in os.listdir(f"/proc/{pid}/fd"):
-            targets.append(os.readlink(f"/proc/{pid}/fd/{name}"))
+            with suppress(FileNotFoundError):  # closed meanwhile
+                targets.append(os.readlink(f"/proc/{pid}/fd/{name}"))
     except OSError:
         pass  # exited, or owned by another user
     return targets

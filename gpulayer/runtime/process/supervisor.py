@@ -34,6 +34,7 @@ from gpulayer.model.job import GpuIds
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.process import cgroups, orphans
+from gpulayer.runtime.process.abandoned_shims import abandoned_shims
 from gpulayer.runtime.process.adoption import OnDisk, found_dead_run, found_run
 from gpulayer.runtime.process.attempt import AttemptShell
 from gpulayer.runtime.process.attempt_context import Services
@@ -244,6 +245,11 @@ class Supervisor:
                 log.warning("sandbox.removed", attempt=str(holder.attempt), shim=holder.shim.pid)
                 kill_shim_and_tree(holder.shim)
                 runs.setdefault(holder.attempt, 1)
+        # The same applies to the shims of a data directory that a restore has replaced.
+        for holder in abandoned_shims(sandboxes, self._services.node_id):
+            log.warning("shim.abandoned", attempt=str(holder.attempt), shim=holder.shim.pid, sandboxes=str(holder.root))
+            kill_shim_and_tree(holder.shim)
+            runs.setdefault(holder.attempt, 1)
         for attempt, run in runs.items():
             disk = found.get(attempt)
             if disk is None or (disk.shim is None and not disk.records):

@@ -56,8 +56,10 @@ _NOT_ABANDONED = ("lock", "local", "devices")
 IfCopied: TypeAlias = Literal["refuse", "look", "take"]
 
 
-_RESTORE_HINT = (
-    "restore the directory from a copy and run gpulayer cluster recover, or start as a new node with --abandon-state"
+RESTORE_HINT = (
+    "if no other node has the log, move the data directory aside and run gpulayer cluster restore BACKUP, or put a "
+    "copy of the directory in place and run gpulayer cluster recover; otherwise start as a new node with "
+    "--abandon-state"
 )
 
 
@@ -280,7 +282,7 @@ def _refuse_remains(where: Path) -> None:
     )
     if _TRACES & set(remains):
         raise StorageFailed(
-            f"data directory {where} has no node.json, but still contains {', '.join(remains[:5])}", hint=_RESTORE_HINT
+            f"data directory {where} has no node.json, but still contains {', '.join(remains[:5])}", hint=RESTORE_HINT
         )
 
 
@@ -394,7 +396,7 @@ def check_cluster(data: DataDir, cluster_id: str) -> None:
         found = f"the log of cluster {cluster_id}" if cluster_id else "an empty log"
         raise StorageFailed(
             f"data directory {data.path} has lost the Raft log of cluster {known.cluster_id}; found {found}",
-            hint=_RESTORE_HINT,
+            hint=RESTORE_HINT,
         )
 
 
@@ -429,7 +431,7 @@ def _read_json(path: Path) -> dict[str, Any] | None:
 
 
 def _damaged(path: Path, what: str) -> NoReturn:
-    raise StorageFailed(f"{path} is damaged: {what}", hint=_RESTORE_HINT)
+    raise StorageFailed(f"{path} is damaged: {what}", hint=RESTORE_HINT)
 
 
 _HINTS = {

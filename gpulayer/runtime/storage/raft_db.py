@@ -22,7 +22,7 @@ from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.storage.ack_watermark import Watermark, WatermarkFile
-from gpulayer.runtime.storage.data_dir import sync_directory
+from gpulayer.runtime.storage.data_dir import RESTORE_HINT, sync_directory
 from gpulayer.runtime.storage.sqlite_file import ensure_schema
 
 FORMAT = 1
@@ -538,13 +538,7 @@ def _refuse_network(path: Path) -> None:
 
 
 def _damaged(path: Path, what: str) -> LogDamaged:
-    return LogDamaged(
-        f"{path} is damaged: {what}",
-        hint=(
-            "restore the data directory from a copy and run gpulayer cluster recover, or start as a new node with "
-            "--abandon-state"
-        ),
-    )
+    return LogDamaged(f"{path} is damaged: {what}", hint=RESTORE_HINT)
 
 
 def _unusable(path: Path, exc: sqlite3.Error) -> StorageFailed:
