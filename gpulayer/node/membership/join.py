@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import socket
 from collections.abc import Awaitable, Callable, Iterable
+from datetime import UTC, datetime
 from ipaddress import ip_address
 from random import Random
 from typing import ClassVar, Literal, TypeAlias
@@ -178,7 +179,7 @@ async def join(
         if trio.current_time() - said_at >= SAID_SECONDS:
             said_at = trio.current_time()
             tried_ = "; ".join(why if where in why else f"{where}: {why}" for where, why in tried.failures.items())
-            log.warning("join.no_answer", tried=tried_, hint=_HINT_LEADERLESS if tried.is_heard else _HINT)
+            log.warning("join.no_answer", tried=tried_, hint=tried.hint)
         most = DELAY_MAX_UNRESOLVED if tried.is_unresolved else DELAY_MAX
         delay = min(most, DELAY_MIN * 2 ** min(tries, 10)) * rng.uniform(0.5, 1.0)
         await trio.sleep(max(DELAY_MIN, delay))
@@ -200,11 +201,24 @@ class _Round:
         self.is_unresolved = False
         self.is_heard = False
         """Whether a member responded but cannot admit nodes now."""
+        self._is_clock_suspect = False
         self._applicant = applicant
         self._token = token
         self._ask = ask
         self._wrong: list[GpulayerError] = []
         self._decided: Joined | GpulayerError | None = None
+
+    @property
+    def hint(self) -> str:
+        """The remedy for a round that no node decided."""
+        if self.is_heard:
+            return _HINT_LEADERLESS
+        if self._is_clock_suspect:
+            return (
+                f"this host's clock shows {datetime.now(UTC):%Y-%m-%d %H:%M} UTC; compare it with that node's, and "
+                "correct the wrong clock (timedatectl set-ntp true); the join is retried automatically"
+            )
+        return _HINT
 
     async def run(self, seeds: tuple[Seed, ...]) -> Joined | None:
         async with trio.open_nursery() as nursery:
@@ -251,6 +265,7 @@ class _Round:
             return
         except GpulayerError as error:
             self.failures[str(address)] = _told(error)
+            self._is_clock_suspect |= error.code == "certificate_expired"  # also if it is not valid yet
             if error.code == "wrong_authority":
                 self._wrong.append(error)
             if error.code != "protocol":

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -427,3 +428,20 @@ async def test_an_answer_of_another_cluster_is_not_kept(tmp_path: Path, data: Da
         with pytest.raises(Refused, match="c-own"):
             keep(data, found, KEYS)
     assert not TrustFiles(data.path).exist
+
+
+@pytest.mark.parametrize("days_behind", [3, -400])
+async def test_a_wrong_clock_is_named_in_the_hint(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, days_behind: int
+) -> None:
+    """The seed's certificate is issued at the time that its own clock shows."""
+    monkeypatch.setattr(x509, "issue", partial(x509.issue, at=datetime.now(UTC) + timedelta(days=days_behind)))
+    said = ""
+    async with serving(tmp_path / "n1") as cluster, trio.open_nursery() as nursery:
+        nursery.start_soon(partial(joined, cluster.seed, token=cluster.token))
+        with trio.fail_after(SECONDS_MAX):
+            while "join.no_answer" not in (said := said + "".join(capfd.readouterr())):  # noqa: ASYNC110
+                await trio.sleep(0.02)
+        nursery.cancel_scope.cancel()
+    assert "clock" in said
+    assert "firewall" not in said
