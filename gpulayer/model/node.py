@@ -209,7 +209,11 @@ class Node(Struct, frozen=True, kw_only=True):
     @property
     def closed(self) -> str:
         """Why the node is excluded from placement, other than being lost; empty if it is not."""
-        marks = ["drained" if mark == "draining" else mark for mark in self.marks]
+        return self.why_closed(is_empty=False)
+
+    def why_closed(self, *, is_empty: bool) -> str:
+        """Like `closed`, but a draining node that is empty is `drained`."""
+        marks = ["drained" if is_empty and mark == "draining" else mark for mark in self.marks]
         return ", ".join([*marks, *([self._block.text] if self._block is not None else [])])
 
     @property

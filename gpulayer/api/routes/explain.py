@@ -109,7 +109,8 @@ def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
         said = f"fits now: {len(explained)} on {', '.join(names[:5])}" + (" and others" if len(names) > 5 else "")
     else:
         waiting = sum(each.node is None for each in explained)
-        said = f"{waiting} of {len(explained)} would wait: {summary(refused)}"
+        why = summary(refused) if refused or not state.nodes else "earlier jobs are still being placed"
+        said = f"{waiting} of {len(explained)} would wait: {why}"
     return {
         "fits": fits,
         "replicas": [

@@ -92,8 +92,8 @@ class Index:
         self.free: dict[NodeId, Free] = {}
         self.waiting: dict[JobId, Job] = {}
         """Live jobs that have a waiting replica."""
-        self.marked: dict[NodeId, str] = {}
-        """Nodes that are closed to new replicas, with the reason."""
+        self.marked: set[NodeId] = set()
+        """Nodes that are closed to new replicas."""
         self.lost: set[NodeId] = set()
         """Nodes that were declared lost and have not returned."""
         self.makes: dict[GroupKey, dict[NodeId, Node]] = {}
@@ -204,7 +204,7 @@ class Index:
         )
         self._device_counts.update(kinds)
         if node.closed:
-            self.marked[node.id] = node.closed
+            self.marked.add(node.id)
         if node.lost_at_utc is not None:
             self.lost.add(node.id)
 
@@ -218,7 +218,7 @@ class Index:
         del self.free[node_id]
         self._digests.pop(node_id, None)
         self._changed_since_digest.discard(node_id)
-        self.marked.pop(node_id, None)
+        self.marked.discard(node_id)
         self.lost.discard(node_id)
         self._device_counts -= Counter(map(kind_of, gpus_of(node)))
 

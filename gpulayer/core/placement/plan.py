@@ -49,6 +49,8 @@ from gpulayer.model.units import MILLI
 
 # A plan is one log entry, which is limited to 1 MiB and 1,000 events (one per placement).
 PLACEMENTS_MAX = TOGETHER_MAX
+# How many placements of earlier jobs an explanation works through.
+EXPLAINED_AHEAD_MAX = 4 * PLACEMENTS_MAX
 # How many replicas of later jobs with the same priority may overtake a waiting job. Enough to backfill short work, and
 # few enough that a whole-node job does not starve.
 PASSED_OVER_MAX = 20
@@ -218,7 +220,9 @@ class Planner:
         placed: dict[int, Placed] = {}
         refusals: Mapping[ReplicaKey, tuple[Refusal, ...]] = {}
         if job.waiting_replicas():
-            made = self.plan(state, placeable, why_of=(job.id,))
+            # The leader would commit several plans in a row for this many placements.
+            most = EXPLAINED_AHEAD_MAX + len(job.replicas)
+            made = self.plan(state, placeable, why_of=(job.id,), placements_max=most)
             placed = {found.replica: found for found in made.placements if found.job == job.id}
             refusals = made.refusals
         explained = []
@@ -290,7 +294,10 @@ class _Draft:
         self._closed = {
             **dict.fromkeys(index.lost, "declared lost"),
             **{node: why for node, why in placeable.items() if why},
-            **index.marked,
+            **{
+                node: index.state.nodes[node].why_closed(is_empty=not index.free[node].replicas)
+                for node in index.marked
+            },
         }
         self._held: dict[NodeId, _Reservation] = {}
         self._free_before: dict[NodeId, Free] = {}

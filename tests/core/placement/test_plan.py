@@ -25,6 +25,7 @@ from gpulayer.core.placement.plan import (
 from gpulayer.core.placement.refusal import (
     NoAccelerators,
     NotEnoughGpusFree,
+    NotPlaceable,
     TooLittleGpuMemory,
     explain,
     summary,
@@ -508,3 +509,18 @@ def test_a_thousand_jobs_that_fit_nowhere_are_planned_in_a_moment(are_alike: boo
         best = min(best, time.process_time() - started)
     assert len(made.refusals) == 1000
     assert best < 0.3
+
+
+def test_a_dry_run_places_more_replicas_than_one_plan_holds() -> None:
+    cluster = Cluster(admit("n1"))
+    asked = Cluster(submit(service("a", replicas=PLACEMENTS_MAX + 1, spread="any", cpus_milli=1))).job("j-a")
+    assert [each.node for each in Planner().explain(cluster.state, asked, {})] == ["n-n1"] * (PLACEMENTS_MAX + 1)
+
+
+def test_a_refusal_calls_a_node_drained_only_once_it_is_empty() -> None:
+    cluster = Cluster(admit("n1"), admit("n2"), submit(service("a")))
+    cluster.plan()
+    for node in ("n-n1", "n-n2"):
+        cluster.do(DrainNode(node=NodeId(node)))
+    [refusals] = plan(cluster.state, {}).refusals.values()
+    assert refusals == (NotPlaceable(node="n1", reason="draining"), NotPlaceable(node="n2", reason="drained"))
