@@ -8,8 +8,8 @@ import platform
 import shlex
 import shutil
 import subprocess
+import tempfile
 import time
-from pathlib import Path
 
 import pytest
 
@@ -158,7 +158,7 @@ def bare_host(executable, tmp_path_factory):
     """Provide a shared directory, and the command that enters a root with only glibc 2.28, busybox and gpulayer."""
     if os.geteuid() != 0 or platform.machine() != "x86_64" or not shutil.which("busybox"):
         pytest.skip("needs root, x86-64 and busybox-static")
-    root, shared = tmp_path_factory.mktemp("root"), tmp_path_factory.mktemp("s")
+    root, shared = tmp_path_factory.mktemp("root"), tempfile.mkdtemp(dir="/tmp", prefix="")
     sysroot = conda_environment("sysroot_linux-64=2.28") / "x86_64-conda-linux-gnu/sysroot"
     for name in ("bin", "lib64", "proc", "dev", "sys", "old", "run/lock", f".{shared}", f".{programs.HERE}"):
         (root / name).mkdir(parents=True, exist_ok=True)
@@ -185,6 +185,7 @@ def bare_host(executable, tmp_path_factory):
         enter = ["nsenter", f"--target={holder.pid}", "--mount"]
         assert run(*enter, "/bin/find", "/", "-xdev", "-iname", "*python*").stdout == ""
         yield shared, enter
+    shutil.rmtree(shared)
 
 
 def test_the_demo_runs_on_a_host_without_python(bare_host):
@@ -197,4 +198,4 @@ def test_the_service_tests_pass_on_a_host_without_python(bare_host):
     # The tests' own Python programs run on the unpacked program, like the demo's service.
     (interpreter,) = run(*enter, "/bin/sh", "-c", "ls /var/lib/gpulayer-runtime/*/gpulayer").stdout.split()
     commands = {"GPULAYER_TEST_COMMAND": shlex.join([*enter, "/bin/gpulayer"]), "GPULAYER_TEST_PYTHON": interpreter}
-    assert passed_in_pytest("tests/integration/test_services.py", temporary=Path(shared, "t"), env=commands) >= 10
+    assert passed_in_pytest("tests/integration/test_services.py", under=shared, env=commands) >= 10

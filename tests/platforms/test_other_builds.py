@@ -46,21 +46,22 @@ def test_the_core_integration_tests_pass_on_conda_python(tmp_path):
     python = tmp_path / "venv/bin/python"
     run(python, "-m", "pip", "install", "-q", "-e", REPOSITORY, "pytest", "pytest-trio", "pytest-xdist", "hypothesis")
     assert run(python, "-c", "import os; print(hasattr(os, 'pidfd_open'))").stdout == "False\n"
-    assert passed_in_pytest(*CORE_TESTS, temporary=tmp_path / "t", python=python) > 30
+    assert passed_in_pytest(*CORE_TESTS, python=python) > 30
 
 
 def test_storage_works_with_sqlite_3_26(tmp_path):
     libraries = tmp_path / "lib"
     libraries.mkdir()
     (libraries / "libsqlite3.so.0").symlink_to(conda_environment("sqlite=3.26") / "lib/libsqlite3.so.0")
-    environment = {"LD_LIBRARY_PATH": libraries}
+    # Python's module was built against a newer SQLite and refers to these, but gpulayer calls neither.
+    missing = "void sqlite3_serialize(void) {} void sqlite3_deserialize(void) {}"
+    run("gcc", "-shared", "-xc", "-", "-o", libraries / "missing.so", input=missing)
+    environment = {"LD_LIBRARY_PATH": libraries, "LD_PRELOAD": libraries / "missing.so"}
     version = run(sys.executable, "-c", "import sqlite3; print(sqlite3.sqlite_version)", env=environment, check=False)
     if not version.stdout.startswith("3.26."):
         pytest.skip(f"this Python cannot load another SQLite: {version.stdout}{version.stderr[-200:]}")
     tests = [f"tests/runtime/storage/test_{name}_store.py" for name in ("raft", "event")]
-    assert passed_in_pytest(
-        *tests, "tests/integration/test_daemon_restart.py", temporary=tmp_path / "t", env=environment
-    )
+    assert passed_in_pytest(*tests, "tests/integration/test_daemon_restart.py", env=environment)
 
 
 def test_pip_installs_from_git_and_uv_installs_a_tool(tmp_path):

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -36,10 +37,12 @@ def conda_environment(package):
     return prefix
 
 
-def passed_in_pytest(*arguments, temporary, python=sys.executable, env=None):
+def passed_in_pytest(*arguments, under="/tmp", python=sys.executable, env=None):
     """Run test files in another process, and return how many tests passed. Fails if any did not."""
-    options = ("-q", "-x", "-m", "not full", f"--basetemp={temporary}")
-    done = run(python, "-m", "pytest", *options, *arguments, cwd=REPOSITORY, env=env)
+    # pytest's own temporary paths would be too long for the daemons' sockets when nested.
+    with tempfile.TemporaryDirectory(dir=under, prefix="") as temporary:
+        env = {"PYTEST_DEBUG_TEMPROOT": temporary, **(env or {})}
+        done = run(python, "-m", "pytest", "-q", "-x", "-m", "not full", *arguments, cwd=REPOSITORY, env=env)
     return int(re.findall(r"(\d+) passed", done.stdout)[-1])
 
 

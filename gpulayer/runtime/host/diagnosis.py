@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import resource
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -72,8 +71,8 @@ def check_cgroups(pid: int, mode: cgroups.CgroupMode) -> Iterator[Finding]:
 
 def check_limits(pid: int) -> Iterator[Finding]:
     """Check the limits of the process `pid`, which replicas inherit."""
-    files = _limit(pid, resource.RLIMIT_NOFILE)[1]  # the daemon raises its soft limit
-    locked = _limit(pid, resource.RLIMIT_MEMLOCK)[0]
+    files = _limit(pid, "open files")[1]  # the daemon raises its soft limit
+    locked = _limit(pid, "locked memory")[0]
     tasks = _tasks_max(pid)
     problems = []
     if files < OPEN_FILES_MIN:
@@ -91,8 +90,10 @@ def check_limits(pid: int) -> Iterator[Finding]:
         yield Finding("limits", "ok", "open files, locked memory and tasks are sufficient")
 
 
-def _limit(pid: int, kind: int) -> list[float]:
-    return [float("inf") if value == resource.RLIM_INFINITY else value for value in resource.prlimit(pid, kind)]
+def _limit(pid: int, name: str) -> list[float]:
+    """Return the soft and the hard limit; infinite if there is none or it cannot be read."""
+    values = _read(f"/proc/{pid}/limits").partition(f"Max {name}")[2].split()[:2] or ["", ""]
+    return [float(value if value.isdigit() else "inf") for value in values]
 
 
 def _tasks_max(pid: int) -> float:
