@@ -31,6 +31,8 @@ class LogLine(Struct, frozen=True, kw_only=True):
     """The exact bytes, if they are not UTF-8. `content` decodes them."""
     unfinished_at: int | None = None
     """With `logs(unfinished=True)`: this previews a line from this byte on. The whole line follows later."""
+    unavailable: str | None = None
+    """On a gap, why the rest of this attempt's log cannot be read: unreachable (its node) or pruned."""
 
     @property
     def content(self) -> bytes:
@@ -56,4 +58,5 @@ def log_line(document: Mapping[str, Any]) -> LogLine:
         partial=document.get("partial", False),
         base64=document.get("base64"),
         unfinished_at=document.get("unfinished_at"),
+        unavailable=document.get("unavailable"),
     )

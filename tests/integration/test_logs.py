@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from gpulayer.runtime.process.sandboxes import Sandboxes
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import Daemon, UnixConnection, get, is_alive, wait_for
 from tests.integration.programs import python, serve, sh
@@ -235,3 +236,17 @@ def fill(path: Path) -> None:
                     file.write(b"\0" * size)
             except OSError:
                 continue
+
+
+@pytest.mark.full
+def test_job_logs_fails_for_a_pruned_sandbox_but_not_for_a_job_without_output(daemon: Daemon) -> None:
+    job = daemon.batch(["/bin/true"])
+    daemon.wait_ended(job)
+    daemon.wait_nothing_left()
+    assert daemon.cli("job", "logs", job).returncode == 0
+    assert Sandboxes(daemon.data_dir).prune((), kept_seconds=-1.0)
+    for options in ((), ("--follow",), ("--tail", "5")):
+        done = daemon.cli("job", "logs", job, *options)
+        assert (done.returncode, done.stdout) == (4, ""), done.stderr
+        assert "pruned" in done.stderr
+    assert [line["unavailable"] for line in daemon.log_lines(job)] == ["pruned"]

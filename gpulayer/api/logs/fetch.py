@@ -26,7 +26,9 @@ PAUSE_SECONDS = 10.0
 class LogFetcher:
     """Fetches the remote logs of one reader."""
 
-    def __init__(self, node: NodeFacade, owners: ReplicaOwners) -> None:
+    def __init__(self, node: NodeFacade, owners: ReplicaOwners, *, is_patient: bool) -> None:
+        """With `is_patient`, a suspect node gets the full timeout."""
+        self._is_patient = is_patient
         self._node = node
         self._owners = owners
         self._not_before: dict[NodeId, float] = {}
@@ -66,7 +68,8 @@ class LogFetcher:
                 log.is_behind = False
             return
         try:
-            answer = await self._owners.ask(node, LOGS_PATH, [log.next_request() for log in logs], ANSWER_SECONDS_MAX)
+            requests = [log.next_request() for log in logs]
+            answer = await self._owners.ask(node, LOGS_PATH, requests, ANSWER_SECONDS_MAX, is_patient=self._is_patient)
             try:
                 for log, each in zip(logs, answer["of"], strict=True):
                     log.consume(each)
@@ -78,4 +81,4 @@ class LogFetcher:
                 said = (
                     f"the output of {log.attempt.replica} is unavailable: {self._owners.describe_failure(node, error)}"
                 )
-                log.missing(said, self._node.now_utc())
+                log.missing("unreachable", said, self._node.now_utc())

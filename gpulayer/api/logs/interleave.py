@@ -18,7 +18,16 @@ from msgspec import Struct
 
 from gpulayer.api.logs.remote import ExactnessJson, RemoteLog, exactness
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.runtime.process.replica_logs import Cursor, Kind, LogLine, LogReader, newest_end, output_line, tail_cursor
+from gpulayer.runtime.process.replica_logs import (
+    Cursor,
+    Kind,
+    LogLine,
+    LogReader,
+    Unavailable,
+    newest_end,
+    output_line,
+    tail_cursor,
+)
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.schema import Count, Positive, Utc, doc, one_of
 
@@ -48,6 +57,7 @@ class LogLineJson(ExactnessJson):
     run: Count
     stream: Annotated[str, one_of(("stdout", "stderr", "supervisor"))]
     kind: Kind
+    unavailable: NotRequired[Annotated[Unavailable, doc("On a `gap`: why the rest of this log cannot be read.")]]
     text: str
     offset: Annotated[str, doc("Pass this as `after` to resume.")]
     unfinished_at: NotRequired[
@@ -395,4 +405,6 @@ class LogMerge:
             "offset": "_".join(self._offset_parts.values()),
         }
         document.update(exactness(line))  # type: ignore[typeddict-item]
+        if line.unavailable:
+            document["unavailable"] = line.unavailable
         return document

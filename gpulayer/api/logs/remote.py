@@ -8,7 +8,7 @@ from collections import deque
 from typing import Annotated, TypedDict
 
 from gpulayer.model.ids import AttemptId, NodeId
-from gpulayer.runtime.process.replica_logs import Cursor, LogLine
+from gpulayer.runtime.process.replica_logs import Cursor, LogLine, Unavailable
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.schema import doc
 
@@ -56,7 +56,7 @@ class RemoteLog:
         self._seen: list[int] | None = None
         self._until: list[int] | None = None
         self._is_until_now = False
-        self._is_missing = False
+        self._missing: Unavailable | None = None
 
     def begin(self, *, since_utc: float | None, run: int | None, cursor: Cursor | None, tail: int | None) -> None:
         self._since_utc, self._run, self._tail, self._fetched = since_utc, run, tail, cursor
@@ -70,7 +70,7 @@ class RemoteLog:
     @property
     def should_poll(self) -> bool:
         """Whether the log should be polled for new lines."""
-        return not self._lines and not self._is_until_now
+        return not self._lines and not self._is_until_now and self._missing != "pruned"
 
     def next_request(self) -> Json:
         return {
@@ -86,7 +86,7 @@ class RemoteLog:
 
     def consume(self, answer: Json) -> None:
         """Consume a response. Raises LookupError, TypeError or ValueError if it is malformed."""
-        self._is_missing = False
+        self._missing = None
         if answer["lines"] is not None:
             lines = [
                 LogLine(float(at_utc), stream, int(run), str(text), kind)
@@ -104,12 +104,12 @@ class RemoteLog:
         self._seen, self._until = answer["seen"], answer["until"]
         self.is_behind = not answer["is_at_end"]
 
-    def missing(self, text: str, at_utc: float) -> None:
-        """Report once, as a log line, that the node is unreachable. The merge continues without this log."""
-        if not self._is_missing:
-            self._is_missing = True
+    def missing(self, why: Unavailable, text: str, at_utc: float) -> None:
+        """Report once, as a line, that the log is unavailable. A pruned log is not fetched again."""
+        if self._missing is None:
+            self._missing = why
             place = self._lines[-1][1] if self._lines else self.cursor
-            self._lines.append((LogLine(at_utc, "supervisor", self._run or 0, text, "gap"), place))
+            self._lines.append((LogLine(at_utc, "supervisor", self._run or 0, text, "gap", unavailable=why), place))
         self.is_behind = False
 
     def next_line(self) -> LogLine | None:
@@ -132,7 +132,7 @@ class RemoteLog:
 
     def stop_at_present_end(self) -> None:
         """Stop at the log's current end, which the next response reports."""
-        self._is_until_now, self._until, self.is_behind = True, None, True
+        self._is_until_now, self._until, self.is_behind = True, None, self._missing != "pruned"
 
     def go_on(self) -> None:
         self._is_until_now, self._until, self._seen = False, None, None

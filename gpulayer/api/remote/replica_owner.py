@@ -33,6 +33,8 @@ LOGS_PATH = LOCAL_PREFIX + "logs"
 
 # A user is waiting for the status.
 STATUS_SECONDS_MAX = 2.0
+# A suspect node is probably down, so a user waits only this long for it.
+SUSPECT_SECONDS_MAX = 0.4
 NODES_AT_A_TIME_MAX = 32
 ROOTS_MAX = 4096
 
@@ -99,20 +101,23 @@ class ReplicaOwners:
                 nursery.start_soon(ask, owner, of)
         return found
 
-    async def kept(self, wanted: Mapping[NodeId, Sequence[AttemptId]]) -> dict[AttemptId, KeptLog]:
-        """Return the attempts whose logs still exist, with their nodes."""
+    async def kept(self, wanted: Mapping[NodeId, Sequence[AttemptId]]) -> tuple[dict[AttemptId, KeptLog], set[NodeId]]:
+        """Return the attempts whose logs still exist, with their nodes, and the nodes that responded."""
         found: dict[AttemptId, KeptLog] = {}
+        responded: set[NodeId] = set()
         limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
 
         async def ask(owner: NodeId, attempts: Sequence[AttemptId]) -> None:
             async with limit:
-                for attempt, revision in (await self._kept(owner, attempts)).items():
-                    found[attempt] = KeptLog(owner, revision)
+                revisions = await self._kept(owner, attempts)
+            if revisions is not None:
+                responded.add(owner)
+                found.update({attempt: KeptLog(owner, revision) for attempt, revision in revisions.items()})
 
         async with trio.open_nursery() as nursery:
             for owner, attempts in sorted(wanted.items()):
                 nursery.start_soon(ask, owner, attempts)
-        return found
+        return found, responded
 
     async def _details(self, owner: NodeId, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, AttemptDetails]:
         if owner == self._node.node_id:
@@ -147,7 +152,7 @@ class ReplicaOwners:
             for each in of
         }
 
-    async def _kept(self, owner: NodeId, attempts: Sequence[AttemptId]) -> Mapping[AttemptId, int | None]:
+    async def _kept(self, owner: NodeId, attempts: Sequence[AttemptId]) -> Mapping[AttemptId, int | None] | None:
         if owner == self._node.node_id:
             places = {each: self._node.log_dir(each) for each in attempts}
             return await trio.to_thread.run_sync(
@@ -156,12 +161,15 @@ class ReplicaOwners:
         try:
             answer = await self.ask(owner, KEPT_PATH, [str(each) for each in attempts], STATUS_SECONDS_MAX)
         except GpulayerError:
-            return {}  # the reader of the newest attempt's log is told why
+            return None  # the reader of the newest attempt's log is told why
         kept = answer.get("kept")
         return {each: kept[str(each)] for each in attempts if isinstance(kept, dict) and str(each) in kept}
 
-    async def ask(self, owner: NodeId, path: str, of: object, seconds: float) -> Json:
-        """Send a peer request and return its response. Raises Unreachable on a timeout."""
+    async def ask(self, owner: NodeId, path: str, of: object, seconds: float, *, is_patient: bool = False) -> Json:
+        """Send a peer request and return its response.
+
+        Raises Unreachable on a timeout, and unless `is_patient`, soon after the node becomes suspect.
+        """
         self._check_there(owner)
         head = RequestHead(
             method="POST",
@@ -171,12 +179,32 @@ class ReplicaOwners:
             role="node",
             body=dump({"of": of}),
         )
+        result: bytes | GpulayerError = Unreachable(f"no response within {seconds:g}s", hint="see its daemon's log")
+
+        async def give_up_if_suspect() -> None:
+            nonlocal result
+            while True:
+                await trio.sleep(SUSPECT_SECONDS_MAX)
+                seen = self._node.table().nodes.get(owner)
+                if seen is not None and seen.state != "alive":
+                    result = Unreachable(f"it is {seen.state}", hint="see gpulayer node list")
+                    nursery.cancel_scope.cancel()
+
         with trio.move_on_after(seconds):
-            found: Any = json.loads(await ask_node(self._node, owner, head))
-            if isinstance(found, dict):
-                return found
+            async with trio.open_nursery() as nursery:
+                if not is_patient:
+                    nursery.start_soon(give_up_if_suspect)
+                try:
+                    result = await ask_node(self._node, owner, head)
+                except GpulayerError as error:
+                    result = error  # raised below, outside the nursery's exception group
+                nursery.cancel_scope.cancel()
+        if isinstance(result, GpulayerError):
+            raise result
+        found: Any = json.loads(result)
+        if not isinstance(found, dict):
             raise Unreachable("its response is malformed", hint="upgrade the older node")
-        raise Unreachable(f"no response within {seconds:g}s", hint="see its daemon's log")
+        return found
 
     def _check_there(self, owner: NodeId) -> None:
         """Raise Unreachable at once if the node is known to be down."""

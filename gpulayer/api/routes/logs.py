@@ -234,18 +234,23 @@ async def _find(
         seen = [each.id for each in node.table().nodes.values() if each.state in ("alive", "suspect")]
         for owner in {node.node_id, *sorted(seen)[:NODES_ASKED_MAX]}:
             wanted.setdefault(owner, []).extend(others)
-    kept = await owners.kept(wanted)
+    kept, responded = await owners.kept(wanted)
     found = []
     # A running attempt is included even if its node is unreachable: the reader then gets a line that says so.
     for each in kept if asked.previous else {**where, **kept}:
         copy = job.replicas[each.replica.index].copy(each.attempt)
         owner = where[each] if each in where else kept[each].node
         revision = copy.revision if copy is not None else kept[each].revision if each in kept else None
+        log = node.log_dir(each) if owner == node.node_id else RemoteLog(each, owner)
+        if each not in kept and owner in responded and copy is None and _has_run(job.replicas[each.replica.index]):
+            log = RemoteLog(each, owner)
+            why = f"its sandbox on {owners.name_of(owner)} was pruned or deleted"
+            log.missing("pruned", f"the output of {job.name}.{each.replica.index} is gone: {why}", node.now_utc())
         found.append(
             SelectedLog(
                 replica=each.replica.index,
                 attempt=each.attempt,
-                where=node.log_dir(each) if owner == node.node_id else RemoteLog(each, owner),
+                where=log,
                 run=asked.run,
                 revision=revision,
                 has_ended=copy is None,
@@ -254,12 +259,18 @@ async def _find(
     return sorted(found, key=lambda wanted: wanted.copy)
 
 
+def _has_run(replica: Replica) -> bool:
+    """Return whether the replica has ended after executing its command, so that it must have had a log."""
+    exit = replica.outcome.exit if replica.outcome is not None else None
+    return exit is not None and exit.ended_by != "spawn_failed"
+
+
 class _Reader:
     """Reads the merged logs, fetching remote lines first."""
 
     def __init__(self, node: NodeFacade, owners: ReplicaOwners, asked: _Selection) -> None:
         self.merge = LogMerge(since_utc=asked.since_utc, places=asked.after)
-        self.fetcher = LogFetcher(node, owners)
+        self.fetcher = LogFetcher(node, owners, is_patient=asked.follow)
         self._is_wanted = asked.is_wanted
 
     async def add(self, wanted: SelectedLog, *, tail: int | None = None) -> None:

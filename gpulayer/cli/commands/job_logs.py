@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import closing
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
 
 from cyclopts import Parameter
 from msgspec.structs import asdict, replace
@@ -13,11 +13,11 @@ from gpulayer.cli.commands.jobs import check_replica
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
-from gpulayer.cli.render import note, say_json
+from gpulayer.cli.render import clean, note, say_json
 from gpulayer.client.calls import Document
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
-from gpulayer.model.errors import InvalidRequest, Unreachable
+from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
 
 
 def job_logs(
@@ -37,7 +37,8 @@ def job_logs(
     """Show the retained output of a job's replicas.
 
     With several replicas, each line starts with its replica's index. Lines that start with --- are the shim's notes
-    about starts, exits and lost lines. During an update, `--- revision 3:` shows whose lines follow.
+    about starts, exits and lost lines. During an update, `--- revision 3:` shows whose lines follow. If some
+    output cannot be read, the exit code is 3 for an unreachable node and 4 for a pruned log.
 
     Parameters
     ----------
@@ -85,20 +86,41 @@ def job_logs(
     lines = followed_lines(asked, **which) if follow and not json else asked.logs(follow=follow, **which)
     line = None
     last: dict[int, LogLine] = {}
+    with_header: set[int] = set()
+    unavailable: dict[tuple[int, int], LogLine] = {}
     with closing(LogPrinter(sys.stdout, prefixed=prefixed, timestamps=timestamps, flushes=follow)) as printer:
         for line in lines:
+            unavailable.pop((line.replica, line.attempt), None)  # its node has returned
+            if line.unavailable:
+                unavailable[line.replica, line.attempt] = line
+                if follow and line.unavailable == "unreachable":
+                    note(f"{clean(line.text)}; waiting for the node")
             if json:
                 say_json(asdict(line), indent=None)
+            if json or line.unavailable:
                 continue
-            # A run's start line already shows whose lines follow. A preview may not be printed at all.
-            if line.unfinished_at is None:
+            if line.unfinished_at is None:  # a preview may not be printed at all
                 before = last.get(line.replica, line)
-                if before.attempt != line.attempt and line.kind != "run_started":
+                # A run's start line shows whose lines follow, but must not appear under another instance's header.
+                if before.attempt != line.attempt and (line.kind != "run_started" or line.replica in with_header):
+                    with_header.add(line.replica)
                     printer.show(_whose(line, before))
                 last[line.replica] = line
             printer.show(line)
     if line is None and run is not None:
         note(f"no output of run {run} of {job} is retained; gpulayer job status {name} shows the current run")
+    if unavailable:
+        _raise_unavailable(list(unavailable.values()), name)
+
+
+def _raise_unavailable(gaps: list[LogLine], job: str) -> NoReturn:
+    """Report every log that could not be read, and fail."""
+    *others, last = sorted(gaps, key=lambda gap: gap.unavailable == "unreachable")
+    for gap in others:
+        note(f"gpulayer: {clean(gap.text)}")
+    if last.unavailable == "unreachable":
+        raise Unreachable(clean(last.text), hint="output is stored on the replica's node; see gpulayer node list")
+    raise NotFound(clean(last.text), hint=f"gpulayer job status {job} still shows how the job ended")
 
 
 def _whose(line: LogLine, before: LogLine) -> LogLine:

@@ -20,6 +20,7 @@ from gpulayer.shim.log_format import RecordHeader
 
 Stream: TypeAlias = Literal["stdout", "stderr", "supervisor"]
 Kind: TypeAlias = Literal["output", "run_started", "run_ended", "supervisor", "gap", "rotated"]
+Unavailable: TypeAlias = Literal["unreachable", "pruned"]
 
 # Longer lines are split, to bound the daemon's memory.
 LINE_BYTES_MAX = 64 * 1024
@@ -48,6 +49,8 @@ class LogLine(NamedTuple):
     lost_lines: int = 0
     raw: bytes | None = None
     """The bytes that were written, if they are not UTF-8. `text` then has U+FFFD in their place."""
+    unavailable: Unavailable | None = None
+    """Set on a gap that stands for the rest of a log."""
 
     @property
     def content(self) -> bytes:

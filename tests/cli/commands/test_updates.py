@@ -37,3 +37,14 @@ def test_the_log_says_which_revision_writes(daemon: Daemon) -> None:
     lines = wait_for(lambda: "more" in (lines := output()) and lines)
     assert lines[-3:] == ["loading", "--- revision 1:", "more"], lines
     daemon.cli("job", "cancel", "llm", "--wait", "60s")
+
+
+@pytest.mark.full
+def test_a_later_revision_is_not_shown_under_the_marker_of_an_earlier_one(daemon: Daemon) -> None:
+    daemon.cli("submit", "--service", "--no-port", "--name", "web", "--", "sleep", "300")
+    assert daemon.cli("job", "update", "web", "--", "sleep", "301").returncode == 0
+    assert daemon.cli("job", "update", "web", "--", "sh", "-c", "echo third; exit 3").returncode == 1
+    lines = daemon.cli("job", "logs", "web").stdout.splitlines()
+    markers = [line for line in lines[: lines.index("third")] if line.startswith("--- revision")]
+    assert markers[-1] == "--- revision 3:", lines
+    daemon.cli("job", "cancel", "web", "--wait", "60s")

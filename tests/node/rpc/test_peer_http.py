@@ -466,6 +466,7 @@ async def test_an_owner_that_is_away_is_a_line_and_the_rest_is_there(tmp_path: P
         a.states[c.node_id] = "silent"
         lines = [json.loads(line) for line in (await b.get(f"/v1/jobs/{job}/logs")).text.splitlines()]
         assert [(line["replica"], line["kind"]) for line in lines] == [(0, "output"), (1, "gap")]
+        assert [line.get("unavailable") for line in lines] == [None, "unreachable"]
         pin(lines[1]["text"], job)
         a.states.clear()
         rest = await b.get(f"/v1/jobs/{job}/logs?after={lines[1]['offset']}")
