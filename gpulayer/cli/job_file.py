@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from datetime import time
 from typing import Any
 
 from gpulayer.cli.check_options import options_of_table, without_replaced
@@ -14,6 +15,7 @@ from gpulayer.wire.api.fields import nearest
 
 _NOT_OF_THE_JOB = ("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir")
 _TEXT = ((str,), "a string")
+_VERSION = ((str, int, float), "a version")
 _WHOLE = ((int,), "a whole number")
 # The TOML types that each kind of option takes. Nothing is guessed: `replicas = "2"` is refused.
 _TYPES_OF_KIND: Mapping[str, tuple[tuple[type, ...], str]] = {
@@ -22,6 +24,8 @@ _TYPES_OF_KIND: Mapping[str, tuple[tuple[type, ...], str]] = {
     "retry": _WHOLE,
     "gpus": ((int, float), "a number"),
     "cpus": ((int, float, str), "a number"),
+    "version": _VERSION,
+    "capability": _VERSION,
     "patterns": ((str, list), "a pattern, or an array of them"),
     "names": ((str, list), "a name, or an array of them"),
     "labels": ((str, list, dict), 'a table, or an array like ["zone=a"]'),
@@ -84,6 +88,8 @@ def _read(path: str) -> dict[str, Any]:
         if key in keys:
             raise InvalidRequest(f"{path}: {written} is given twice, with - and with _", hint="remove one of them")
         types, wanted = _TYPES[key]
+        if isinstance(value, time):
+            value = value.isoformat()  # TOML reads an unquoted 01:30:00 as a time of day
         if not isinstance(value, types) or (isinstance(value, bool) and bool not in types):
             shown_value = "" if key in _MAY_HOLD_SECRETS else f" = {value!r:.80}"
             raise InvalidRequest(f"{path}: {written}{shown_value} is not {wanted}", hint=f"{written} takes {wanted}")
@@ -114,6 +120,8 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
     if "env_file" in keys:
         keys["env_file"] = [os.path.join(directory, _with_home(item)) for item in keys["env_file"]]
     for key in keys.keys() & FLAGS.keys():
+        if FLAGS[key].option.kind in ("version", "capability"):
+            keys[key] = str(keys[key])
         if FLAGS[key].option.kind == "directory" and keys[key]:
             keys[key] = os.path.join(directory, _with_home(keys[key]))
     return keys

@@ -22,10 +22,9 @@ def followed_lines(job: Job, **which: Any) -> Iterator[LogLine]:
         for line in job.logs(follow=True, unfinished=True, **which):
             which |= {"after": line.offset, "tail": None}
             yield line
-    except InvalidRequest as error:
-        if error.field != "unfinished":
-            raise
-        # A 0.1.0 daemon refuses the parameter. During an upgrade, that can also happen after a change of leader.
+    except InvalidRequest:
+        # A 0.1.0 daemon refuses the parameter without naming a field, also after a change of leader during an upgrade.
+        # Any other error is raised again.
         yield from job.logs(follow=True, **which)
 
 

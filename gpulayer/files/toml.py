@@ -14,6 +14,7 @@ from gpulayer.model.errors import InvalidRequest
 _LOOKALIKES = (
     ("\u2018\u2019\u201c\u201d\u201e", "the line has typographic quotes; replace them with \" or '"),
     ("\xa0\u2009\u200b\u202f\ufeff", "the line has a no-break space or an invisible character; retype it"),
+    ("`", "if the line is a Markdown fence, remove it and the closing one"),
     ("\\", "if the line has a literal backslash, double it or use single quotes"),
 )
 

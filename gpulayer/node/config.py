@@ -281,7 +281,7 @@ def _check_keys(table: Mapping[str, Any], known: Mapping[str, Any], path: str, p
             )
             shown = "" if key == "env" else f" = {value!r}"
             raise InvalidRequest(
-                f"{path}: {prefix + key}{shown} is not {expected}", hint=_how_to_write(prefix, key, names[0])
+                f"{path}: {prefix + key}{shown} is not {expected}", hint=_how_to_write(prefix, key, names[0], value)
             )
         elif prefix + key in _ARRAYS_OF_TABLES and not all(isinstance(item, dict) for item in value):
             raise InvalidRequest(
@@ -289,14 +289,15 @@ def _check_keys(table: Mapping[str, Any], known: Mapping[str, Any], path: str, p
             )
 
 
-def _how_to_write(prefix: str, key: str, kind: type) -> str:
+def _how_to_write(prefix: str, key: str, kind: type, value: object) -> str:
     if kind is list and prefix + key in _ARRAYS_OF_TABLES:
         return f"write each as [[{key}]]"
     if kind is list:
         return f'write {key} = ["…"]' + (f" below [{prefix[:-1]}]" if prefix else "")
     if kind is dict:
         return f"write it as [{prefix + key}]"
-    return f'write it in quotes: {key} = "…"' if kind is str else f"write it without quotes: {key} = 4"
+    number = value if isinstance(value, str) and value.isdecimal() else 4
+    return f'write it in quotes: {key} = "…"' if kind is str else f"write it without quotes: {key} = {number}"
 
 
 def _nearest(key: str, known: Iterable[str], prefix: str = "") -> str:

@@ -21,6 +21,7 @@ from gpulayer.wire.codec import DecodeError, decode, encode_large
 # Indexed by feature level. Every release refuses a format that it does not know, so none restores a newer state.
 FORMATS = tuple(f"gpulayer backup {level + 1}" for level in range(SUPPORTED_LEVEL + 1))
 STATE_BYTES_MAX = 1024 * 1024 * 1024
+_UTC_MAX = 1e11
 
 
 class Backup(Struct, frozen=True, kw_only=True):
@@ -63,8 +64,13 @@ def read_backup(content: bytes, name: str) -> Backup:
         document = json.loads(content)
         found, blob = document["format"], base64.b64decode(document["state"], validate=True)
         made_at, digest = float(document["made_at_utc"]), document["sha256"]
-    except (ValueError, TypeError, KeyError, RecursionError) as error:
+    except json.JSONDecodeError as error:
+        problem = f"its JSON is truncated or invalid at line {error.lineno}" if content.strip() else "it is empty"
+        raise InvalidRequest(f"{name} is not a cluster backup: {problem}", hint=hint) from error
+    except (ValueError, TypeError, KeyError, OverflowError, RecursionError) as error:
         raise InvalidRequest(f"{name} is not a cluster backup", hint=hint) from error
+    if not 0 <= made_at < _UTC_MAX:
+        raise InvalidRequest(f"{name} is damaged: made_at_utc is not a time", hint=hint)
     if found not in FORMATS:
         raise InvalidRequest(
             f"{name} has the format {found!r:.40}, but this version reads {FORMATS[-1]!r} and older",

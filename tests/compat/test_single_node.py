@@ -12,7 +12,7 @@ import gpulayer
 from gpulayer.model.features import SUPPORTED_LEVEL
 from tests.compat.release import VERSION, Release, upgrade
 from tests.integration.conftest import TWO_GPUS, DaemonMaker
-from tests.integration.daemon import Daemon, get, wait_for
+from tests.integration.daemon import GPULAYER, Daemon, get, wait_for
 from tests.integration.programs import serve, sh
 
 KEYED_BATCH = {"kind": "batch", "name": "keyed", "command": ["true"]}
@@ -204,3 +204,11 @@ def test_the_current_cli_works_against_an_old_daemon(release: Release, make_daem
         done = daemon.cli(*arguments)
         assert done.returncode == 0, done.stderr
         assert expected in done.stdout
+
+
+@pytest.mark.full
+def test_the_current_cli_follows_the_output_of_a_released_daemon(make_daemon: DaemonMaker, release: Release) -> None:
+    daemon = make_daemon(command=release.command).start()
+    daemon.command = list(GPULAYER)
+    assert daemon.cli("submit", "--name", "old", "echo", "trained").stdout == "trained\n"
+    assert "\ntrained\n" in daemon.cli("job", "logs", "-f", "old").stdout

@@ -130,6 +130,20 @@ def test_numbers_and_booleans_keep_their_spelling() -> None:
     assert dict(spec.env) == {"N": "4", "PY": "3.10", "LR": "1e-4", "ON": "true"}
 
 
+def test_versions_and_durations_need_no_quotes() -> None:
+    spec = job_of('command = ["ls"]\ngpus = 1\ncuda = 12.10\ntimeout = 01:30:00')
+    assert spec == job_of('command = ["ls"]\ngpus = 1\ncuda = "12.10"\ntimeout = "90m"')
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"), [("```toml", "Markdown"), ("a = “b”", "typographic"), ("a =\xa01", "space")]
+)
+def test_a_syntax_error_from_pasting_names_its_cause(line: str, cause: str) -> None:
+    with pytest.raises(InvalidRequest) as caught:
+        job_of(f"{line}\n")
+    assert cause in caught.value.hint
+
+
 @pytest.mark.parametrize("text", ['env = "A=hunter2"', '[env]\nA = ["hunter2"]', 'env = [["hunter2"]]'])
 def test_a_job_file_error_shows_no_variable_value(text: str) -> None:
     with pytest.raises(InvalidRequest) as caught:

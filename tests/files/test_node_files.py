@@ -1,7 +1,8 @@
-"""Configuration, token and CA files as people write and save them."""
+"""Configuration, token, CA and backup files as people write and save them."""
 
 from __future__ import annotations
 
+import json
 import socket
 from pathlib import Path
 
@@ -9,8 +10,11 @@ import pytest
 
 from gpulayer.cli.commands.login import _token
 from gpulayer.client.discovery import find_address
+from gpulayer.files.text import read_bytes
+from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.node.config import Config, UpOptions, load_config
+from gpulayer.wire.backup import backup_of, read_backup
 
 
 @pytest.fixture(autouse=True)
@@ -39,6 +43,15 @@ def test_token_and_ca_files_from_windows_read_like_clean_ones() -> None:
     (trust,) = find_address("https://127.0.0.1:1", None, environ).trusts
     assert trust.ca_pem.endswith("\n-----BEGIN CERTIFICATE-----\nx\n")
     assert trust.ca_pem.isascii(), "ssl refuses other text"
+
+
+def test_a_backup_from_windows_is_read_and_a_damaged_one_is_refused() -> None:
+    text = json.dumps(backup_of(ClusterState(), made_at_utc=1.5, version="1"), indent=1)
+    for encoding in ("utf-8-sig", "utf-16"):
+        assert read_backup(read_bytes(from_windows("~/b", text, encoding), "backup"), "b").made_at_utc == 1.5
+    for damaged, cause in ((text[:-9], "truncated"), ("", "empty"), (text.replace("1.5", "NaN"), "made_at_utc")):
+        with pytest.raises(InvalidRequest, match=cause):
+            read_backup(damaged.encode(), "b")
 
 
 def test_utf16_is_named_for_every_file() -> None:

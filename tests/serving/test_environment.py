@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import pwd
 
+import pytest
+
 from gpulayer.node.config import UpOptions, load_config
 from gpulayer.runtime.process.environment import with_user
 from tests.integration.conftest import TWO_GPUS, DaemonMaker
@@ -36,3 +38,17 @@ def test_a_replica_gets_its_user_and_address_under_a_bare_daemon(make_daemon: Da
 def test_the_user_database_fills_in_only_missing_or_empty_variables() -> None:
     name = pwd.getpwuid(os.geteuid()).pw_name
     assert with_user({"HOME": "/srv", "USER": ""}) == {"HOME": "/srv", "USER": name, "LOGNAME": name}
+
+
+@pytest.mark.full
+def test_replicas_and_check_commands_get_the_variables_of_their_node(make_daemon: DaemonMaker) -> None:
+    daemon = make_daemon(config='[env]\nPROXY = "http://me:hunter2@proxy"\nCACHE = "/node"\nTZ = "UTC+1"\n').start()
+    check = {"command": "printenv PROXY"}
+    job = daemon.submit(SLEEP, port=False, env={"CACHE": "/job"}, check=check)
+    daemon.wait_replica(job, lambda replica: replica["state"] == "ready")
+    found = variables(daemon, job)
+    assert (found["PROXY"], found["CACHE"], found["TZ"]) == ("http://me:hunter2@proxy", "/job", "UTC+1")
+    failing = daemon.submit(SLEEP, port=False, check={"command": "printenv PROXY; false"})
+    daemon.wait_job(failing, lambda status: "[redacted]" in str(status))
+    shown = [daemon.job(job), daemon.job(failing), daemon.call("GET", "/v1/nodes"), daemon.log_path.read_text()]
+    assert "hunter2" not in str(shown)

@@ -100,7 +100,8 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     text = request.path_params["node"]
     current = view_of(request)
     # Node names contain no dot, so this is a replica: JOB.N.
-    named, told = _node_of_replica(current, text) if "." in text else (_named(current.node, request), "")
+    is_replica = "." in text and text.rpartition(".")[2].isdecimal()  # otherwise a dot belongs to a host name
+    named, told = _node_of_replica(current, text) if is_replica else (_named(current.node, request), "")
     gpu = resolve_gpu(current.state.nodes[named], gpu) if gpu else ""
     until_utc = current.node.cluster_time_utc() + seconds
     await current.node.propose(
