@@ -81,7 +81,8 @@ def _findings(config: Config) -> Iterator[Finding]:
             foreign_processes=config.foreign_processes,
         )
     )
-    # The pid is 0 if the daemon is in another pid namespace, which also means this process.
+    yield from diagnosis.check_fabric_manager()
+    # The pid is 0 if the daemon is in another pid namespace.
     yield from diagnosis.check_cgroups(pid or os.getpid(), config.cgroups)
     yield from diagnosis.check_limits(pid or os.getpid())
     yield from diagnosis.check_disk(detect_host(config.data_dir), config.disk_free_min_mib)

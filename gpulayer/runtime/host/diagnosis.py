@@ -46,7 +46,7 @@ def check_driver(found: Survey) -> Iterator[Finding]:
             yield Finding("driver", "warning", text, "see `gpulayer resources detect`")
     for each in found.devices:
         if each.state == "unhealthy":
-            hint = "see `dmesg` and `nvidia-smi -q`; reset the GPU, or list it in devices.exclude"
+            hint = "see `dmesg`; reset the GPU, or list it in devices.exclude"
             yield Finding("driver", "error", f"{each.device.uuid} is unhealthy: {each.why_not}", hint)
     usable = [each for each in found.devices if each.state in ("usable", "in_use")]
     if usable:
@@ -55,6 +55,16 @@ def check_driver(found: Survey) -> Iterator[Finding]:
     elif found.gpu_detect != "error":
         text = "; ".join(("no usable GPU, so this host can run only CPU jobs", *found.undetected))
         yield Finding("driver", "warning", text, "if it has GPUs, install their driver; see docs/gpus.md")
+
+
+def check_fabric_manager(proc: Path = Path("/proc")) -> Iterator[Finding]:
+    """Check an NVSwitch host. Before the H100, the driver reports healthy GPUs although CUDA cannot start."""
+    # The kernel cuts a process name to 15 characters.
+    if any(proc.glob("driver/nvidia-nvswitch/devices/*")) and not any(
+        _read(f"{proc}/{pid}/comm").startswith("nv-fabricmanage") for pid in os.listdir(proc) if pid.isdigit()
+    ):
+        text = "this host has NVSwitches, but no fabric manager is visible; CUDA cannot start without one"
+        yield Finding("driver", "warning", text, "run on the host: systemctl enable --now nvidia-fabricmanager")
 
 
 def check_cgroups(pid: int, mode: cgroups.CgroupMode) -> Iterator[Finding]:

@@ -34,6 +34,16 @@ def test_without_a_daemon_it_checks_the_host_and_skips_the_network(tmp_path):
     assert (done.returncode, statuses["disk"], statuses["network"]) == (1, "error", "skipped")
 
 
+def test_only_an_nvswitch_host_needs_the_fabric_manager(tmp_path):
+    (tmp_path / "driver/nvidia-nvswitch/devices").mkdir(parents=True)
+    assert not list(diagnosis.check_fabric_manager(tmp_path))
+    (tmp_path / "driver/nvidia-nvswitch/devices/0000:05:00.0").mkdir()
+    assert [each.status for each in diagnosis.check_fabric_manager(tmp_path)] == ["warning"]
+    (tmp_path / "7").mkdir()
+    (tmp_path / "7/comm").write_text("nv-fabricmanage\n")
+    assert not list(diagnosis.check_fabric_manager(tmp_path))
+
+
 def test_the_limits_are_those_of_the_given_process():
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (100, 200))
