@@ -146,7 +146,7 @@ def test_a_client_command_imports_neither_rich_nor_the_daemon() -> None:
         (["job", "endpoints", "web.0"], 2),
         (["job", "events", "web.0"], 2),
         (["job", "logs", "web", "--previous", "--run", "1"], 2),
-        (["submit", "--service", "--timeout", "5min", "--", "ls"], 2),
+        (["submit", "--service", "--timeout", "5parsecs", "--", "ls"], 2),
         (["submit", "--service", "--memory", "5gigs", "--", "ls"], 2),
         (["submit", "--service", "--port", "8080", "--", "ls"], 2),
         (["submit", "--service", "--detach", "--wait", "1s", "--", "ls"], 2),
@@ -320,7 +320,7 @@ def test_the_one_argument_of_completion_is_named() -> None:
         ),
         ('accelerators = "A100"', ("accelerators = 'A100' is not a list", "write each as [[accelerators]]")),
         ("name = 5", ("name = 5 is not text", 'write it in quotes: name = "…"')),
-        ('api_port = "80"', ("api_port = '80' is not a whole number", "write it without quotes: api_port = 4")),
+        ('api_port = "80"', ("api_port = '80' is not a whole number", "write it without quotes: api_port = 80")),
     ],
 )
 def test_an_invalid_configuration_value_gets_a_hint(tmp_path: Path, text: str, words: tuple[str, str]) -> None:

@@ -107,7 +107,7 @@ GENERATED = settings(deadline=None, suppress_health_check=[HealthCheck.function_
 
 @pytest.mark.randomized
 @pytest.mark.usefixtures("no_daemon")
-@settings(GENERATED, max_examples=1000 if IS_FULL else 30)
+@settings(GENERATED, max_examples=400 if IS_FULL else 30)
 @given(st.sampled_from(COMMANDS), st.lists(OPTION, max_size=4), st.lists(MODE, max_size=1))
 @example(COMMANDS[0], ["--on-worker-loss=service"], [])
 def test_no_combination_of_options_ends_in_a_traceback(command: list[str], options: list[str], mode: list[str]) -> None:

@@ -107,5 +107,5 @@ def test_node_variables_are_read_and_never_shown() -> None:
 def test_a_bad_node_variable_is_refused_without_its_value(text: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         config_of(text)
-    assert "unknown key" not in caught.value.message
+    assert "gpulayer.toml: env" in caught.value.message
     assert "hunter2" not in caught.value.message + caught.value.hint

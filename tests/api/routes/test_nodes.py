@@ -174,7 +174,7 @@ def test_a_replica_on_a_node_without_its_daemon_is_listed_until_it_refuses(web: 
     web.other.process.kill()
     web.other.process.wait(60)
     away = wait_until(lambda: (node := nodes(web.leader)["n2"])["state"] == "unsupervised" and node)
-    assert "its daemon is not" in away["reason"]
+    assert "daemon unreachable" in away["reason"]
     assert away["age_seconds"] > 0
     assert {each["share_free"] for each in away["devices"]} == {0}
 
