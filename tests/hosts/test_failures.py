@@ -86,6 +86,7 @@ def test_a_daemon_that_is_told_to_stop_says_so_before_it_goes(cluster: Cluster, 
     assert "restart" in cluster[1].nodes()["n2"]["reason"]
 
 
+@pytest.mark.full
 def test_a_host_that_is_switched_off_is_silent_and_what_can_run_there_alone_waits_for_it(
     cluster: Cluster, services: dict[str, str]
 ) -> None:

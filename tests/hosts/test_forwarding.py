@@ -300,6 +300,7 @@ with socket.create_connection(where, timeout=5) as sock:
         assert laptop.node.host.run(*python(source), node.address) == "said b''\n"
 
 
+@pytest.mark.full
 def test_a_token_that_is_revoked_is_good_at_no_node(
     cluster: Cluster, laptop: Laptop, tmp_path: Path, token_file: Path
 ) -> None:

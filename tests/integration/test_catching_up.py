@@ -24,6 +24,7 @@ from tests.integration.programs import sh
 pytestmark = pytest.mark.production_timing
 
 
+@pytest.mark.full
 def test_a_standby_takes_the_log_from_a_leader_that_joined_while_it_was_away(cluster: Callable[[int], Hosts]) -> None:
     """The leader is not a member according to the standby's log, which must still accept the entry that admits it."""
     hosts = cluster(2)

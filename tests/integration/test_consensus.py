@@ -92,6 +92,7 @@ def test_a_read_of_the_own_copy_is_answered_while_nobody_leads_and_says_its_age(
     assert last.cli("job", "list").returncode == 3
 
 
+@pytest.mark.full
 def test_whoever_leads_hands_over_before_it_leaves_and_the_rest_go_on(cluster: Callable[[int], Hosts]) -> None:
     hosts = cluster(3)
     led = hosts.leader()

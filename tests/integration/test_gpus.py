@@ -264,6 +264,7 @@ def test_a_driver_that_appears_later_is_found_without_a_restart(make_daemon: Dae
 # Foreign processes
 
 
+@pytest.mark.full
 def test_a_gpu_with_a_foreign_process_is_skipped_and_pid_and_amount_are_named(
     host: Daemon, nvml: FakeNvml, stranger: subprocess.Popen[bytes]
 ) -> None:

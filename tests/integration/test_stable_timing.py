@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+import pytest
+
 from tests.integration.daemon import standing_still
 from tests.integration.local_cluster import Hosts
 
@@ -12,6 +14,7 @@ from tests.integration.local_cluster import Hosts
 STALL_SECONDS = 4.5
 
 
+@pytest.mark.full
 def test_a_stalled_leader_keeps_its_term_and_is_not_declared_dead(cluster: Callable[[int], Hosts]) -> None:
     hosts = cluster(3)
     leader = hosts.leader()

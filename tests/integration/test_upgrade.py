@@ -100,6 +100,7 @@ def installed(daemon: Daemon) -> str:
         pytest.param(NEXT_VERSION, gpulayer.__version__, id="downgrade", marks=pytest.mark.full),
     ],
 )
+@pytest.mark.full
 def test_another_version_adopts_what_this_one_started(
     make_daemon: DaemonMaker, installation: tuple[Path, Callable[[str], None]], first: str, second: str
 ) -> None:

@@ -113,6 +113,7 @@ def test_a_replica_is_listed_again_when_it_passes_and_status_shows_the_latest_re
     assert node.wait_replica(job, in_state("ready"))["pid"] == first["pid"]
 
 
+@pytest.mark.full
 def test_checks_restart_one_replica_at_a_time(node, submit, server):
     job = submit(server.command(), replicas=3, spread="any", check=FAST | {"unready_after": 1, "restart_after": 2})
     endpoints = node.wait_ready(job)

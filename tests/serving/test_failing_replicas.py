@@ -104,6 +104,7 @@ def test_a_drain_waits_for_the_check_of_the_new_instance(hosts, tmp_path):
         node.cancel(job)
 
 
+@pytest.mark.full
 def test_a_crash_loop_is_shown_also_while_the_latest_run_is_ready(make_daemon, tmp_path):
     node = make_daemon().start()
     script = 'echo >> runs; test $(wc -l < runs) -le 3 && exit 7; exec "$@"'

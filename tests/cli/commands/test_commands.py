@@ -400,6 +400,7 @@ def test_ctrl_c_during_an_update_suggests_rollback_instead_of_cancel(daemon: Dae
     daemon.cli("job", "cancel", "kept", "--wait", "60s")
 
 
+@pytest.mark.full
 def test_logs_can_be_chosen_by_run_by_tail_and_by_age(daemon: Daemon) -> None:
     script = "echo run of $GPULAYER_RUN_ID; echo more; exit 1"
     daemon.cli("submit", "--service", "--name", "runs", "--max-restarts", "1", "--", "sh", "-c", script)

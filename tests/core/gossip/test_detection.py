@@ -260,6 +260,7 @@ def test_a_member_whose_datagrams_are_blocked_stays_and_is_told_of_once() -> Non
     assert not any(host.gossip._outbox.over_stream for host in hosts)
 
 
+@pytest.mark.full
 def test_a_member_that_hears_nothing_buries_no_others() -> None:
     """It can still send, so its accusations reach everyone, and so do the refutations."""
     net = Net(7)
