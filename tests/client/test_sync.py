@@ -151,6 +151,7 @@ def test_a_submit_without_an_answer_is_repeated_and_happens_once(daemon: Daemon,
     client_of(daemon).job("once").cancel(wait=60)
 
 
+@pytest.mark.full
 def test_what_is_followed_goes_on_through_a_kill_of_the_daemon(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path).start()
     try:

@@ -164,6 +164,7 @@ def test_a_node_whose_datagrams_are_dropped_stays_alive_and_it_is_said(cluster: 
 # Partitions
 
 
+@pytest.mark.full
 def test_two_halves_of_a_cut_cluster_are_one_again_by_themselves(cluster: Cluster, services: dict[str, str]) -> None:
     pids = {name: pid_of(cluster[int(name[1:])], job) for name, job in services.items()}
     hosts = cluster.lan.hosts

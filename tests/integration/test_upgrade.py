@@ -97,7 +97,7 @@ def installed(daemon: Daemon) -> str:
     ("first", "second"),
     [
         pytest.param(gpulayer.__version__, NEXT_VERSION, id="upgrade"),
-        pytest.param(NEXT_VERSION, gpulayer.__version__, id="downgrade", marks=pytest.mark.full),
+        pytest.param(NEXT_VERSION, gpulayer.__version__, id="downgrade"),
     ],
 )
 @pytest.mark.full
