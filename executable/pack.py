@@ -16,6 +16,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from importlib import metadata
+from itertools import takewhile
 from pathlib import Path
 
 import gpulayer
@@ -114,7 +115,7 @@ def records(bundle: Path) -> Iterator[bytes]:
 def licenses(sources: set[Path], compiler: Path) -> str:
     """Return the list of the packages that own `sources`, followed by their licence texts."""
     used = {source.resolve() for source in sources}
-    found: dict[str, tuple[str, list[Path]]] = {}
+    found: dict[str, tuple[str, dict[str, str]]] = {}
     for wheel in metadata.distributions():
         files = [Path(str(file.locate())).resolve() for file in wheel.files or ()]
         if wheel.name == "pyinstaller" or not used.isdisjoint(files):
@@ -124,21 +125,29 @@ def licenses(sources: set[Path], compiler: Path) -> str:
             if wheel.name == "pyinstaller":  # its metadata omits the exception that covers the bundled part
                 name = "GPL-2.0-or-later WITH Bootloader-exception"
             texts = [file for file in files if ".dist-info/" in str(file) and LICENSE_FILE.match(file.name)]
-            found[f"{wheel.name} {wheel.version}"] = (name.partition("\n")[0], texts)
+            found[f"{wheel.name} {wheel.version}"] = (name.partition("\n")[0], contents(texts) or header(files))
     for record in (*Path(sys.base_prefix).glob("conda-meta/*.json"), *compiler.glob("conda-meta/zlib-*.json")):
         package, prefix = json.loads(record.read_text()), record.parents[1]
         if prefix == compiler or not used.isdisjoint((prefix / file).resolve() for file in package["files"]):
-            texts = [
-                file for file in Path(package["extracted_package_dir"]).glob("info/licenses/**/*") if file.is_file()
-            ]
-            found[f"{package['name']} {package['version']}"] = (package["license"], texts)
+            texts = [*Path(package["extracted_package_dir"]).glob("*/licenses/**/*")]
+            found[f"{package['name']} {package['version']}"] = (package["license"], contents(texts))
     ordered = sorted(found.items(), key=lambda item: item[0].lower())
-    lines = ["This executable contains the following software.", ""]
+    lines = ["This executable contains the following software. SQLite is in the public domain.", ""]
     lines += [f"{title}: {name}" for title, (name, _) in ordered]
-    for title, (_, texts) in ordered:
-        for text in sorted(texts):
-            lines += ["", f"==== {title}: {text.name}", "", text.read_text(errors="replace")]
+    for title, (_, texts_by_name) in ordered:
+        for name, text in texts_by_name.items():
+            lines += ["", f"==== {title}: {name}", "", text]
     return "\n".join(lines)
+
+
+def contents(files: list[Path]) -> dict[str, str]:
+    return {"/".join(file.parts[-2:]): file.read_text(errors="replace") for file in sorted(files) if file.is_file()}
+
+
+def header(files: list[Path]) -> dict[str, str]:
+    """Return the leading comment of a package's largest module, where a package without a licence file has the text."""
+    module = max((file for file in files if file.suffix == ".py"), key=os.path.getsize)
+    return {module.name: "\n".join(takewhile(lambda line: line.startswith("#"), module.read_text().splitlines()))}
 
 
 if __name__ == "__main__":

@@ -127,4 +127,6 @@ def _page_without_cyclopts(words: list[str]) -> str | None:
         "--help, -h": "Show this page, or a command's: gpulayer submit --help.",
         "--version": "Show the version.",
     }
+    if getattr(sys, "frozen", False):  # executable/entry.py handles it
+        options["--licenses"] = "List the software in this file, with its licenses."
     return group_page("gpulayer COMMAND", HELP, {"Commands": rows, "Options": options})

@@ -36,7 +36,7 @@ def read_env_file(path: str, earlier: Mapping[str, str], shell: Mapping[str, str
             if name not in shell:
                 raise InvalidRequest(
                     f"{where}: the line has no =, and names no variable of this shell",
-                    hint="use NAME=VALUE, and put a value of several lines in quotes",
+                    hint="export the variable in this shell, or write NAME=VALUE; quote a value of several lines",
                 )
             variables[name] = shell[name]
         elif source.partition("=")[2].lstrip().startswith("'"):
@@ -80,8 +80,10 @@ def _check_literal(text: str, variables: Mapping[str, str], shell: Mapping[str, 
         raise _unsupported(what)
     for name in re.findall(rf"\$({_NAME})", text):
         if name in variables or name in shell:
+            source = "" if name in variables else f", and put {name} alone on an earlier line"
             raise InvalidRequest(
-                f"{what} uses ${name}, which is not expanded without braces", hint=f"write ${{{name}}}; {_KEEP_LITERAL}"
+                f"{what} uses ${name}, which is not expanded without braces",
+                hint=f"write ${{{name}}}{source}; {_KEEP_LITERAL}",
             )
 
 

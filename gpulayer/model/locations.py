@@ -21,3 +21,12 @@ def default_data_dir(environ: Mapping[str, str], uid: int) -> str:
         return "/var/lib/gpulayer"
     state_home = environ.get("XDG_STATE_HOME") or environ.get("HOME", "/nonexistent") + "/.local/state"
     return f"{state_home}/gpulayer"
+
+
+def config_home(environ: Mapping[str, str]) -> str:
+    """Return the user's XDG configuration directory."""
+    return environ.get("XDG_CONFIG_HOME") or environ.get("HOME", "/nonexistent") + "/.config"
+
+
+def user_config_path(environ: Mapping[str, str]) -> str:
+    return f"{config_home(environ)}/gpulayer/gpulayer.toml"

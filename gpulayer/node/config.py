@@ -22,7 +22,7 @@ from gpulayer.model.address import Address, shares_family, split_host_port
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import NodeId, checked_name, name_from_host
 from gpulayer.model.job import GPU_IDS, GpuIds, checked_node_env, sorted_pairs
-from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, default_data_dir
+from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, default_data_dir, user_config_path
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.units import MILLI, parse_count, parse_cpus, parse_size
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
@@ -172,7 +172,8 @@ _OTHER_ENVIRONMENT = ("config", "url", "token", "ca_file", "failpoints", "join",
 
 def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> Config:
     """Merge and validate the settings. Raise InvalidRequest with the key, the value and its source."""
-    path = options.config or environ.get("GPULAYER_CONFIG") or (CONFIG_PATH if os.path.exists(CONFIG_PATH) else "")
+    defaults = (user_config_path(environ), CONFIG_PATH) if uid else (CONFIG_PATH,)
+    path = options.config or environ.get("GPULAYER_CONFIG") or next(filter(os.path.exists, defaults), "")
     table, warnings = _read_file(path) if path else ({}, [])
     warnings += _unknown_environment(environ)
     merged: dict[str, Any] = {key: table[key] for key in _ENVIRONMENT if key in table}
@@ -413,7 +414,9 @@ def _join_token(options: UpOptions, environ: Mapping[str, str], file: object) ->
 
 def _read_token_file(path: str, *, may_lack: bool) -> str | None:
     try:
-        return read_text(path, "--token-file")
+        # The file may hold the whole command that `token create --join` prints.
+        text = read_text(path, "--token-file").strip()
+        return text.removeprefix("GPULAYER_JOIN_TOKEN=").partition(" gpulayer up ")[0]
     except InvalidRequest as error:
         if may_lack and isinstance(error.__cause__, FileNotFoundError):
             return None

@@ -103,7 +103,17 @@ def test_a_full_or_noexec_file_system_is_named(executable, base, env, options, c
 
 def test_the_licences_of_everything_in_it_are_included(executable, env):
     text = run(executable, "--licenses", env=env).stdout
-    for name in ("python", "openssl", "trio", "cryptography", "pyinstaller", "zlib", "gpulayer"):
+    for name in (
+        "python",
+        "openssl",
+        "trio",
+        "cryptography",
+        "pyinstaller",
+        "zlib",
+        "libgcc",
+        "nvidia-ml-py",
+        "gpulayer",
+    ):
         assert f"\n==== {name} " in text.lower()
     assert "readline " not in text.partition("====")[0]
 

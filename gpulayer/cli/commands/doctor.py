@@ -29,7 +29,8 @@ def doctor(*, json: Json = False, config: str | None = None, data_dir: str | Non
     Parameters
     ----------
     config
-        The configuration file. Default: /etc/gpulayer/gpulayer.toml, if it exists.
+        The configuration file ($GPULAYER_CONFIG). Default: gpulayer.toml in ~/.config/gpulayer, except for root, or
+        else in /etc/gpulayer.
     data_dir
         The daemon's data directory ($GPULAYER_DATA_DIR).
     """

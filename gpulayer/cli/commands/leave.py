@@ -21,6 +21,7 @@ from gpulayer.model.units import counted
 GONE_SECONDS_MAX = 10.0
 # The most jobs that are listed by name.
 JOBS_NAMED_MAX = 50
+_ENABLED_UNIT = "/etc/systemd/system/multi-user.target.wants/gpulayer.service"
 
 
 def leave(*, stop_all: bool = False, connection: Connection = LOCAL) -> None:
@@ -40,6 +41,8 @@ def leave(*, stop_all: bool = False, connection: Connection = LOCAL) -> None:
     leave_and_wait(client, stop_all=stop_all)
     _check_nothing_is_kept(address)
     note("left the cluster; the daemon has exited")
+    if isinstance(address, UnixSocket) and not connection.data_dir and os.path.lexists(_ENABLED_UNIT):
+        note("hint: systemd starts it again at boot; to prevent that, run: systemctl disable gpulayer")
 
 
 def _check_nothing_is_kept(address: Address) -> None:

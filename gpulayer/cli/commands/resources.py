@@ -35,9 +35,10 @@ def resources_detect(*, json: Json = False, config: str | None = None, data_dir:
     Parameters
     ----------
     config
-        The configuration file. Default: /etc/gpulayer/gpulayer.toml, if it exists.
+        The configuration file ($GPULAYER_CONFIG). Default: gpulayer.toml in ~/.config/gpulayer, except for root, or
+        else in /etc/gpulayer.
     data_dir
-        The data directory whose disk and declared devices are meant ($GPULAYER_DATA_DIR).
+        The data directory to report on ($GPULAYER_DATA_DIR).
     """
     gc.enable()
     from gpulayer.runtime.accelerators.survey import DriverQuery, survey

@@ -16,7 +16,7 @@ from cyclopts import Parameter
 from gpulayer.cli.render import clean, note, say
 from gpulayer.cli.systemd_unit import own_command, unit_text
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
-from gpulayer.model.locations import CONFIG_PATH
+from gpulayer.model.locations import CONFIG_PATH, config_home, user_config_path
 
 UNIT_PATH = "/etc/systemd/system/gpulayer.service"
 # Longer than the unit's TimeoutStopSec and TimeoutStartSec together.
@@ -73,9 +73,8 @@ def systemd(
 
     if now and print:
         raise InvalidRequest("--now and --print cannot be used together", hint="pass only one of them")
-    home = Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))
-    unit_path = home / "systemd/user/gpulayer.service" if user else Path(UNIT_PATH)
-    config_path = _absolute(config) if config else home / "gpulayer/gpulayer.toml" if user else Path(CONFIG_PATH)
+    unit_path = _absolute(f"{config_home(os.environ)}/systemd/user/gpulayer.service" if user else UNIT_PATH)
+    config_path = _absolute(config or (user_config_path(os.environ) if user else CONFIG_PATH))
     if not print and not user and os.geteuid() != 0:
         raise PermissionDenied(
             f"only root may write {UNIT_PATH}", hint="run it with sudo, or pass --user, or see the unit with --print"
@@ -105,6 +104,9 @@ def systemd(
         say(unit_text(arguments, environment, is_user=user).rstrip("\n"))
         return
     unit = unit_text(arguments, environment, is_user=user)
+    scope = ["--user"] if user else []
+    if now:
+        _systemctl(scope, "daemon-reload")  # write nothing if there is no service manager
     token_copy = config_path.with_name("join-token")
     previous = {path: _read(path) for path in (unit_path, config_path.resolve(), token_copy)}
     if token_file and checked.join_token:
@@ -115,7 +117,6 @@ def systemd(
     _write(unit_path, unit, 0o644)
     if own_command()[0].startswith(("/tmp/", "/var/tmp/", "/dev/shm/")):
         note(f"warning: the unit runs {own_command()[0]}, which may be gone after a reboot; move it to /usr/local/bin")
-    scope = ["--user"] if user else []
     if not now:
         note(f"wrote {unit_path}; now run:")
         say(" ".join(["systemctl", *scope, "daemon-reload"]))
@@ -197,13 +198,14 @@ def _start(scope: list[str], previous: Mapping[Path, _Saved | None]) -> None:
         else:
             _write(path, *saved)
     _run("systemctl", *scope, "daemon-reload")
-    outcome = "the unit and the configuration are as before"
+    outcome = "the previous unit and configuration are restored"
     if was_active:
         is_back = _run("systemctl", *scope, "start", "gpulayer").returncode == 0
-        outcome += ", and it runs with those" if is_back else ", but it fails with those too"
+        outcome += ", and it is running again" if is_back else ", but it does not start with them either"
     raise GpulayerError(
         f"the daemon did not start; {outcome}",
-        hint=f"fix the cause and run this command again; the whole log is in: journalctl {unit}",
+        hint=f"fix the cause and run this command again (the whole log: journalctl {unit}). Ports are set in the "
+        "configuration file. Instead of --abandon-state, stop the unit and move its data directory away.",
     )
 
 

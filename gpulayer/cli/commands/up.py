@@ -42,7 +42,8 @@ def up(
     data_dir
         The data directory. Default: /var/lib/gpulayer for root, else ~/.local/state/gpulayer.
     config
-        The configuration file. Default: /etc/gpulayer/gpulayer.toml, if it exists.
+        The configuration file ($GPULAYER_CONFIG). Default: gpulayer.toml in ~/.config/gpulayer, except for root, or
+        else in /etc/gpulayer.
     bind
         The address to listen on; 0.0.0.0 or :: for all. Beyond loopback, only TLS is accepted. Default: 127.0.0.1.
     advertise

@@ -42,7 +42,7 @@ def check_driver(found: Survey) -> Iterator[Finding]:
     for text in found.undetected:
         if found.gpu_detect == "error":
             yield Finding("driver", "error", text, "repair the driver; `gpulayer resources detect` shows the details")
-        elif found.devices:
+        elif any(each.device.source != "declared" for each in found.devices):
             yield Finding("driver", "warning", text, "see `gpulayer resources detect`")
     for each in found.devices:
         if each.state == "unhealthy":
@@ -53,8 +53,9 @@ def check_driver(found: Survey) -> Iterator[Finding]:
         versions = "".join(f", {name} {version}" for name, version in found.drivers)
         yield Finding("driver", "ok", f"{counted(len(usable), 'GPU')}{versions}")
     elif found.gpu_detect != "error":
-        text = "; ".join(("no usable GPU, so this host can run only CPU jobs", *found.undetected))
-        yield Finding("driver", "warning", text, "if it has GPUs, install their driver; see docs/gpus.md")
+        reasons = sorted({each.why_not for each in found.devices}) or found.undetected
+        hint = "see `gpulayer resources detect`" if found.devices else "if it has GPUs, install their driver"
+        yield Finding("driver", "warning", "; ".join(("no usable GPU, so only CPU jobs can run", *reasons)), hint)
 
 
 def check_fabric_manager(proc: Path = Path("/proc")) -> Iterator[Finding]:
@@ -92,10 +93,10 @@ def check_limits(pid: int) -> Iterator[Finding]:
         problems.append((text, "LimitMEMLOCK"))
     if tasks < TASKS_MIN:
         problems.append((f"all jobs together can have only {tasks:.0f} processes and threads", "TasksMax"))
+    is_unit = "/gpulayer.service" in _read(f"/proc/{pid}/cgroup")
     for text, setting in problems:
-        yield Finding(
-            "limits", "warning", text, f"{_USE_THE_UNIT} {setting}; a user's unit cannot exceed that user's limit"
-        )
+        outer = f"the unit's {setting} is capped by the container, or for a user by user@.service; raise it there"
+        yield Finding("limits", "warning", text, outer if is_unit else f"{_USE_THE_UNIT} {setting}")
     if not problems:
         yield Finding("limits", "ok", "open files, locked memory and tasks are sufficient")
 

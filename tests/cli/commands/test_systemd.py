@@ -81,7 +81,7 @@ def home(tmp_path, monkeypatch):
     monkeypatch.setattr(gc, "disable", lambda: None)
     (tmp_path / "gpulayer").mkdir()
     (tmp_path / "gpulayer/gpulayer.toml").write_text('# ours\nname = "gpu1"\n\n[labels]\nzone = "a"\n')
-    (tmp_path / "token").write_text(TOKEN.text)
+    (tmp_path / "token").write_text(f"GPULAYER_JOIN_TOKEN={TOKEN.text} gpulayer up --bind 0.0.0.0 --join n1:7451\n")
     return tmp_path
 
 
@@ -89,7 +89,7 @@ def test_settings_are_added_to_the_configuration_and_survive_a_reinstall(home):
     assert main(["systemd", "--user", "--bind", "10.0.0.6", "--join", "n1", "--token-file", str(home / "token")]) == 0
     assert main(["systemd", "--user"]) == 0
     path, unit = home / "gpulayer/gpulayer.toml", (home / "systemd/user/gpulayer.service").read_text()
-    config = load_config(UpOptions(config=str(path)), {}, uid=1000)
+    config = load_config(UpOptions(), {"XDG_CONFIG_HOME": str(home)}, uid=1000)
     assert (config.name, config.bind, str(config.seeds[0])) == ("gpu1", "10.0.0.6", "n1:7451")
     assert (config.labels, config.join_token) == ((("zone", "a"),), TOKEN)
     assert path.read_text().startswith("# ours\n")
@@ -107,3 +107,10 @@ def test_invalid_settings_change_no_file(home, words):
     before = {path: path.read_bytes() for path in home.rglob("*") if path.is_file()}
     assert main(["systemd", "--user", *words]) == 2
     assert {path: path.read_bytes() for path in home.rglob("*") if path.is_file()} == before
+
+
+def test_without_a_service_manager_nothing_is_written(home, monkeypatch):
+    monkeypatch.setenv("PATH", str(home))
+    assert main(["systemd", "--user", "--now", "--name", "other"]) == 1
+    assert not (home / "systemd").exists()
+    assert "other" not in (home / "gpulayer/gpulayer.toml").read_text()
