@@ -22,16 +22,19 @@ def main() -> int:
     if os.environ.pop("_GPULAYER_UNPACKED", None):
         remove_unused_versions(os.path.dirname(DIRECTORY))
     if sys.argv[1:] == ["--licenses"]:
-        import signal
+        from gpulayer.cli.errors import guarded
 
-        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-        with open(os.path.join(DIRECTORY, "LICENSES.txt"), "rb") as file:
-            sys.stdout.buffer.write(file.read())
-        return 0
+        return guarded(sys.argv[1:], print_licenses)
     from gpulayer.cli.app import main as run_command
 
     sys.argv[0] = executable
     return run_command()
+
+
+def print_licenses() -> int:
+    with open(os.path.join(DIRECTORY, "LICENSES.txt"), "rb") as file, open(1, "wb", closefd=False) as output:
+        output.write(file.read())
+    return 0
 
 
 def restore_environment() -> None:

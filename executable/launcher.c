@@ -82,8 +82,8 @@ static const char *prepare_base(const char *wanted, char base[PATH_MAX]) {
     if (status.st_uid != geteuid()) return "another user owns it";
     if (status.st_mode & (S_IWGRP | S_IWOTH)) return "other users can write to it";
     if (mount.f_flag & ST_NOEXEC) return "its file system is mounted noexec";
-    /* The dynamic linker splits its search path at these characters. */
-    if (strpbrk(base, ":;")) return "its path contains : or ;";
+    /* These have a meaning in the dynamic linker's search path. */
+    if (strpbrk(base, ":;$")) return "its path contains one of : ; $";
     strcpy(path, base);
     for (char *slash; (slash = strrchr(path, '/')) > path;) {
         *slash = 0;
@@ -142,6 +142,22 @@ static gzFile open_bundle(void) {
     return bundle;
 }
 
+/* Return whether every file is still there. A cleaner of old files may have removed some. */
+static int is_complete(const char *directory) {
+    char name[PATH_MAX], path[PATH_MAX];
+    join(path, directory, "MANIFEST");
+    FILE *manifest = fopen(path, "re");
+    if (!manifest) return 0;
+    int is_there = 1;
+    while (is_there && fgets(name, sizeof name, manifest)) {
+        name[strcspn(name, "\n")] = 0;
+        join(path, directory, name);
+        is_there = !access(path, F_OK);
+    }
+    fclose(manifest);
+    return is_there;
+}
+
 static void unpack(const char *base, const char *directory) {
     char line[PATH_MAX], path[PATH_MAX], target[PATH_MAX], kind;
     size_t size;
@@ -167,6 +183,7 @@ static void unpack(const char *base, const char *directory) {
     }
     gzclose(bundle);
     umask(mask);
+    if (!is_complete(directory)) nftw(directory, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
     /* If the directory exists, another host that shares this file system was faster. */
     if (rename(partial, directory) && errno != ENOTEMPTY && errno != EEXIST) fail_writing();
     remove_partial();
@@ -179,7 +196,7 @@ static void unpack_once(const char *base, const char *directory) {
     int lock = open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     for (int tries = 0; tries < LOCK_TRIES_MAX && flock(lock, LOCK_EX | LOCK_NB) && errno == EWOULDBLOCK; tries++)
         usleep(LOCK_RETRY_MICROSECONDS);
-    if (access(directory, F_OK)) {
+    if (!is_complete(directory)) {
         unpack(base, directory);
         setenv("_GPULAYER_UNPACKED", "1", 1);
     }
@@ -202,7 +219,7 @@ int main(int argc, char **argv) {
     char base[PATH_MAX], directory[PATH_MAX], program[PATH_MAX], own[PATH_MAX] = "";
     choose_base(base);
     join(directory, base, BUNDLE_NAME);
-    if (access(directory, F_OK)) unpack_once(base, directory);
+    if (!is_complete(directory)) unpack_once(base, directory);
     mark_used(directory);
     if (readlink("/proc/self/exe", own, sizeof own - 1) < 0)
         fail("mount /proc", "cannot read /proc/self/exe: %s", strerror(errno));

@@ -41,7 +41,8 @@ def main(compiler: Path, output: Path) -> None:
     for bootloader in metadata.files("pyinstaller") or ():
         if bootloader.match("bootloader/Linux-*/run"):
             subprocess.run(
-                [compiler / "bin/patchelf", "--set-rpath", "$ORIGIN/_internal", bootloader.locate()], check=True
+                [compiler / "bin/patchelf", "--force-rpath", "--set-rpath", "$ORIGIN/_internal", bootloader.locate()],
+                check=True,
             )
     bundle, sources = freeze()
     # The program itself has an archive appended, and wheels may break if their patched libraries are stripped.
@@ -50,6 +51,7 @@ def main(compiler: Path, output: Path) -> None:
             subprocess.run([f"{tools}strip", "--strip-unneeded", file], check=True)
     notices = licenses(set(sources.values()), compiler)
     (bundle / "LICENSES.txt").write_text(notices)
+    (bundle / "MANIFEST").write_text("".join(f"{path.relative_to(bundle)}\n" for path in sorted(bundle.rglob("*"))))
     packed = gzip.compress(b"".join(records(bundle)), mtime=0)
     name = f"gpulayer-{gpulayer.__version__}-{hashlib.sha256(packed).hexdigest()[:16]}"
     launcher = Path("launcher")

@@ -59,6 +59,14 @@ def test_concurrent_first_runs_unpack_once_into_a_private_directory(executable, 
     assert (base / version / "gpulayer").stat().st_ctime_ns == before.st_ctime_ns
 
 
+def test_deleted_files_are_unpacked_again(executable, base, env):
+    run(executable, "--version", env=env)
+    (library,) = base.glob("*/_internal/base_library.zip")
+    library.unlink()
+    assert run(executable, "--version", env=env).stdout == f"{gpulayer.__version__}\n"
+    assert (library.exists(), len(versions(base))) == (True, 1)
+
+
 @pytest.mark.parametrize(
     ("prepare", "cause"),
     [

@@ -60,14 +60,18 @@ def _findings(config: Config) -> Iterator[Finding]:
     from gpulayer.runtime.host.diagnosis import Finding
 
     query, pid, report = DriverQuery(), None, None
-    if os.path.exists(config.data_dir / SOCKET_NAME):
+    if os.path.isdir(config.data_dir) and not os.access(config.data_dir, os.X_OK):
+        yield Finding("daemon", "error", f"no permission to enter {config.data_dir}", "run this command with sudo")
+    elif os.path.exists(config.data_dir / SOCKET_NAME):
         try:
             client = connect(data_dir=str(config.data_dir))
             report, pid = client.check_connectivity(), client.daemon_pid()
             yield Finding("daemon", "ok", f"{report['node']} is running with pid {pid}")
         except GpulayerError as error:
-            hint = "restart the daemon to upgrade it" if error.code == "not_found" else error.hint
-            yield Finding("daemon", "error", error.message, hint)
+            if error.code == "not_found":
+                yield Finding("daemon", "warning", "it runs an older version", "restart it to upgrade it")
+            else:
+                yield Finding("daemon", "error", error.message, error.hint)
     else:
         text = f"none is running in {config.data_dir}; the cgroup and the limits below are those of this shell"
         yield Finding("daemon", "skipped", text, "start it, or run this command as its user or with its --data-dir")

@@ -166,6 +166,9 @@ def _write(path: Path, text: str, mode: int) -> None:
             file.write(text)
             file.flush()
             os.fchmod(descriptor, mode)
+            with suppress(FileNotFoundError, PermissionError):
+                before = path.stat()
+                os.fchown(descriptor, before.st_uid, before.st_gid)
             os.fsync(descriptor)
         os.replace(temporary, path)
     except OSError as error:

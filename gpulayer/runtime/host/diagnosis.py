@@ -124,7 +124,8 @@ def check_disk(host: Host, free_min_mib: int) -> Iterator[Finding]:
     kind = file_system_of(os.path.realpath(path), _read("/proc/self/mountinfo"))
     text = f"{format_size(host.disk_free_mib)} free at {path} ({kind})"
     if not os.path.isdir(path) or not os.access(path, os.W_OK):
-        yield Finding("disk", "error", f"{path} is not a directory that this user can write", elsewhere)
+        hint = f"run this command as the daemon's user, or {elsewhere}"
+        yield Finding("disk", "error", f"{path} is not a directory that this user can write", hint)
     elif host.disk_free_mib < max(free_min_mib, DISK_FREE_MIB_ADVISED):
         is_full = host.disk_free_mib < free_min_mib
         hint = f"free some space; below {format_size(free_min_mib)}, the node gets no new replicas"
@@ -188,12 +189,13 @@ def check_network(report: Mapping[str, Any]) -> Iterator[Finding]:
             yield Finding("network", "error", f"{_names(failed)} cannot reach {target}", hint)
         elif tested:
             yield Finding("network", "ok", f"{counted(len(tested), 'node')} can reach {target}")
-    if untested := [peer for peer in peers if peer["error"]]:
-        text = f"{_names([peer['node'] for peer in untested])} could not run the test: {untested[0]['error']}"
-        hint = (
-            f"check that they are up to date and running, and that TCP and UDP port {port} is open in both directions"
-        )
-        yield Finding("network", "error" if len(untested) == len(peers) else "warning", text, hint)
+    # This does not show whose fault it is, so it is not an error of this host.
+    untested = [peer for peer in peers if peer["error"]]
+    for peer in untested[:NODES_NAMED_MAX]:
+        hint = f"see `gpulayer node status {peer['node']}`; TCP and UDP port {port} must be open on both hosts"
+        yield Finding("network", "warning", f"{peer['node']} could not run the test: {peer['error']}", hint)
+    if others := [peer["node"] for peer in untested[NODES_NAMED_MAX:]]:
+        yield Finding("network", "warning", f"{_names(others)} could not run it either")
 
 
 def _names(names: list[str]) -> str:
