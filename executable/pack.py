@@ -22,16 +22,7 @@ from pathlib import Path
 import gpulayer
 
 HERE = Path(__file__).parent
-PACKAGE = Path(gpulayer.__file__).parent
 GLIBC_FLOOR = (2, 28)
-# gpulayer starts these files by their path.
-SCRIPTS = ("shim/__main__.py", "runtime/accelerators/nvml_child.py")
-# Imported by name at run time.
-DYNAMIC = ("gpulayer", "anyio._backends", "cyclopts")
-# Only the demo's service imports this.
-EXTRA = ("http.server",)
-# Optional imports of the dependencies. readline is under the GPL.
-EXCLUDED = ("readline", "tkinter", "curses", "pydoc", "unittest", "setuptools", "pkg_resources", "pip", "_pyrepl")
 LICENSE_FILE = re.compile(r"(LICEN[CS]E|COPYING|NOTICE)", re.IGNORECASE)
 
 
@@ -72,14 +63,9 @@ def main(compiler: Path, output: Path) -> None:
 
 def freeze() -> tuple[Path, dict[str, Path]]:
     """Run PyInstaller. Return its output directory, and the source of each module and library in it."""
-    arguments = ["--onedir", "--name=gpulayer", "--noupx"]
-    arguments += [f"--collect-submodules={name}" for name in DYNAMIC]
-    arguments += [f"--hidden-import={name}" for name in EXTRA]
-    arguments += [f"--exclude-module={name}" for name in EXCLUDED]
-    arguments += [f"--add-data={PACKAGE / script}:gpulayer/{os.path.dirname(script)}" for script in SCRIPTS]
     # Without this, libraries could be taken from the build host instead of from the Python's own environment.
     environment = os.environ | {"LD_LIBRARY_PATH": f"{sys.base_prefix}/lib", "PYI_LOG_LEVEL": "ERROR"}
-    subprocess.run([sys.executable, "-m", "PyInstaller", *arguments, HERE / "entry.py"], env=environment, check=True)
+    subprocess.run([sys.executable, "-m", "PyInstaller", HERE / "gpulayer.spec"], env=environment, check=True)
     tables = [ast.literal_eval(Path(f"build/gpulayer/{name}-00.toc").read_text())[-1] for name in ("PYZ", "COLLECT")]
     sources = {name: Path(source) for table in tables for name, source, kind in table if kind != "SYMLINK"}
     own = (Path(sys.base_prefix), Path.cwd())

@@ -1,0 +1,27 @@
+# What PyInstaller bundles. pack.py runs it.
+import os
+
+from PyInstaller.utils.hooks import collect_submodules
+
+import gpulayer
+
+# gpulayer starts these files by their path.
+SCRIPTS = ["shim/__main__.py", "runtime/accelerators/nvml_child.py"]
+# Their modules are imported by name at run time.
+DYNAMIC = ["gpulayer", "anyio._backends", "cyclopts"]
+# Only the demo's service imports this.
+EXTRA = ["http.server"]
+# Optional imports of the dependencies. readline is under the GPL.
+EXCLUDED = ["readline", "tkinter", "curses", "pydoc", "unittest", "setuptools", "pkg_resources", "pip", "_pyrepl"]
+
+found = Analysis(
+    [f"{SPECPATH}/entry.py"],
+    datas=[(f"{gpulayer.__path__[0]}/{script}", f"gpulayer/{os.path.dirname(script)}") for script in SCRIPTS],
+    hiddenimports=[module for package in DYNAMIC for module in collect_submodules(package)] + EXTRA,
+    excludes=EXCLUDED,
+)
+# The run-time hooks patch features that gpulayer does not use, and their imports would slow every command down and
+# enlarge every shim.
+scripts = [script for script in found.scripts if not script[0].startswith("pyi_rth_")]
+program = EXE(PYZ(found.pure), scripts, name="gpulayer", exclude_binaries=True, upx=False)
+COLLECT(program, found.binaries, found.datas, name="gpulayer", upx=False)
