@@ -106,6 +106,7 @@ def systemd(
     unit = unit_text(arguments, environment, is_user=user)
     scope = ["--user"] if user else []
     if now:
+        _check_paths_are_repeated(unit_path, arguments)
         _systemctl(scope, "daemon-reload")  # write nothing if there is no service manager
     token_copy = config_path.with_name("join-token")
     previous = {path: _read(path) for path in (unit_path, config_path.resolve(), token_copy)}
@@ -134,6 +135,17 @@ def systemd(
 def _absolute(path: str) -> Path:
     """Make a path absolute, because systemd starts the daemon in another directory."""
     return Path(os.path.abspath(os.path.expanduser(path)))
+
+
+def _check_paths_are_repeated(unit_path: Path, arguments: list[str]) -> None:
+    """Refuse to drop a path from the installed unit: the daemon could restart as a new node without its replicas."""
+    installed, _ = _read(unit_path) or ("", 0)
+    for option in ("--data-dir", "--config"):
+        if f" {option} " in installed and option not in arguments:
+            raise InvalidRequest(
+                f"{unit_path} has {option}, but this command does not",
+                hint=f"pass {option} again; to go back to the default, delete the unit first",
+            )
 
 
 def _save_settings(path: Path, settings: Mapping[str, Any]) -> None:

@@ -114,3 +114,10 @@ def test_without_a_service_manager_nothing_is_written(home, monkeypatch):
     assert main(["systemd", "--user", "--now", "--name", "other"]) == 1
     assert not (home / "systemd").exists()
     assert "other" not in (home / "gpulayer/gpulayer.toml").read_text()
+
+
+def test_a_restart_does_not_drop_the_data_directory_of_the_installed_unit(home, monkeypatch):
+    monkeypatch.setenv("PATH", str(home))
+    assert main(["systemd", "--user", "--data-dir", "/srv/node"]) == 0
+    assert main(["systemd", "--user", "--now"]) == 2
+    assert "--data-dir /srv/node" in (home / "systemd/user/gpulayer.service").read_text()
