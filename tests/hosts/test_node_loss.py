@@ -315,6 +315,23 @@ def test_hundreds_of_jobs_that_fit_nowhere_cost_no_leader_its_place(cluster: Clu
 
 
 @pytest.mark.full
+def test_job_logs_fails_for_a_replica_on_a_dead_host(cluster: Cluster) -> None:
+    leader = cluster[1].by_leader()["leader"]
+    gone = next(node for node in cluster.nodes[1:] if node.name != leader)
+    job = cluster.serve_on(gone, name="unread", lost_after_silent_seconds=600)
+    gone.host.power_off()
+    for state in ("suspect", "silent"):
+        cluster.wait_for(lambda state=state: cluster[1].states()[gone.name] in (state, "silent"))
+        began = time.monotonic()
+        done = cluster[1].cli("job", "logs", job)
+        print(f"{state}: job logs took {time.monotonic() - began:.1f} s")
+        assert (done.returncode, done.stdout) == (3, ""), done.stderr
+        assert gone.name in done.stderr
+    cluster[1].cancel(job)
+
+
+# Keep this test last: it removes a node from the shared cluster.
+@pytest.mark.full
 def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster) -> None:
     """This test must run last, because the node does not return."""
     voters = whole.wait_for(lambda: len(found := whole[1].call("GET", "/v1/cluster")["voters"]) == 3 and found)
@@ -348,19 +365,3 @@ def test_a_node_that_is_gone_for_good_is_forgotten_with_its_vote(whole: Cluster)
     whole.wait_for(lambda: any("no longer a member" in text for text in gone.warnings()))
     refused = gone.cli("job", "list")
     assert (refused.returncode, "gpulayer leave --stop-all" in refused.stderr) == (3, True)
-
-
-@pytest.mark.full
-def test_job_logs_fails_for_a_replica_on_a_dead_host(cluster: Cluster) -> None:
-    leader = cluster[1].by_leader()["leader"]
-    gone = next(node for node in cluster.nodes[1:] if node.name != leader)
-    job = cluster.serve_on(gone, name="unread", lost_after_silent_seconds=600)
-    gone.host.power_off()
-    for state in ("suspect", "silent"):
-        cluster.wait_for(lambda state=state: cluster[1].states()[gone.name] in (state, "silent"))  # type: ignore[misc]
-        began = time.monotonic()
-        done = cluster[1].cli("job", "logs", job)
-        print(f"{state}: job logs took {time.monotonic() - began:.1f} s")
-        assert (done.returncode, done.stdout) == (3, ""), done.stderr
-        assert gone.name in done.stderr
-    cluster[1].cancel(job)

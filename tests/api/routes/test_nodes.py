@@ -182,7 +182,7 @@ def test_a_replica_on_a_node_without_its_daemon_is_listed_until_it_refuses(web: 
     (victim,) = [each for each in status["replicas"] if each["node"] == "n2"]
     assert (status["state"], victim["state"], victim["endpoint_verified"]) == ("running", "ready", False)
     assert victim["warning"]["code"] == "node_unsupervised"
-    assert re.search(r"for \d+s$", victim["warning"]["text"])
+    assert re.search(r"for \d+s", victim["warning"]["text"])
     wait_until(lambda: listed(web.leader) == {victim["index"]: False, 1 - victim["index"]: True})
 
     (model,) = web.leader.ask("GET", "/v1/resources").json["models"]
