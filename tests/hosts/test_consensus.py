@@ -47,6 +47,7 @@ def leader_of(cluster: Cluster, *, by: Node | None = None, but: Node | None = No
     return cluster.wait_for(found, what="a leader")
 
 
+@pytest.mark.full
 def test_when_the_leader_s_host_loses_power_the_others_go_on(cluster: Cluster) -> None:
     led = leader_of(cluster)
     before = add(led, "before")
@@ -58,6 +59,7 @@ def test_when_the_leader_s_host_loses_power_the_others_go_on(cluster: Cluster) -
     assert once_led(lambda: {other.job(before)["name"], other.job(after)["name"]}) == {"before", "after"}
 
 
+@pytest.mark.full
 def test_who_leads_next_tells_that_the_daemon_of_the_one_before_is_gone(cluster: Cluster) -> None:
     """The death is detected before a new leader exists to record it, and must still appear in the events."""
     led = leader_of(cluster)

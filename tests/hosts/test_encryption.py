@@ -113,6 +113,7 @@ def test_a_capture_holds_nothing_of_a_record_and_its_replay_changes_nothing(clus
     first.cancel(job)
 
 
+@pytest.mark.full
 def test_a_node_that_was_away_until_its_key_opened_nothing_is_given_the_new_ones(cluster: Cluster) -> None:
     away = cluster[2]
     held = keys_of(away)

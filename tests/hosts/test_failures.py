@@ -52,6 +52,7 @@ def pid_of(node: Node, job: str) -> int:
 # Daemon and host failures
 
 
+@pytest.mark.full
 def test_replicas_of_a_daemon_that_was_killed_serve_on_and_are_taken_up_by_the_next(
     cluster: Cluster, services: dict[str, str]
 ) -> None:
@@ -79,6 +80,7 @@ def test_replicas_of_a_daemon_that_was_killed_serve_on_and_are_taken_up_by_the_n
     cluster.wait_for(lambda: [each["verified"] for each in cluster[2].endpoints(job)] == [True])
 
 
+@pytest.mark.full
 def test_a_daemon_that_is_told_to_stop_says_so_before_it_goes(cluster: Cluster, services: dict[str, str]) -> None:
     node = cluster[2]
     assert node.stop() == 0

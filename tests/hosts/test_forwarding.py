@@ -220,6 +220,7 @@ def test_a_laptop_logs_in_once_and_then_asks_any_node(
     assert submitted.stdout == "from afar\n"
 
 
+@pytest.mark.full
 def test_a_laptop_whose_node_dies_goes_on_with_another_and_learns_of_a_new_one(
     cluster: Cluster, service: str, laptop: Laptop, token_file: Path
 ) -> None:

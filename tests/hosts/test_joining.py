@@ -275,6 +275,7 @@ def test_who_joins_at_the_port_of_the_api_is_told_the_right_one(first: Node, hos
 
 
 @pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="this kernel has no IPv6")
+@pytest.mark.full
 def test_hosts_that_have_only_ipv6_are_a_cluster_as_any_other(cluster: Cluster) -> None:
     one, other, *_ = (node for node in cluster.nodes if node.process is None)
     for number, node in enumerate((one, other), 1):
@@ -367,6 +368,7 @@ def test_a_copied_data_directory_is_refused(cluster: Cluster, first: Node, host:
     assert "--abandon-state" in copy.log_tail()
 
 
+@pytest.mark.full
 def test_a_cloned_host_is_told_apart_and_the_original_is_not_harmed(cluster: Cluster, first: Node, host: Node) -> None:
     joins(host, first)
     copy = next(node for node in cluster.nodes if node.process is None)

@@ -54,6 +54,7 @@ def runs_on_hosts(cluster: Cluster) -> set[int]:
 # Whole-cluster outages
 
 
+@pytest.mark.full
 def test_a_cluster_whose_daemons_were_all_killed_comes_back_in_another_order_with_all_that_ran(
     cluster: Cluster, services: dict[str, str]
 ) -> None:
@@ -98,6 +99,7 @@ def test_a_cluster_that_was_switched_off_comes_back_with_its_services(
 # Without the voter
 
 
+@pytest.mark.full
 def test_without_the_voter_services_go_on_and_every_node_lists_where_they_are(
     cluster: Cluster, services: dict[str, str]
 ) -> None:

@@ -14,6 +14,7 @@ from tests.wording import pin
 
 
 @pytest.mark.production_timing
+@pytest.mark.full
 def test_a_blocked_node_gets_nothing_new_until_its_time_is_over_whoever_leads(cluster: Callable[[int], Hosts]) -> None:
     hosts = cluster(3)
     led = hosts.leader()

@@ -71,6 +71,7 @@ def test_failures_during_a_slow_load_are_not_counted(node, submit, server, tmp_p
     assert (ready["run"], complete(ready["endpoint"])) == (1, "hello from slow")
 
 
+@pytest.mark.full
 def test_a_deep_check_catches_an_engine_that_hangs_behind_a_passing_health_path(node, submit, server):
     check = gl.Check(
         "/v1/chat/completions",
@@ -200,6 +201,7 @@ def test_a_replica_is_not_checked_while_it_stops(node, submit, tmp_path):
     node.wait_ended(job)
 
 
+@pytest.mark.full
 def test_a_daemon_restart_keeps_each_replica_listed_or_unlisted(make_daemon, server, tmp_path):
     node = make_daemon().start()
     # Once `hang` exists, this check does not finish, so only the saved stage can list the replica.

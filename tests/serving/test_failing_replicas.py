@@ -60,11 +60,13 @@ def test_a_batch_that_was_never_executed_tries_another_node_and_errors_name_the_
     assert (tmp_path / "ran").read_text() == f"ran on {second.name}\n"
 
 
+@pytest.mark.full
 def test_a_batch_that_was_executed_is_not_tried_again(hosts):
     status = hosts[1].wait_ended(hosts[1].batch(sh("exit 127")))
     assert (status["state"], status["replicas"][0]["attempt"]) == ("failed", 1)
 
 
+@pytest.mark.full
 def test_a_failing_check_unlists_then_restarts_then_moves_a_replica(hosts, tmp_path):
     node = hosts[1]
     check = {"path": "/health", "interval_seconds": 0.1, "unready_after": 3, "restart_after": 6}
@@ -83,6 +85,7 @@ def test_a_failing_check_unlists_then_restarts_then_moves_a_replica(hosts, tmp_p
     node.cancel(job)
 
 
+@pytest.mark.full
 def test_a_drain_waits_for_the_check_of_the_new_instance(hosts, tmp_path):
     node, server = hosts[1], stand_in(tmp_path)
     job = node.submit(server.command(), check={"path": "/health"})

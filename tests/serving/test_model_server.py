@@ -93,6 +93,7 @@ def test_an_update_to_a_broken_model_is_rolled_back_without_a_failed_request(
     assert (status["rolled_back"]["revision"], status["replicas"][0]["pid"]) == (2, pid)
 
 
+@pytest.mark.full
 def test_a_stopped_server_is_unlisted_and_then_restarted(submitted, hosts, follower):
     job, old = submitted
     pid = follower.replica(job)["pid"]

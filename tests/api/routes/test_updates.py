@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from tests.api.routes.test_streams import next_document, open_stream
 from tests.wording import pin
 
@@ -22,6 +24,7 @@ def is_over(status: dict[str, Any]) -> bool:
     return status["rollout"] is None
 
 
+@pytest.mark.full
 def test_a_merge_patch_changes_what_it_names_and_nothing_else(daemon: Daemon) -> None:
     daemon.ask("POST", "/v1/jobs", service(name="web", env={"A": "1", "B": "2"}, timeout_seconds=900))
     before = daemon.ask("GET", "/v1/jobs/web/spec").json

@@ -312,6 +312,7 @@ def test_a_restart_is_a_new_run_and_a_line_in_the_log(daemon: Daemon) -> None:
     daemon.cli("job", "cancel", "again", "--wait", "60s")
 
 
+@pytest.mark.full
 def test_scaling_reports_progress_and_keeps_other_replicas(daemon: Daemon) -> None:
     """`job stop --shrink` removes exactly the named replica."""
     assert daemon.cli("submit", "--name", "many", "--replicas", "3", "--spread", "any", *SLEEP).returncode == 0
@@ -345,6 +346,7 @@ def test_scaling_reports_progress_and_keeps_other_replicas(daemon: Daemon) -> No
     assert "[1] --- run 1" in followed.communicate(timeout=60)[0], "new replicas are followed too"
 
 
+@pytest.mark.full
 def test_an_update_waits_for_all_replicas_and_explains_a_rollback(daemon: Daemon) -> None:
     assert daemon.cli("submit", "--name", "new", *SLEEP).returncode == 0
     update = ("job", "update", "new", "--min-healthy", "0s")

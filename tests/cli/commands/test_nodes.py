@@ -98,6 +98,7 @@ def test_join_and_api_token_options_cannot_be_mixed(first: Daemon) -> None:
         assert done.returncode == 2, (words, done.stdout)
 
 
+@pytest.mark.full
 def test_a_second_node_joins_is_seen_by_both_and_leaves(first: Daemon, second: Daemon) -> None:
     join(first, second)
     wait_for(lambda: nodes(first) == nodes(second) == {"n1", "n2"})

@@ -369,6 +369,7 @@ def test_an_update_without_room_goes_on_when_the_replica_that_was_to_stand_in_fa
     at_once=st.integers(1, 3),
     after=st.sampled_from([0.0, 1.0]),
 )
+@pytest.mark.full
 def test_an_update_ends_without_an_outage_whichever_of_the_old_replicas_are_unwell(
     fates: list[str], spare: int, at_once: int, after: float
 ) -> None:
