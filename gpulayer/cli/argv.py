@@ -13,7 +13,21 @@ from gpulayer.cli.command_tree import GROUPS
 GLOBALS = ("--url", "--token", "--data-dir")
 
 # The options of submit that take no value. A test compares this with submit's signature.
-SUBMIT_FLAGS = frozenset(("--service", "--no-port", "--detach", "--dry-run", "--json", "--help", "-h", "--version"))
+SUBMIT_FLAGS = frozenset(
+    (
+        "--service",
+        "--no-port",
+        "--expose",
+        "--public",
+        "--keep-prefix",
+        "--detach",
+        "--dry-run",
+        "--json",
+        "--help",
+        "-h",
+        "--version",
+    )
+)
 
 
 def with_globals_last(words: Sequence[str]) -> list[str]:

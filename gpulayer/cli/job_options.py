@@ -26,6 +26,8 @@ _GROUPS = {
     "policy": Group("Placement and restarts", sort_key=20),
     "check": Group("Health check", sort_key=25),
     "process": Group("Process", sort_key=30),
+    "gateway": Group("Gateway", sort_key=40),
+    "autoscaling": Group("Autoscaling", sort_key=50),
 }
 _REPEATED = tuple[str, ...]
 # Kind -> the type that cyclopts converts to, the placeholder for its value, and an addition to its help.

@@ -26,6 +26,7 @@ from gpulayer.client.validation import (
     wrong,
 )
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.gateway import HOLD_SECONDS, Policy
 from gpulayer.model.ids import name_from_command
 from gpulayer.model.job import (
     LOST_AFTER_SECONDS,
@@ -147,6 +148,18 @@ def service(
     check: str | Check | None = None,
     gpu_ids: GpuIds | None = None,
     ports: int = 1,
+    expose: bool = False,
+    model: str | Iterable[str] = (),
+    public: bool = False,
+    keep_prefix: bool = False,
+    expose_port: int | None = None,
+    balance: Policy | None = None,
+    hold_timeout_seconds: float = HOLD_SECONDS,
+    drain_timeout_seconds: float | None = None,
+    min_replicas: int | None = None,
+    max_replicas: int | None = None,
+    target_concurrency: int | None = None,
+    scale_down_after_seconds: float | None = None,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 

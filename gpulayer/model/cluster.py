@@ -14,7 +14,7 @@ from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.trust import Authority, JoinToken, KeyRing
 
-Role = Literal["admin", "submit", "read"]
+Role = Literal["admin", "submit", "read", "invoke"]
 ROLES: tuple[str, ...] = ("admin", "submit", "read")
 
 # A service's count of lost nodes is reset after this long without a loss.
@@ -137,6 +137,8 @@ class Job(Struct, frozen=True, kw_only=True):
     rollout: Rollout | None = None
     recovering: int | None = None
     """The replica that a health check restarted last. Checks restart no other replica until it is back."""
+    is_parked: bool = False
+    """A user scaled it to zero. Neither requests nor the autoscaler start a replica."""
 
     @property
     def is_live(self) -> bool:
@@ -206,6 +208,8 @@ class Token(Struct, frozen=True, kw_only=True):
     """The SHA-256 of the secret in hex. The secret has 256 random bits, so a slow hash would add nothing."""
     label: str = ""
     created_at_utc: float
+    job: str = ""
+    """For the invoke role: the name of the only service that it may call. Empty for all services."""
 
 
 class IdempotentResult(Struct, frozen=True, kw_only=True):

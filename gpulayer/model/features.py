@@ -46,6 +46,23 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(level=1, name="a choice of GPU ids", formats=("JobSpec.gpu_ids",)),
     Feature(level=1, name="port ranges", formats=("JobSpec.ports",)),
+    Feature(
+        level=1,
+        name="the gateway",
+        formats=(
+            *("JobSpec.expose", "JobSpec.models", "JobSpec.public", "JobSpec.keep_prefix", "JobSpec.expose_port"),
+            *("JobSpec.balance", "JobSpec.hold_timeout_seconds", "JobSpec.drain_timeout_seconds"),
+            *("Token.job", "Token.role=invoke", "CreateToken.role=invoke", "CatalogGiven", "LoadReported"),
+        ),
+    ),
+    Feature(
+        level=1,
+        name="autoscaling",
+        formats=(
+            *("JobSpec.min_replicas", "JobSpec.max_replicas"),
+            *("JobSpec.target_concurrency", "JobSpec.scale_down_after_seconds", "Job.is_parked"),
+        ),
+    ),
     # Add new features above this line.
 )
 

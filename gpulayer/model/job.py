@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.gateway import HOLD_SECONDS, Policy
 from gpulayer.model.ids import checked_name
 from gpulayer.model.node import ACCELERATOR_KINDS
 from gpulayer.model.options import InvalidOption, Option, Setting, option, options_of
@@ -52,6 +53,8 @@ RESERVED_ON_NODES = (*RESERVED_WITH_PORT, *RESERVED_ALWAYS, "CUDA_DEVICE_ORDER",
 NODE_ENV_BYTES_MAX = 64 * 1024
 
 SIGNALS: tuple[str, ...] = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL")
+
+_ADDED_IN_PLACE: Mapping[str, Any] = {"service_only": True, "in_place": True, "added": True}
 
 
 class Requirements(Struct, frozen=True, kw_only=True):
@@ -368,6 +371,118 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             added=True,
         ),
     ] = 1
+    expose: Annotated[
+        bool,
+        option(
+            "flag", "Serve the service at /s/NAME/ on the gateway of every node.", group="gateway", **_ADDED_IN_PLACE
+        ),
+    ] = False
+    models: Annotated[
+        tuple[str, ...],
+        option(
+            "patterns",
+            "Route /v1/ requests for this model to the service. Implies --expose.",
+            group="gateway",
+            json="model",
+            nullable=True,
+            **_ADDED_IN_PLACE,
+        ),
+    ] = ()
+    public: Annotated[bool, option("flag", "Serve requests that have no key.", group="gateway", **_ADDED_IN_PLACE)] = (
+        False
+    )
+    keep_prefix: Annotated[
+        bool,
+        option(
+            "flag",
+            "Pass /s/NAME on to the replica instead of removing it from the path.",
+            group="gateway",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = False
+    expose_port: Annotated[
+        int | None,
+        option(
+            "count",
+            "Relay plain TCP from this port of every node, without authentication.",
+            group="gateway",
+            least=1,
+            most=65535,
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
+    balance: Annotated[
+        Policy | None,
+        option(
+            "choice",
+            "How a replica is chosen for a request.",
+            group="gateway",
+            default_text="prefix with --model, else least",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
+    hold_timeout_seconds: Annotated[
+        float,
+        option(
+            "seconds",
+            "How long the gateway holds a request while no replica is ready.",
+            group="gateway",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = HOLD_SECONDS
+    drain_timeout_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "How long a replica that is being replaced or removed may finish its requests.",
+            group="gateway",
+            default_text="5m for an exposed service",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
+    min_replicas: Annotated[
+        int | None,
+        option(
+            "count",
+            "The fewest replicas that autoscaling keeps. At 0, an idle service frees its GPUs.",
+            group="autoscaling",
+            most=REPLICAS_MAX,
+            default_text="1",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
+    max_replicas: Annotated[
+        int | None,
+        option(
+            "count",
+            "The most replicas that autoscaling starts.",
+            group="autoscaling",
+            least=1,
+            most=REPLICAS_MAX,
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
+    target_concurrency: Annotated[
+        int | None,
+        option(
+            "count",
+            "Concurrent requests that one replica should serve.",
+            group="autoscaling",
+            least=1,
+            most=1_000_000,
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
+    scale_down_after_seconds: Annotated[
+        float | None,
+        option(
+            "seconds",
+            "How long a replica must be unneeded before it is stopped.",
+            group="autoscaling",
+            default_text="derived from the start time",
+            **_ADDED_IN_PLACE,
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         checked_name(self.name)
@@ -408,6 +523,19 @@ class JobSpec(Struct, frozen=True, kw_only=True):
 
     def named(self, name: str) -> "JobSpec":
         return replace(self, name=name)
+
+    @property
+    def is_exposed(self) -> bool:
+        """Whether gateways serve it, over HTTP or plain TCP."""
+        return self.expose or bool(self.models) or self.expose_port is not None
+
+    @property
+    def policy(self) -> Policy:
+        return self.balance or ("prefix" if self.models else "least")
+
+    @property
+    def is_autoscaled(self) -> bool:
+        return self.min_replicas is not None or self.max_replicas is not None
 
     @property
     def is_at_most_once(self) -> bool:

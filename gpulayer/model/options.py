@@ -41,7 +41,7 @@ Kind: TypeAlias = Literal[
     "retry",  # a count, but a gl.Retry in Python
     "check",
 ]
-Group: TypeAlias = Literal["", "needs", "policy", "check", "process"]
+Group: TypeAlias = Literal["", "needs", "policy", "check", "process", "gateway", "autoscaling"]
 Surface: TypeAlias = Literal["cli", "python", "json"]
 
 _UNIT_SUFFIXES = {"seconds": "_seconds", "size": "_mib", "gpus": "_milli", "cpus": "_milli"}

@@ -12,6 +12,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from gpulayer.model.address import Address
+from gpulayer.model.gateway import GatewayFacts
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node import Block, Capabilities
 from gpulayer.model.replica import DeviceShare, ReplicaStatus
@@ -56,6 +57,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """The highest feature level that its version supports."""
     pinned_level: int = 0
     """No version below this feature level can start on its data directory."""
+    gateway: GatewayFacts | None = None
+    """None until a service is exposed."""
 
 
 class Load(Struct, frozen=True, kw_only=True):
@@ -78,6 +81,8 @@ class ReplicaRecord(Struct, frozen=True, kw_only=True):
     cpus_milli: int = 0
     memory_mib: int = 0
     disk_mib: int = 0
+    gpu_percent: int | None = None
+    """The utilization of its GPUs. Reported only for a service that balances on it."""
 
 
 class NodeRecord(Struct, frozen=True, kw_only=True):

@@ -8,9 +8,10 @@ from msgspec import Struct
 
 from gpulayer.core.consensus.messages import Message
 from gpulayer.core.consensus.rollback_guard import DiskHeld
-from gpulayer.core.orders.messages import LeaderToNode, LeaseGiven, LeaseWanted, NodeToLeader
+from gpulayer.core.orders.messages import LeaderToNode, LeaseGiven, LeaseWanted, NodeToLeader, OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.event import Event
+from gpulayer.model.gateway import Catalog, ServiceLoad
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.model.node import Capabilities
@@ -180,6 +181,23 @@ class HostTryAnswered(Struct, frozen=True, kw_only=True):
     has_answered: bool
 
 
+# --- gateways ---
+
+
+class CatalogGiven(Struct, frozen=True, kw_only=True):
+    """The leader's catalog as of `stamp`. Sent with a node's assignments, and whenever it changes."""
+
+    stamp: OrderStamp
+    catalog: Catalog
+
+
+class LoadReported(Struct, frozen=True, kw_only=True):
+    """The load of the autoscaled services at one gateway worker. Sent every second, and when a request is held."""
+
+    worker: int
+    loads: tuple[ServiceLoad, ...]
+
+
 # --- forwarded API requests (use "bulk", one at a time per stream) ---
 
 
@@ -266,6 +284,8 @@ PeerFrame: TypeAlias = (
     | EventsAck
     | HostTryWanted
     | HostTryAnswered
+    | CatalogGiven
+    | LoadReported
     | RequestHead
     | ResponseHead
     | ResponsePart

@@ -1,0 +1,110 @@
+"""The values that gateways work with: exposed services, keys, replicas and measured load.
+
+leader ── Catalog ──> daemon ── Routes ──> gateway worker ── ServiceLoad ──> daemon ──> leader (autoscaler)
+"""
+
+from __future__ import annotations
+
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+
+from gpulayer.model.address import Address
+from gpulayer.model.ids import JobId
+from gpulayer.model.replica import Endpoint
+
+Policy: TypeAlias = Literal["least", "round-robin", "prefix", "session", "gpu"]
+
+HOLD_SECONDS = 600.0
+DRAIN_SECONDS = 300.0
+# These four limits keep the catalog within one peer frame.
+EXPOSED_MAX = 256
+MODELS_MAX = 8
+MODEL_BYTES_MAX = 128
+KEYS_MAX = 1000
+
+
+class ExposedService(Struct, frozen=True, kw_only=True):
+    """The part of a service's specification that a gateway needs."""
+
+    job: JobId
+    name: str
+    is_http: bool = True
+    """False if only `tcp_port` is exposed."""
+    models: tuple[str, ...] = ()
+    past_models: tuple[tuple[int, tuple[str, ...]], ...] = ()
+    """During an update: the older revisions that are still running and serve other models."""
+    is_public: bool = False
+    policy: Policy = "least"
+    keeps_prefix: bool = False
+    tcp_port: int | None = None
+    hold_seconds: float = HOLD_SECONDS
+    is_autoscaled: bool = False
+    is_parked: bool = False
+    created_at_utc: int = 0
+
+
+class GatewayKey(Struct, frozen=True, kw_only=True):
+    """A token with the invoke role."""
+
+    digest: str
+    service: str = ""
+    """The only service that it may call; empty for all."""
+
+
+class Catalog(Struct, frozen=True, kw_only=True):
+    """The exposed services and the keys. The leader sends it to every node, which stores it."""
+
+    services: tuple[ExposedService, ...] = ()
+    keys: tuple[GatewayKey, ...] = ()
+
+
+class Target(Struct, frozen=True, kw_only=True):
+    """A listed replica."""
+
+    endpoint: Endpoint
+    replica: int
+    revision: int = 1
+    gpu_percent: int | None = None
+    """The utilization of its GPUs, if the service balances on it and the driver reports it."""
+    is_suspect: bool = False
+    """Its host does not respond, so it gets no request before a probe has reached it."""
+
+    @property
+    def key(self) -> str:
+        """Its name in a balancer. A restarted replica has another port, and so starts with an empty cache."""
+        return str(self.endpoint)
+
+
+class ServiceLoad(Struct, frozen=True, kw_only=True):
+    """One gateway's measurements of one service, over the `seconds` since its previous report.
+
+    A request counts from its arrival to the last byte of its response. A WebSocket or TCP connection is one request.
+    """
+
+    job: JobId
+    seconds: float
+    in_flight: int = 0
+    """Requests at the end of the interval, including the held ones."""
+    held: int = 0
+    """Requests that are waiting for a replica at the end of the interval."""
+    request_seconds: float = 0.0
+    """The integral of `in_flight` over the interval."""
+    arrived: int = 0
+    completed: int = 0
+    service_seconds: float = 0.0
+    """The total time that the completed requests spent at replicas."""
+    idle_seconds: float | None = None
+    """The time since the last request ended: 0 while there is one, None if this gateway has seen none."""
+
+
+class GatewayFacts(Struct, frozen=True, kw_only=True):
+    """The state of a node's gateway, in its record."""
+
+    url: str = ""
+    """Such as https://10.0.0.5:7452. Empty while the gateway is not listening."""
+    domain: str = ""
+    chooser: Address | None = None
+    """Where other gateways ask this one to choose a replica."""
+    problems: tuple[str, ...] = ()
+    """Such as a port that is taken."""
