@@ -3,10 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import Final
 
 from msgspec import Struct
 
 from gpulayer.model.gateway import Policy, Target
+
+
+def _block_ends() -> tuple[int, ...]:
+    ends = [0]
+    while ends[-1] < 1 << 22:
+        ends.append(ends[-1] + max(64, ends[-1] // 32))
+    return tuple(ends)
+
+
+BLOCK_ENDS: Final = _block_ends()
+"""The tokens in the first N blocks of a prompt. Later blocks are longer, so that 4 million tokens are 280 blocks."""
 
 
 class Demand(Struct, frozen=True, array_like=True):

@@ -1,0 +1,145 @@
+"""Read what routing needs from a request body: the model, the prompt's block hashes and the session. Pure.
+
+No function here raises on any body, and each takes linear time. The hashes are equal in every process. They are not
+cryptographic: a collision only sends a request to a replica that has not cached its prompt.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from hashlib import blake2b
+from itertools import pairwise
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+import msgspec
+from msgspec import Raw, Struct
+from msgspec.json import Decoder
+
+from gpulayer.core.gateway.balancer import BLOCK_ENDS, NO_DEMAND, Demand
+from gpulayer.model.gateway import Policy
+
+BYTES_PER_TOKEN: Final = 4
+MEDIA_BYTES: Final = 4096
+"""An inline image, sound or file counts as this much text, whatever its size."""
+NORMALIZED_BYTES_MAX: Final = 1 << 20
+"""A longer prompt is hashed as it was sent, because decoded JSON can take 25 times the memory of its text."""
+PART_HEADER_BYTES_MAX: Final = 8192
+
+_T = TypeVar("_T")
+
+
+class _Prompt(Struct):
+    """The fields that form the prompt, in the order in which chat templates render them."""
+
+    tools: Any = None
+    system: Any = None
+    instructions: Any = None
+    messages: Any = None
+    prompt: Any = None
+    input: Any = None
+
+
+class _RawPrompt(Struct):
+    tools: Raw = Raw(b"0")
+    system: Raw = Raw(b"0")
+    instructions: Raw = Raw(b"0")
+    messages: Raw = Raw(b"0")
+    prompt: Raw = Raw(b"0")
+    input: Raw = Raw(b"0")
+
+
+class _Session(Struct):
+    prompt_cache_key: str | int | None = None
+    user: str | int | None = None
+
+
+class _Model(Struct):
+    model: str | None = None
+
+
+_PROMPT: Final = Decoder(_Prompt)
+_RAW_PROMPT: Final = Decoder(_RawPrompt)
+_SESSION: Final = Decoder(_Session)
+_MODEL: Final = Decoder(_Model)
+_ENCODER: Final = msgspec.json.Encoder(order="sorted")
+
+_BYTE_ENDS: Final = [tokens * BYTES_PER_TOKEN for tokens in BLOCK_ENDS]
+_BLOCKS: Final = [slice(start, end) for start, end in pairwise(_BYTE_ENDS)]
+# Two patterns, because a pattern that starts with a literal is searched many times faster than an alternation.
+_MEDIA: Final = [
+    re.compile(start + rb"([A-Za-z0-9+/=\\]{%d,})(?=\")" % MEDIA_BYTES) for start in (rb";base64,", rb'"data": ?"')
+]
+_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]")
+_BOUNDARY: Final = re.compile(rb';\s*boundary=(?:"([^"]{1,200})"|([^;\s]{1,200}))', re.IGNORECASE)
+_MODEL_PART: Final = re.compile(rb'\n(?i:content-disposition:[^\n]*;[ \t]*name)=(?:"model"|model)[ \t]*[;\r]')
+
+
+def demand_of(policy: Policy, body: bytes, session_key: bytes | None) -> Demand:
+    """Return what `policy` needs to know about a request."""
+    if policy == "prefix":
+        return _prompt_demand(body)
+    if policy != "session":
+        return NO_DEMAND
+    if not session_key:
+        fields = _decode(_SESSION, body)
+        key = fields and (fields.prompt_cache_key or fields.user)
+        if not key:
+            return NO_DEMAND
+        session_key = str(key).encode()
+    return Demand(session=int.from_bytes(blake2b(session_key, digest_size=8).digest()) >> 1)
+
+
+def model_of_json(body: bytes) -> str | None:
+    """Return the `model` field of a complete JSON object, or None if it has no such string."""
+    fields = _decode(_MODEL, body)
+    return None if fields is None else fields.model
+
+
+def model_of_multipart(body: bytes, content_type: bytes) -> str | None:
+    """Return the `model` field of a form, or None if `body`, which may be its beginning, lacks the whole field."""
+    boundary = _BOUNDARY.search(content_type)
+    if boundary is None:
+        return None
+    delimiter = b"\r\n--" + (boundary[1] or boundary[2])
+    start = 0 if body.startswith(delimiter[2:]) else body.find(delimiter)
+    while start >= 0 and (end := body.find(delimiter, start + 1)) >= 0:
+        blank = body.find(b"\r\n\r\n", start, min(end, start + PART_HEADER_BYTES_MAX))
+        if blank >= 0 and _MODEL_PART.search(body, start, blank + 2):
+            return body[blank + 4 : end].decode(errors="replace")
+        start = end
+    return None
+
+
+def _prompt_demand(body: bytes) -> Demand:
+    if len(body) > MEDIA_BYTES:
+        for pattern in _MEDIA:
+            body = pattern.sub(_media_placeholder, body)
+    # Encoding again removes differences of key order, spacing and escaping between the turns of a conversation.
+    fields = _decode(_PROMPT, body) if len(body) <= NORMALIZED_BYTES_MAX else _decode(_RAW_PROMPT, body)
+    if fields is None:
+        return NO_DEMAND
+    try:
+        text = _ENCODER.encode(msgspec.structs.astuple(fields))
+    except RecursionError:
+        return NO_DEMAND
+    # The incomplete last block is left out, because the next turn continues it differently.
+    value = 0
+    blocks = [value := crc32(text[block], value) for block in _BLOCKS[: bisect_right(_BYTE_ENDS, len(text)) - 1]]
+    return Demand(tuple(blocks), len(text) // BYTES_PER_TOKEN)
+
+
+def _media_placeholder(match: re.Match[bytes]) -> bytes:
+    return match.string[match.start() : match.start(1)] + b"%08x" % crc32(match[1]) * (MEDIA_BYTES // 8)
+
+
+def _decode(decoder: Decoder[_T], body: bytes) -> _T | None:
+    try:
+        try:
+            return decoder.decode(body)
+        except msgspec.DecodeError:
+            # A client that cuts a string within an emoji sends half a surrogate pair, which most servers accept.
+            return decoder.decode(_SURROGATE.sub(rb"\\u4e", body))
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None
