@@ -27,6 +27,7 @@ _TYPES_OF_KIND: Mapping[str, tuple[tuple[type, ...], str]] = {
     "version": _VERSION,
     "capability": _VERSION,
     "patterns": ((str, list), "a pattern, or an array of them"),
+    "models": ((str, list), "a name, or an array of them"),
     "names": ((str, list), "a name, or an array of them"),
     "labels": ((str, list, dict), 'a table, or an array like ["zone=a"]'),
     "env": ((dict, list), 'a table, or an array like ["K=V"]'),
@@ -51,7 +52,7 @@ _TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TE
 _MAY_HOLD_SECRETS = ("env", "check_header", "check_body")
 _LISTS = (
     "command",
-    *(key for key, flag in FLAGS.items() if flag.option.kind in ("patterns", "names", "labels", "env")),
+    *(key for key, flag in FLAGS.items() if flag.option.kind in ("patterns", "models", "names", "labels", "env")),
 )
 
 

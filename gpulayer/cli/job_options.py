@@ -26,8 +26,8 @@ _GROUPS = {
     "policy": Group("Placement and restarts", sort_key=20),
     "check": Group("Health check", sort_key=25),
     "process": Group("Process", sort_key=30),
-    "gateway": Group("Gateway", sort_key=40),
-    "autoscaling": Group("Autoscaling", sort_key=50),
+    "gateway": Group("Gateway", sort_key=33),
+    "autoscaling": Group("Autoscaling", sort_key=36),
 }
 _REPEATED = tuple[str, ...]
 # Kind -> the type that cyclopts converts to, the placeholder for its value, and an addition to its help.
@@ -43,6 +43,7 @@ _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "capability": (str, "VERSION", ""),
     "directory": (str, "DIR", " Use . for the current one."),
     "patterns": (_REPEATED, "PATTERN", " Repeatable."),
+    "models": (_REPEATED, "NAME", " Repeatable."),
     "names": (_REPEATED, "NAME", " Repeatable."),
     "labels": (_REPEATED, "K=V", " Repeatable."),
     "env": (_REPEATED, "K=V", " K alone takes its value from this shell. Repeatable."),

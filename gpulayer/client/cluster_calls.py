@@ -149,16 +149,22 @@ def leave(self: object, stop_all: bool = False) -> Feed[Document]:
 
 
 def tokens(self: object) -> Call[list[Document]]:
-    """Return each token's id, role, label and creation time, but never its secret.
+    """Return each token's id, role, label, job and creation time, but never its secret.
 
     Tokens with the role `join` also have their remaining uses and expiry.
     """
     return Call(path="/v1/tokens", read=lambda response: array(response["tokens"]))
 
 
-def create_token(self: object, role: Literal["admin", "submit", "read"], label: str = "") -> Call[Document]:
-    """Create an API token. Returns `id`, `role`, `label` and the secret `token`, which is never shown again."""
-    return post("/v1/tokens", {"role": role, "label": label})
+def create_token(
+    self: object, role: Literal["admin", "submit", "read", "invoke"], label: str = "", *, job: str | None = None
+) -> Call[Document]:
+    """Create a token. Returns `id`, `role`, `label`, `job` and the secret `token`, which is never shown again.
+
+    A token with the role `invoke` is a key for the gateway, and `job` limits it to the service with that name.
+    """
+    # An empty name must be sent and refused: omitting it would create a key for all services.
+    return post("/v1/tokens", {"role": role, "label": label} | ({} if job is None else {"job": job}))
 
 
 def create_join_token(

@@ -31,6 +31,7 @@ from gpulayer.model.ids import name_from_command
 from gpulayer.model.job import (
     LOST_AFTER_SECONDS,
     OPTIONS,
+    REPLICAS_MAX,
     GpuIds,
     JobKind,
     JobSpec,
@@ -101,11 +102,18 @@ def changes_of(keys: Mapping[str, Any], surface: Surface = "python") -> dict[str
             continue
         removed = {name: None for name, text in value.items() if text is None} if isinstance(value, Mapping) else {}
         kept = {name: text for name, text in value.items() if name not in removed} if removed else value
-        needs_gpus = option.part and option.kind != "gpus" and (key, value) != ("accelerator", "cpu")
-        assumed = {"command": ["command"], "port": key == "ports", "gpus": 1 if needs_gpus else 0}
-        written = spec_to_json(request_of("service", assumed | {key: kept}, surface).spec)[option.json]
+        written = spec_to_json(request_of("service", _assumed(option, value) | {key: kept}, surface).spec)[option.json]
         changes[option.json] = written | removed if removed else written
     return changes
+
+
+def _assumed(option: Option, value: Any) -> dict[str, Any]:
+    """Return arguments with which any valid value of the option makes a valid service."""
+    if option.group in ("gateway", "autoscaling"):
+        limit = REPLICAS_MAX if option.group == "autoscaling" else None
+        return {"command": ["command"], "gpus": 1, "expose": True, "max_replicas": limit}
+    needs_gpus = option.part and option.kind != "gpus" and (option.python, value) != ("accelerator", "cpu")
+    return {"command": ["command"], "port": option.python == "ports", "gpus": 1 if needs_gpus else 0}
 
 
 def service(
@@ -174,6 +182,8 @@ def service(
     - With `port`, the node sets $PORT and the service must listen on it. `ports` reserves a range from $PORT on.
     - `check` is a health check: a path such as "/health", or a `gl.Check`.
     - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
+    - `expose`, `model` (one name or several) and `expose_port` put the service on the gateway; see `job.url()`.
+    - `max_replicas` turns on autoscaling, which needs an exposed service.
     - A relative `workdir` is resolved against the current directory.
     """
     return request_of("service", locals())
@@ -267,6 +277,8 @@ def _read(option: Option, key: str, value: Any) -> Any:
             return _signal(value)
         case "patterns":
             return checked_gpu_models(key, texts(key, value, "a pattern", '"*A100*"'))
+        case "models":
+            return texts(key, value, "a name", '"meta-llama/Llama-3.1-8B"')
         case "names":
             return checked_volumes(key, texts(key, value, "a name", '"models"'))
         case "labels" | "env":

@@ -15,7 +15,8 @@ from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.trust import Authority, JoinToken, KeyRing
 
 Role = Literal["admin", "submit", "read", "invoke"]
-ROLES: tuple[str, ...] = ("admin", "submit", "read")
+ROLES: tuple[str, ...] = ("admin", "submit", "read", "invoke")
+"""From the most to the least privileged. No API operation accepts `invoke`, which is for gateways."""
 
 # A service's count of lost nodes is reset after this long without a loss.
 LOSSES_COUNT_SECONDS = 24 * 3600.0

@@ -52,7 +52,14 @@ FEATURES: tuple[Feature, ...] = (
         formats=(
             *("JobSpec.expose", "JobSpec.models", "JobSpec.public", "JobSpec.keep_prefix", "JobSpec.expose_port"),
             *("JobSpec.balance", "JobSpec.hold_timeout_seconds", "JobSpec.drain_timeout_seconds"),
-            *("Token.job", "Token.role=invoke", "CreateToken.role=invoke", "CatalogGiven", "LoadReported"),
+            *(
+                "Token.job",
+                "Token.role=invoke",
+                "CreateToken.role=invoke",
+                "CreateToken.job",
+                "CatalogGiven",
+                "LoadReported",
+            ),
         ),
     ),
     Feature(

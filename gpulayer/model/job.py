@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.gateway import HOLD_SECONDS, Policy
+from gpulayer.model.exposure import validate_exposure
+from gpulayer.model.gateway import DRAIN_SECONDS, HOLD_SECONDS, Policy
 from gpulayer.model.ids import checked_name
 from gpulayer.model.node import ACCELERATOR_KINDS
 from gpulayer.model.options import InvalidOption, Option, Setting, option, options_of
@@ -380,7 +381,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     models: Annotated[
         tuple[str, ...],
         option(
-            "patterns",
+            "models",
             "Route /v1/ requests for this model to the service. Implies --expose.",
             group="gateway",
             json="model",
@@ -434,7 +435,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         float | None,
         option(
             "seconds",
-            "How long a replica that is being replaced or removed may finish its requests.",
+            "How long a replica that is being replaced or removed may finish its requests. 0 disables draining.",
             group="gateway",
             default_text="5m for an exposed service",
             **_ADDED_IN_PLACE,
@@ -509,7 +510,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         if self.kind == "batch":
             # Stored batches may have `port` set; nothing reads it.
             for each in _SERVICE_ONLY:
-                if each.kind != "flag" and getattr(self, each.attribute) != each.default_for("batch"):
+                if each.attribute != "port" and getattr(self, each.attribute) != each.default_for("batch"):
                     raise for_services_only(each)
         if self.check is not None and self.check.path is not None and not self.port:
             raise InvalidOption(
@@ -520,6 +521,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         if self.ports > 1 and not self.port:
             problem = ": only a service with a port can reserve ports"
             raise InvalidOption(OPTIONS["ports"], problem, hint="remove {field}")
+        validate_exposure(self, OPTIONS)
 
     def named(self, name: str) -> "JobSpec":
         return replace(self, name=name)
@@ -528,6 +530,13 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     def is_exposed(self) -> bool:
         """Whether gateways serve it, over HTTP or plain TCP."""
         return self.expose or bool(self.models) or self.expose_port is not None
+
+    @property
+    def drain_seconds(self) -> float:
+        """How long a withdrawn replica may finish its requests; 0 if it is not drained."""
+        if self.drain_timeout_seconds is not None:
+            return self.drain_timeout_seconds
+        return DRAIN_SECONDS if self.is_exposed else 0.0
 
     @property
     def policy(self) -> Policy:

@@ -35,6 +35,7 @@ Kind: TypeAlias = Literal[
     "directory",
     "signal",
     "patterns",
+    "models",  # case-sensitive names, in the order given
     "names",
     "labels",
     "env",

@@ -155,6 +155,12 @@ def check_role(caller: Caller | None, operation: Operation) -> None:
     if needed == "peer":
         if not caller.is_node:
             raise no_such_path(operation.path)
+    elif caller.role == "invoke":
+        raise PermissionDenied(
+            "this token has the role invoke, which can only call services through a gateway",
+            hint=f"send it to the service's URL; for the API, use gpulayer token create --role {needed}",
+            parameters={"role": caller.role, "needed": needed},
+        )
     elif ROLES.index(caller.role) > ROLES.index(needed):
         raise PermissionDenied(
             f"{operation.method} {operation.path} needs the role {needed}, but this token has {caller.role}",

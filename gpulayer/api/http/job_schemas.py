@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import assert_never
 
 from gpulayer.model import check
+from gpulayer.model.gateway import HOLD_SECONDS, MODEL_BYTES_MAX, MODELS_MAX
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.job import (
     GPU_MODEL_CHARS_MAX,
@@ -60,6 +61,7 @@ _WORD = text(pattern=r"^[^\u0000]*$", maxLength=STRING_BYTES_MAX)
 _NAME = text(pattern=f"^{NAME_PATTERN.pattern}$")
 # Whitespace is what Python's str.isspace accepts.
 _VARIABLE = r"^(?!GPULAYER_|(?:NOTIFY_SOCKET|WATCHDOG_PID|WATCHDOG_USEC)$)[^=\s\u0000\u001c-\u001f\u0085]+$"
+_MODEL = r"^[^\s\u0000-\u001f\u007f-\u009f](?:[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f])?$"
 _UNITS = {"seconds": " In seconds.", "size": " In MiB."}
 _CHECK_SECONDS = number("Seconds.", minimum=check.SECONDS_MIN, maximum=check.SECONDS_MAX)
 _CHECK: dict[str, Json] = {
@@ -116,6 +118,33 @@ _ALONE_OR_TOGETHER: list[Json] = [
     {"title": "placed independently", "properties": {"on_worker_loss": {"const": "replica"}}},
     {"title": "start together", "properties": {"replicas": {"maximum": TOGETHER_MAX}}},
 ]
+_UNSET: Json = {"enum": [None]}
+_NOT_HTTP: Json = {
+    "expose": {"const": False},
+    "model": {"enum": [None, []]},
+    "public": {"const": False},
+    "keep_prefix": {"const": False},
+}
+_EXPOSED_OR_NOT: list[Json] = [
+    {"title": "exposed", "required": ["expose"], "properties": {"expose": {"const": True}}},
+    {"title": "serves models", "required": ["model"], "properties": {"model": {"not": {"enum": [None, []]}}}},
+    {"title": "TCP only", "required": ["expose_port"], "properties": _NOT_HTTP | {"expose_port": {"type": "integer"}}},
+    {
+        "title": "not exposed",
+        "properties": _NOT_HTTP | {"hold_timeout_seconds": {"const": HOLD_SECONDS}, "max_replicas": _UNSET},
+    },
+]
+_AUTOSCALED_OR_NOT: list[Json] = [
+    {
+        "title": "fixed size",
+        "properties": {each.json: _UNSET for each in OPTIONS.values() if each.group == "autoscaling"},
+    },
+    {
+        "title": "autoscaled",
+        "required": ["max_replicas"],
+        "properties": {"max_replicas": {"type": "integer"}, "on_worker_loss": {"const": "replica"}},
+    },
+]
 
 
 def _accepted(option: Option) -> Json:
@@ -146,6 +175,9 @@ def _accepted(option: Option) -> Json:
         case "patterns":
             pattern = text(minLength=1, maxLength=GPU_MODEL_CHARS_MAX)
             return {"anyOf": [pattern, array(pattern, maxItems=GPU_MODELS_MAX), {"type": "null"}]}
+        case "models":
+            name = text(pattern=_MODEL, maxLength=MODEL_BYTES_MAX)
+            return {"anyOf": [name, array(name, maxItems=MODELS_MAX, uniqueItems=True), {"type": "null"}]}
         case "names":
             return array(_NAME, maxItems=VOLUMES_MAX)
         case "labels":
@@ -188,7 +220,7 @@ def _returned(option: Option) -> Json:
             schema = number()
         case "gpus":
             schema = number(minimum=0)
-        case "command" | "patterns" | "names":
+        case "command" | "patterns" | "models" | "names":
             schema = array(text())
         case "labels" | "env":
             schema = pairs(text())
@@ -207,7 +239,7 @@ def _request(kind: JobKind, required: list[str], kind_schema: Json) -> Json:
 JOB_SCHEMAS: dict[str, Json] = {
     "Specification": {"oneOf": [ref("Service"), ref("Batch")]},
     "Service": _request("service", ["kind", "command"], {"const": "service"})
-    | {"allOf": [{"anyOf": _ALONE_OR_TOGETHER}]},
+    | {"allOf": [{"anyOf": each} for each in (_ALONE_OR_TOGETHER, _EXPOSED_OR_NOT, _AUTOSCALED_OR_NOT)]},
     "Batch": _request("batch", ["command"], {"const": "batch", "default": "batch"}),
     "Check": closed((), **_CHECK) | {"anyOf": _HTTP_OR_COMMAND},
     "SpecificationInForce": record(

@@ -15,7 +15,7 @@ from gpulayer.core.cluster.commands import CreateJoinToken, CreateToken, RevokeT
 from gpulayer.core.views.resolve import resolve_node
 from gpulayer.model.cluster import ROLES, Role
 from gpulayer.model.errors import NotFound, Refused
-from gpulayer.model.ids import NAME_PATTERN, TokenId
+from gpulayer.model.ids import NAME_PATTERN, JobId, TokenId
 from gpulayer.model.node import Node
 from gpulayer.model.trust import JOIN_SECONDS, JOIN_SECONDS_MAX, JOIN_USES_MAX
 from gpulayer.runtime.pki import x509
@@ -31,8 +31,22 @@ _HOST = r"(?:[A-Za-z0-9._-]{1,253}|[0-9A-Fa-f]{0,4}(?::[0-9A-Fa-f]{0,4}){2,7})"
 
 
 class TokenRequestBody(Struct, frozen=True):
+    SCHEMA: ClassVar[Json] = {
+        "anyOf": [{"properties": {"job": {"type": "null"}}}, {"properties": {"role": {"const": "invoke"}}}]
+    }
+
     role: Annotated[Role, hint("use one of " + ", ".join(ROLES))]
     label: Annotated[str, Meta(pattern=_LABEL), hint("use at most 200 characters and no control characters")] = ""
+    job: Annotated[
+        Annotated[str, Meta(pattern=f"^{NAME_PATTERN.pattern}$")] | None,
+        doc("With the role invoke: the name of the only service that it may call. The service need not exist yet."),
+        hint("use the name of a service, such as llm"),
+    ] = None
+
+    def __post_init__(self) -> None:
+        if self.job is not None and self.role != "invoke":
+            problem = f"a token with the role {self.role} cannot be limited to one service"
+            raise invalid("job", problem, "use the role invoke, or omit job")
 
 
 class JoinTokenRequestBody(Struct, frozen=True):
@@ -70,6 +84,7 @@ class _Token(TypedDict):
     id: str
     role: Annotated[str, one_of((*ROLES, "join"))]
     label: str
+    job: Annotated[str | None, doc("The only service that an invoke token may call; null for all.")]
     created_at_utc: Utc
     uses_left: Annotated[Count | None, doc("For a join token.")]
     expires_at_utc: Utc | None
@@ -84,6 +99,7 @@ class NewTokenJson(TypedDict):
     id: str
     role: Role
     label: str
+    job: str | None
     token: Annotated[str, doc("The secret. It is not shown again.")]
 
 
@@ -106,6 +122,7 @@ async def tokens(request: Request) -> TokensJson:
             "id": token.id,
             "role": token.role,
             "label": token.label,
+            "job": token.job or None,
             "created_at_utc": token.created_at_utc,
             "uses_left": None,
             "expires_at_utc": None,
@@ -118,6 +135,7 @@ async def tokens(request: Request) -> TokensJson:
             "id": token.id,
             "role": "join",
             "label": "",
+            "job": None,
             "created_at_utc": token.created_at_utc,
             "uses_left": token.uses_left,
             "expires_at_utc": token.expires_at_utc,
@@ -128,14 +146,16 @@ async def tokens(request: Request) -> TokensJson:
     return {"tokens": sorted(found, key=lambda token: (token["created_at_utc"], token["id"]))}
 
 
-@operation("POST", "/v1/tokens", role="admin", responses={201: Content(json=NewTokenJson)}, errors=(507,))
+@operation("POST", "/v1/tokens", role="admin", responses={201: Content(json=NewTokenJson)}, errors=(409, 507))
 async def create_token(request: Request, body: TokenRequestBody) -> Response:
-    """Create an API token."""
+    """Create an API token or, with the role invoke, a gateway key."""
     node = node_of(request)
     role, label = body.role, body.label
+    if body.job and body.job in node.state.jobs and (name := node.state.jobs[JobId(body.job)].name) != body.job:
+        raise invalid("job", f"{body.job} is a job id, but a key is bound to a name", f"use {name}")
     token_id, secret, digest = node.new_token()
-    await node.propose(CreateToken(token=TokenId(token_id), role=role, digest=digest, label=label))
-    document: NewTokenJson = {"id": token_id, "role": role, "label": label, "token": secret}
+    await node.propose(CreateToken(token=TokenId(token_id), role=role, digest=digest, label=label, job=body.job or ""))
+    document: NewTokenJson = {"id": token_id, "role": role, "label": label, "job": body.job, "token": secret}
     return json_response(document, 201, {"Cache-Control": "no-store"})
 
 

@@ -6,6 +6,7 @@ from itertools import groupby
 from typing import Annotated, Any, Literal
 
 from cyclopts import Group, Parameter
+from msgspec.structs import replace
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import Interrupted, SubmitFailed
@@ -17,6 +18,8 @@ from gpulayer.client.calls import Document
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, InvalidRequest
+from gpulayer.model.exposure import GROUPS
+from gpulayer.model.job import OPTIONS, REPLICAS_MAX, JobSpec
 from gpulayer.model.units import parse_duration
 
 _SHOW = Group("Submission", sort_key=40)
@@ -118,10 +121,20 @@ def _submit_locally(
     from gpulayer.cli.local_run import local_client, run_locally
 
     _check_workdir(request, is_local=True)
+    if request.spec.is_exposed:
+        note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")
+        request = replace(request, spec=_without_gateway(request.spec))
     if dry_run:
         with local_client(connection) as client:
             return _say_dry_run(client.dry_run(request), json=json)
     return run_locally(connection, request, wait_seconds, json=json)
+
+
+def _without_gateway(spec: JobSpec) -> JobSpec:
+    """Reset the gateway and autoscaling options. The replica count is one that autoscaling would have allowed."""
+    defaults = {name: each.default for name, each in OPTIONS.items() if each.group in GROUPS}
+    replicas = min(max(spec.replicas, spec.min_replicas or 1), spec.max_replicas or REPLICAS_MAX)
+    return replace(spec, replicas=replicas, **defaults)
 
 
 def _submitted(client: Client, request: JobRequest) -> Document:

@@ -17,7 +17,8 @@ from gpulayer.model.units import format_duration, parse_duration
 
 def token_create(
     *,
-    role: Literal["admin", "submit", "read"] | None = None,
+    role: Literal["admin", "submit", "read", "invoke"] | None = None,
+    job: str | None = None,
     label: str = "",
     join: bool = False,
     uses: int | None = None,
@@ -35,7 +36,9 @@ def token_create(
     ----------
     role
         Create an API token. read can view status and logs. submit can also submit, change and cancel any job, and read
-        its environment. admin can do everything.
+        its environment. admin can do everything. invoke can only call exposed services through the gateway.
+    job
+        With --role invoke: the name of the only service that the token may call. Default: all.
     label
         A description for gpulayer token list.
     join
@@ -49,6 +52,8 @@ def token_create(
     node
         Readmit only this member, by name or id, after it has lost its certificate or let it expire.
     """
+    if job is not None and role != "invoke":
+        raise InvalidRequest("--job requires --role invoke", hint="use --role invoke, or remove --job")
     client = connection.client()
     if join:
         if role is not None or label:
@@ -77,16 +82,17 @@ def token_create(
     if role is None:
         raise InvalidRequest(
             "the kind of token was not given",
-            hint="use --role admin, submit or read for the API, or --join for a new host",
+            hint="use --role admin, submit or read for the API, invoke for the gateway, or --join for a new host",
         )
     if uses is not None or lasts is not None or advertise is not None or node is not None:
         raise InvalidRequest("--uses, --for, --advertise and --node require --join", hint="add --join, or remove them")
-    made = client.create_token(role, label)
+    made = client.create_token(role, label, job=job)
     if json:
         say_json(made)
         return
     say(made["token"])
-    note(f"role {made['role']}; revoke it with: gpulayer token revoke {made['id']}")
+    scope = f" for {'all services' if job is None else f'service {job}'}" if role == "invoke" else ""
+    note(f"role {made['role']}{scope}; revoke it with: gpulayer token revoke {made['id']}")
 
 
 def _command_to_join(made: dict[str, Any]) -> str:
@@ -107,10 +113,22 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
         say_json(found)
         return
     rows = [
-        Row((token["id"], token["role"], utc(token["created_at_utc"]), token["label"] or _left_of(token)))
+        Row(
+            (
+                token["id"],
+                token["role"],
+                _job_of(token),
+                utc(token["created_at_utc"]),
+                token["label"] or _left_of(token),
+            )
+        )
         for token in found
     ]
-    fitted_table(("ID", "ROLE", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
+    fitted_table(("ID", "ROLE", "JOB", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
+
+
+def _job_of(token: dict[str, Any]) -> str:
+    return str(token.get("job") or ("(all)" if token["role"] == "invoke" else "-"))
 
 
 def _left_of(token: dict[str, Any]) -> str:

@@ -56,7 +56,7 @@ def job_update(
     file
         Replace the specification with this job file. Options that it omits get their defaults.
     unset
-        Reset an option, such as timeout, or remove a variable or label, such as env.DEBUG. Repeatable.
+        Reset an option, such as timeout or public, or remove a variable or label, such as env.DEBUG. Repeatable.
     renew
         Replace the replicas even if nothing differs, for example after a file in --workdir has changed.
     """

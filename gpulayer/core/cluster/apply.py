@@ -31,6 +31,7 @@ from gpulayer.core.cluster import (
     updates,
 )
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
+from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.termination import (
     begun_anew,
     by_policy,
@@ -180,6 +181,8 @@ def _submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
         else free_name({job.name for job in state.jobs.values() if job.is_live}, command.spec.name)
     )
     spec = command.spec.named(name)
+    if (conflict := exposure_conflict(state, command.job, spec)) is not None:
+        return Applied(state=state, result=conflict)
     job = Job(
         id=command.job,
         name=name,

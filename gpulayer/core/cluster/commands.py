@@ -418,6 +418,7 @@ class CreateToken(Struct, frozen=True, kw_only=True):
     role: Role
     digest: str
     label: str = ""
+    job: str = ""
 
 
 class RevokeToken(Struct, frozen=True, kw_only=True):

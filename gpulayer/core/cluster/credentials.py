@@ -21,7 +21,8 @@ from gpulayer.core.cluster.commands import (
     UseKey,
 )
 from gpulayer.model.cluster import ROLES, ClusterState, Token
-from gpulayer.model.ids import TokenId
+from gpulayer.model.gateway import KEYS_MAX
+from gpulayer.model.ids import NAME_PATTERN, TokenId
 from gpulayer.model.trust import JOIN_SECONDS_MAX, JOIN_USES_MAX, GossipKey, JoinToken, KeyRing, Rotation
 from gpulayer.model.units import counted, format_duration
 
@@ -132,15 +133,30 @@ def _key_problem(key: GossipKey) -> str:
 def create_token(state: ClusterState, command: CreateToken) -> Applied:
     if command.role not in ROLES:
         return rejected(state, "invalid_request", f"unknown role {command.role!r}", "use " + ", ".join(ROLES))
+    if command.job and (command.role != "invoke" or not NAME_PATTERN.fullmatch(command.job)):
+        return rejected(state, "invalid_request", "only an invoke token can be limited to a service, by its name")
+    if command.role == "invoke" and sum(token.role == "invoke" for token in state.tokens.values()) >= KEYS_MAX:
+        return rejected(
+            state,
+            "refused",
+            f"the cluster has {KEYS_MAX} invoke tokens, which is the limit",
+            "revoke unused ones with gpulayer token revoke",
+        )
     wrong = _reject_invalid_token(state, command.token, command.digest)
     if wrong is not None:
         return wrong
     token = Token(
-        id=command.token, role=command.role, digest=command.digest, label=command.label, created_at_utc=state.time_utc
+        id=command.token,
+        role=command.role,
+        digest=command.digest,
+        label=command.label,
+        job=command.job,
+        created_at_utc=state.time_utc,
     )
     created = replace(state, tokens={**state.tokens, token.id: token})
     label = f" ({token.label})" if token.label else ""
-    event = event_of(created, "token.created", f"token {token.id}{label} with role {token.role} created")
+    scope = f" for service {token.job}" if token.job else ""
+    event = event_of(created, "token.created", f"token {token.id}{label} with role {token.role} created{scope}")
     return Applied(state=created, result=Accepted(), events=(event,))
 
 

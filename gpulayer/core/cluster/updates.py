@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas, ReplicaEnded, ScaleJob, UpdateJob
 from gpulayer.core.cluster.eviction import judged
+from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.scaling import changeable, scale_job
 from gpulayer.core.cluster.termination import (
     begun_anew,
@@ -58,6 +59,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
                 f"{what}: an update cannot change {job.name} from {value} to {getattr(spec, what)}",
                 "submit a new job instead",
             )
+    if (conflict := exposure_conflict(state, job.id, spec)) is not None:
+        return Applied(state=state, result=conflict)
     events: tuple[Event, ...] = ()
     if spec.replicas != job.spec.replicas:
         scaled = scale_job(state, ScaleJob(job=job.id, replicas=spec.replicas, keeps_ranks=job.starts_together))

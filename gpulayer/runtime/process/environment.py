@@ -90,6 +90,9 @@ def run_environment(
         "GPULAYER_GPU_INDICES": indices,
         "GPULAYER_GPU_SHARE": f"{min((share.milli for share in assignment.devices), default=0) / MILLI:g}",
     }
+    if spec.kind == "service":
+        # Also set while the service is not exposed, because exposing it restarts nothing.
+        fixed["GPULAYER_URL_PREFIX"] = f"/s/{order.job_name}"
     for name in spec.requirements.volumes:
         if name in volumes:
             fixed[f"GPULAYER_VOLUME_{name.upper().replace('-', '_')}"] = volumes[name]

@@ -92,6 +92,8 @@ def _read(fields: Fields, option: Option) -> Any:
         case "patterns":
             is_single = isinstance(fields.raw(key), str)
             return checked_gpu_models(key, (fields.text(key),) if is_single else fields.texts(key))
+        case "models":
+            return (fields.text(key),) if isinstance(fields.raw(key), str) else fields.texts(key)
         case "names":
             return checked_volumes(key, fields.texts(key))
         case "labels" | "env":
@@ -120,7 +122,7 @@ def _written(option: Option, value: Any) -> Any:
             return share(value)
         case "version" | "capability":
             return value or None
-        case "command" | "patterns" | "names":
+        case "command" | "patterns" | "models" | "names":
             return list(value)
         case "labels" | "env":
             return dict(value)

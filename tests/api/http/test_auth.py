@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import http.client
 import os
+import re
 import socket
 import stat
 from typing import TYPE_CHECKING
 
 import pytest
+
+from gpulayer.api.http.application import CLIENT_OPERATIONS
 
 if TYPE_CHECKING:
     from tests.api.conftest import Daemon
@@ -126,3 +129,19 @@ def test_the_socket_file_is_for_its_owner_alone(daemon: Daemon) -> None:
     found = os.stat(daemon.socket_path)
     assert stat.S_ISSOCK(found.st_mode)
     assert stat.S_IMODE(found.st_mode) == 0o600
+
+
+def test_every_operation_refuses_an_invoke_token(daemon: Daemon) -> None:
+    for each in CLIENT_OPERATIONS:
+        if each.role != "public":
+            answer = daemon.ask(each.method, re.sub(r"\{\w+\}", "0", each.path), role="invoke")
+            assert (answer.status, answer.json["code"]) == (403, "permission_denied"), each.path
+
+
+def test_only_an_invoke_token_can_be_limited_to_a_service(daemon: Daemon) -> None:
+    made = daemon.ask("POST", "/v1/tokens", {"role": "invoke", "job": "not-submitted-yet"}).json
+    listed = {token["id"]: token["job"] for token in daemon.ask("GET", "/v1/tokens").json["tokens"]}
+    assert made["job"] == listed[made["id"]] == "not-submitted-yet"
+    for role, job in (("read", "llm"), ("invoke", ""), ("invoke", "llm.0"), ("invoke", daemon.submit("true"))):
+        answer = daemon.ask("POST", "/v1/tokens", {"role": role, "job": job})
+        assert (answer.status, answer.json["field"]) == (400, "job"), (role, job)
