@@ -1,24 +1,41 @@
-"""Choose a replica of one service for each request, and count the requests in flight. Pure."""
+"""Choose a replica of one service for each request, and count the requests in flight. Pure.
+
+    round-robin   the next replica
+    least         the fewest requests in flight
+    prefix        the least work: prompt tokens that wait there, requests in flight, and this prompt's uncached tokens
+    session       rendezvous hashing of the session key, so that all balancers agree; `least` without a key
+    gpu           the fewest requests in flight, weighted by GPU utilization
+
+Ties go to each replica in turn. The caller releases every lease.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct
 
+from gpulayer.core.gateway.prefixes import BLOCK_ENDS, SentPrefixes, SharedPrefixes
 from gpulayer.model.gateway import Policy, Target
 
-
-def _block_ends() -> tuple[int, ...]:
-    ends = [0]
-    while ends[-1] < 1 << 22:
-        ends.append(ends[-1] + max(64, ends[-1] // 32))
-    return tuple(ends)
-
-
-BLOCK_ENDS: Final = _block_ends()
-"""The tokens in the first N blocks of a prompt. Later blocks are longer, so that 4 million tokens are 280 blocks."""
+REQUEST_TOKENS: Final = 100
+"""A request in flight counts as this many waiting prompt tokens."""
+MISS_WEIGHT: Final = 4
+"""An uncached token of the new request counts this many times: it also delays later requests and evicts a token."""
+STARVED_ROUNDS: Final = 4
+"""A replica that was passed over for this many requests per replica is offered the shared prefixes that it lacks."""
+GPU_IDLE_WEIGHT: Final = 50
+"""Added to the utilization, which is seconds old: an idle replica gets at most 3 times the requests of a busy one."""
+# A remembered block takes about 80 bytes, so these are 1.3 MB for a replica and 20 MB for a service.
+REPLICA_BLOCKS_MAX: Final = 1 << 14
+SERVICE_BLOCKS_MAX: Final = 1 << 18
+_CHOSEN_AT: Final = attrgetter("chosen_at")
+_MASK: Final = (1 << 64) - 1
 
 
 class Demand(Struct, frozen=True, array_like=True):
@@ -45,50 +62,148 @@ class Lease(Struct):
     is_released: bool = False
 
 
+@dataclass(slots=True)
+class _Replica:
+    key: str
+    load: int = 0
+    pending: int = 0
+    chosen_at: int = 0
+    """The turn at which it last got a request."""
+    salt: int = 0
+    gpu_weight: int = GPU_IDLE_WEIGHT
+    sent: SentPrefixes = field(default_factory=SentPrefixes)
+    is_listed: bool = False
+
+
 class Balancer:
     """`seed` differs between gateways, so that they break ties differently."""
 
     def __init__(self, policy: Policy, seed: int = 0) -> None:
         self.policy = policy
-        self._keys: list[str] = []
-        self._load: dict[str, int] = {}
+        self._listed: list[_Replica] = []
+        self._replicas: dict[str, _Replica] = {}
+        """The listed replicas, and the others that have requests in flight."""
+        self._shared = SharedPrefixes()
+        self._blocks_max = REPLICA_BLOCKS_MAX
         self._turn = seed
 
     def set_targets(self, targets: Sequence[Target]) -> None:
         """Replace the replicas. Leases of removed replicas can still be released."""
-        self._keys = [target.key for target in targets]
+        by_key = {target.key: target for target in targets}
+        for replica in self._listed:
+            if replica.key not in by_key:
+                replica.is_listed, replica.sent = False, SentPrefixes()
+                self._forget_if_unused(replica)
+        self._listed = [self._replica(key) for key in by_key]
+        self._blocks_max = min(REPLICA_BLOCKS_MAX, SERVICE_BLOCKS_MAX // max(1, len(by_key)))
+        percents = [target.gpu_percent for target in targets if target.gpu_percent is not None]
+        typical = sum(percents) // max(1, len(percents))
+        instances: Counter[int] = Counter()
+        for key, target in sorted(by_key.items()):
+            replica = self._replicas[key]
+            replica.is_listed = True
+            replica.gpu_weight = GPU_IDLE_WEIGHT + (typical if target.gpu_percent is None else target.gpu_percent)
+            # The salt follows the replica's index, so that a restart on another port moves no other replica's sessions.
+            name = f"{target.replica}.{instances[target.replica]}"
+            instances[target.replica] += 1
+            replica.salt = int.from_bytes(blake2b(name.encode(), digest_size=8).digest())
+            replica.sent.trim(self._blocks_max)
 
     def needs_global_view(self, demand: Demand) -> bool:
         """Return whether this choice is better made by the one balancer that sees the requests of all gateways."""
-        return len(self._keys) > 1 and self.policy != "round-robin" and demand.session is None
+        return len(self._listed) > 1 and self.policy != "round-robin" and demand.session is None
 
     def choose(self, demand: Demand, excluded: Collection[str] = (), *, is_partial: bool = False) -> Lease | None:
         """Choose a replica, or return None if there is none. `is_partial`: other balancers also send requests."""
-        keys = [key for key in self._keys if key not in excluded]
-        if not keys:
+        order = [replica for replica in self._listed if replica.key not in excluded] if excluded else self._listed
+        if not order:
             return None
         self._turn += 1
-        start = self._turn % len(keys)
-        order = keys[start:] + keys[:start]
-        return self.assign(order[0] if self.policy == "round-robin" else min(order, key=self.load), 0)
+        start = self._turn % len(order)
+        order = order[start:] + order[:start]
+        if self.policy == "prefix":
+            return self._choose_by_prefix(order, demand, is_partial)
+        if self.policy == "round-robin":
+            return self._lease(order[0], 0)
+        if self.policy == "session" and demand.session is not None:
+            return self._lease(_home(order, demand.session), 0)
+        if self.policy == "gpu":
+            return self._lease(_cheapest(order, [(each.load + 1) * each.gpu_weight for each in order]), 0)
+        return self._lease(_cheapest(order, [each.load for each in order]), 0)
 
     def assign(self, key: str, pending: int) -> Lease:
         """Count a request whose replica another balancer has chosen."""
-        self._load[key] = self.load(key) + 1
-        return Lease(key, pending)
+        return self._lease(self._replica(key), pending)
 
     def first_byte(self, lease: Lease) -> None:
         """Note that the response has begun, so its prompt has been processed."""
-        lease.pending = 0
+        if lease.pending:
+            self._replicas[lease.key].pending -= lease.pending
+            lease.pending = 0
 
     def release(self, lease: Lease) -> None:
         """Note that the request has ended. A second call does nothing."""
         if not lease.is_released:
             lease.is_released = True
-            self._load[lease.key] -= 1
-            if not self._load[lease.key]:
-                del self._load[lease.key]
+            self.first_byte(lease)
+            replica = self._replicas[lease.key]
+            replica.load -= 1
+            self._forget_if_unused(replica)
 
     def load(self, key: str) -> int:
         """Return the requests in flight at a replica."""
-        return self._load.get(key, 0)
+        replica = self._replicas.get(key)
+        return 0 if replica is None else replica.load
+
+    def _choose_by_prefix(self, order: list[_Replica], demand: Demand, is_partial: bool) -> Lease:
+        # Ties go to the replica that has waited longest: a rotation could give every new conversation to one replica.
+        order.sort(key=_CHOSEN_AT)
+        blocks = demand.blocks[: len(BLOCK_ENDS) - 1]
+        matches = [each.sent.match(blocks) for each in order]
+        longest = max(matches)
+        is_shared = self._shared.note(blocks, longest)
+        if is_partial:
+            savings = self._savings_by_hash(order, blocks)
+        else:
+            # Without this offer, the first replicas to cache a system prompt would get every later request.
+            starved_at = self._turn - STARVED_ROUNDS * len(order)
+            savings = [
+                MISS_WEIGHT * BLOCK_ENDS[longest if is_shared and each.chosen_at <= starved_at else match]
+                for each, match in zip(order, matches, strict=True)
+            ]
+        costs = [each.pending + REQUEST_TOKENS * each.load - saved for each, saved in zip(order, savings, strict=True)]
+        index = costs.index(min(costs))
+        uncached = max(0, demand.tokens - BLOCK_ENDS[matches[index]])
+        order[index].sent.add(blocks, uncached, self._blocks_max)
+        return self._lease(order[index], uncached)
+
+    def _savings_by_hash(self, order: list[_Replica], blocks: Sequence[int]) -> list[int]:
+        """Return each replica's likely cached tokens, if all balancers hash the first block that is not shared."""
+        shared = self._shared.match(blocks)
+        home = _home(order, blocks[shared]) if shared < len(blocks) else None
+        return [BLOCK_ENDS[len(blocks)] - BLOCK_ENDS[shared] if each is home else 0 for each in order]
+
+    def _replica(self, key: str) -> _Replica:
+        if key not in self._replicas:
+            self._replicas[key] = _Replica(key, chosen_at=self._turn)
+        return self._replicas[key]
+
+    def _lease(self, replica: _Replica, pending: int) -> Lease:
+        replica.load += 1
+        replica.pending += pending
+        replica.chosen_at = self._turn
+        return Lease(replica.key, pending)
+
+    def _forget_if_unused(self, replica: _Replica) -> None:
+        if not replica.load and not replica.is_listed:
+            del self._replicas[replica.key]
+
+
+def _cheapest(order: list[_Replica], costs: list[int]) -> _Replica:
+    return order[costs.index(min(costs))]
+
+
+def _home(order: list[_Replica], value: int) -> _Replica:
+    """Return the replica with the best rendezvous score for a hash."""
+    products = [(each.salt ^ value) * 0x9E3779B97F4A7C15 & _MASK for each in order]
+    return _cheapest(order, [(product ^ product >> 32) * 0xD6E8FEB86659FD93 & _MASK for product in products])

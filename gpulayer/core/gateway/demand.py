@@ -17,7 +17,8 @@ import msgspec
 from msgspec import Raw, Struct
 from msgspec.json import Decoder
 
-from gpulayer.core.gateway.balancer import BLOCK_ENDS, NO_DEMAND, Demand
+from gpulayer.core.gateway.balancer import NO_DEMAND, Demand
+from gpulayer.core.gateway.prefixes import BLOCK_ENDS
 from gpulayer.model.gateway import Policy
 
 BYTES_PER_TOKEN: Final = 4

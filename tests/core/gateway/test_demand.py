@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gpulayer.core.gateway.balancer import BLOCK_ENDS, NO_DEMAND
+from gpulayer.core.gateway.balancer import NO_DEMAND
 from gpulayer.core.gateway.demand import demand_of, model_of_json, model_of_multipart
+from gpulayer.core.gateway.prefixes import BLOCK_ENDS
 
 FORM = b"multipart/form-data; boundary=xyz"
 

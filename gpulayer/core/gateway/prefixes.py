@@ -1,0 +1,89 @@
+"""Estimate which prompt prefixes each replica has cached, from the prompts that were sent to it. Pure.
+
+A prompt is a sequence of chained block hashes, so a replica that holds a block also holds all blocks before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+
+def _block_ends() -> tuple[int, ...]:
+    ends = [0]
+    while ends[-1] < 1 << 22:
+        ends.append(ends[-1] + max(64, ends[-1] // 32))
+    return tuple(ends)
+
+
+BLOCK_ENDS: Final = _block_ends()
+"""The tokens in the first N blocks of a prompt. Later blocks are longer, so that 4 million tokens are 281 blocks."""
+CACHE_TOKENS: Final = 2_000_000
+"""The assumed size of a replica's cache. Too high a guess costs little, and too low a guess loses hits."""
+BRANCHES_MAX: Final = 4096
+
+
+class SentPrefixes:
+    """The blocks that were recently sent to one replica."""
+
+    __slots__ = ("_clock", "_sent_at")
+
+    def __init__(self) -> None:
+        self._clock = 0
+        """The uncached tokens sent so far. They are what pushes older blocks out of the replica's cache."""
+        self._sent_at: dict[int, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._sent_at)
+
+    def match(self, blocks: Sequence[int]) -> int:
+        """Return the number of leading blocks that the replica probably holds."""
+        sent_at, oldest = self._sent_at, self._clock - CACHE_TOKENS
+        low, high = 0, len(blocks)
+        while low < high:
+            middle = (low + high) >> 1
+            if sent_at.get(blocks[middle], oldest) > oldest:
+                low = middle + 1
+            else:
+                high = middle
+        return low
+
+    def add(self, blocks: Sequence[int], uncached_tokens: int, blocks_max: int) -> None:
+        """Note that a prompt was sent."""
+        self._clock += uncached_tokens + 1
+        self._sent_at.update(dict.fromkeys(blocks, self._clock))
+        self.trim(blocks_max)
+
+    def trim(self, blocks_max: int) -> None:
+        """Forget the oldest quarter of the blocks if there are more than `blocks_max`."""
+        if len(self._sent_at) > blocks_max:
+            cutoff = sorted(self._sent_at.values())[-1 - blocks_max * 3 // 4]
+            self._sent_at = {block: at for block, at in self._sent_at.items() if at > cutoff}
+
+
+class SharedPrefixes:
+    """Distinguish a prefix that many requests branch from, such as a system prompt, from one conversation's history."""
+
+    __slots__ = ("_branches",)
+
+    def __init__(self) -> None:
+        self._branches: dict[int, int] = {}
+
+    def note(self, blocks: Sequence[int], known: int) -> bool:
+        """Count a prompt whose first `known` blocks were seen before, and return whether that prefix is shared."""
+        if not known:
+            return False
+        if len(self._branches) >= BRANCHES_MAX:
+            self._branches = {block: count // 2 for block, count in self._branches.items() if count > 1}
+        last = blocks[known - 1]
+        count = self._branches[last] = min(self._branches.get(last, 0) + 1, 2 * _BRANCHES_NEEDED[known])
+        return count >= _BRANCHES_NEEDED[known]
+
+    def match(self, blocks: Sequence[int]) -> int:
+        """Return the number of blocks in the longest shared prefix of a prompt."""
+        count = self._branches.get
+        return next((n for n in range(len(blocks), 0, -1) if count(blocks[n - 1], 0) >= _BRANCHES_NEEDED[n]), 0)
+
+
+# A long prefix needs more evidence: it costs more to copy, and several short turns can end within its last block.
+_BRANCHES_NEEDED: Final = [4 + tokens // 512 for tokens in BLOCK_ENDS]
