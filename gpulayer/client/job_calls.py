@@ -155,7 +155,8 @@ def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[Documen
 def scale(self: Handle, replicas: int) -> Call[Document]:
     """Set a service's number of replicas, and return which are `added` or `stopped`. The others keep running.
 
-    `endpoints(wait=…)` waits until all are ready. Raises Refused for a batch or a job that has ended.
+    `endpoints(wait=…)` waits until all are ready. 0 parks the service until it is scaled again. Raises Refused for a
+    batch, a job that has ended, or a number outside an autoscaled service's range.
     """
     return post(f"{job_path(self.id)}/scale", {"replicas": _whole(replicas, "replicas")})
 

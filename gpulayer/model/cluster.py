@@ -8,6 +8,7 @@ from typing import ClassVar, Literal
 import msgspec
 from msgspec import Struct
 
+from gpulayer.model.autoscaling import Autoscaling
 from gpulayer.model.ids import JobId, NodeId, TokenId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Node
@@ -140,6 +141,14 @@ class Job(Struct, frozen=True, kw_only=True):
     """The replica that a health check restarted last. Checks restart no other replica until it is back."""
     is_parked: bool = False
     """A user scaled it to zero. Neither requests nor the autoscaler start a replica."""
+    is_idle: bool = False
+    """The autoscaler scaled it to zero. A request starts a replica."""
+    autoscaling: Autoscaling | None = None
+
+    @property
+    def size(self) -> int:
+        """The replica count. At zero, `spec.replicas` keeps an earlier count, so the specification stays valid."""
+        return 0 if self.is_parked or self.is_idle else self.spec.replicas
 
     @property
     def is_live(self) -> bool:
@@ -167,7 +176,7 @@ class Job(Struct, frozen=True, kw_only=True):
     @property
     def wanted(self) -> tuple[Replica, ...]:
         """The replicas that have not been removed by scaling."""
-        if len(self.replicas) == self.spec.replicas:
+        if len(self.replicas) == self.size:
             return self.replicas
         return tuple(replica for replica in self.replicas if not replica.retired)
 

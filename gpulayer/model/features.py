@@ -68,8 +68,10 @@ FEATURES: tuple[Feature, ...] = (
         formats=(
             *("JobSpec.min_replicas", "JobSpec.max_replicas"),
             *("JobSpec.target_concurrency", "JobSpec.scale_down_after_seconds", "Job.is_parked"),
+            *("Job.is_idle", "Job.autoscaling", "Autoscale"),
         ),
     ),
+    Feature(level=1, name="parking a service", formats=("ParkJob",)),
     # Add new features above this line.
 )
 

@@ -61,6 +61,8 @@ REASON_CODES: tuple[str, ...] = (
     "moved",
     "replaced",
     "scaled_down",
+    "parked",
+    "idle",
     "updating",
 )
 

@@ -21,6 +21,7 @@ from gpulayer.core.cluster.feature_levels import REFUSAL_CODE, rejection
 from gpulayer.core.placement.plan import Planner, Verdict
 from gpulayer.core.views.node_table import make_table
 from gpulayer.model import ids
+from gpulayer.model.autoscaling import CurrentLoad
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
@@ -269,6 +270,10 @@ class Facade:
 
     def check_status(self, attempt: AttemptId) -> CheckStatus | None:
         return self._supervisor.check_status(attempt)
+
+    def load_of(self, job: JobId) -> CurrentLoad | None:
+        leader_loop = self._context.leader_loop
+        return None if leader_loop is None else leader_loop.autoscaler.load_of(job)
 
     def placeable(self) -> Mapping[NodeId, str]:
         return self._placeable.now()

@@ -212,6 +212,9 @@ class Node:
     def history(self, attempt: AttemptId) -> tuple[tuple[float, str], ...]:
         return self.histories.get(attempt, ())
 
+    def load_of(self, job: JobId) -> None:
+        return None
+
     def placeable(self) -> Mapping[NodeId, str]:
         return {node: "" for node in self.state.nodes}
 

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from gpulayer.core.cluster.commands import Command
 from gpulayer.core.placement.plan import Planner, Verdict
+from gpulayer.model.autoscaling import CurrentLoad
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -231,6 +232,10 @@ class NodeFacade(Protocol):
 
     def check_status(self, attempt: AttemptId) -> CheckStatus | None:
         """Return the latest health check status of an attempt on this node; None if it is not being checked."""
+        ...
+
+    def load_of(self, job: JobId) -> CurrentLoad | None:
+        """Return an autoscaled service's current load, or None unless this node is the leader."""
         ...
 
     def placeable(self) -> Mapping[NodeId, str]:

@@ -28,7 +28,7 @@ from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.routes.explain import DryRunJson, dry_run
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
-from gpulayer.core.cluster.commands import RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
+from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
@@ -45,6 +45,7 @@ from gpulayer.wire.api.jobs import (
     JobStatusJson,
     Named,
     ReasonJson,
+    autoscaling_to_json,
     full_status,
     job_summary,
     reason_to_json,
@@ -117,13 +118,11 @@ class RestartedJson(Named):
 
 
 class ScaleBody(Struct, frozen=True):
-    replicas: Annotated[
-        int, Meta(ge=1, le=REPLICAS_MAX), hint(f"use 1 to {REPLICAS_MAX}; gpulayer job cancel JOB ends a service")
-    ]
+    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX), hint(f"use 1 to {REPLICAS_MAX}, or 0 to park the service")]
 
 
 class ScaledJson(Named):
-    replicas: Positive
+    replicas: Count
     added: list[Count]
     stopped: list[Count]
     warning: ReasonJson | None
@@ -276,6 +275,7 @@ async def _status(current: ClusterView, job: Job, *, is_latest_wanted: bool = Fa
             view, replicas=tuple(replace(each, check=latest.get(each.index, each.check)) for each in view.replicas)
         ),
         job.spec,
+        autoscaling=autoscaling_to_json(job, current.node.load_of(job.id)),
         sandboxes={attempt.replica.index: path for attempt, path in sandboxes.items() if path is not None},
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},
     )
@@ -352,7 +352,8 @@ async def restart(request: Request, body: RestartBody) -> RestartedJson:
 async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     """Change a service's number of replicas, without touching those that stay.
 
-    Replicas that are not ready are stopped first.
+    Replicas that are not ready are stopped first. 0 parks the service until it is scaled again. An autoscaled service
+    accepts only 0 or a number within its range.
     """
     replicas = body.replicas
     current = view_of(request)
@@ -362,11 +363,13 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     busy = [view.index for view in reversed(doubted) if view.reason is not None and view.reason.code == "too_busy"]
     idle = [view.index for view in doubted if view.index not in busy]
     # A replica that is too busy for its check may still be serving, so name only as many as have to go.
-    not_ready = (*idle, *busy[: max(0, job.spec.replicas - replicas - len(idle))])
+    not_ready = (*idle, *busy[: max(0, job.size - replicas - len(idle))])
     accepted = await node.propose(
         ScaleJob(job=job.id, replicas=replicas, not_ready=not_ready, keeps_ranks=job.starts_together)
+        if replicas
+        else ParkJob(job=job.id)
     )
-    is_less = replicas < job.spec.replicas
+    is_less = replicas < job.size or not replicas
     return {
         "id": job.id,
         "name": job.name,
@@ -404,6 +407,9 @@ def _why_away(node: NodeFacade, job: Job, index: int) -> str:
 
 
 def _restartable(job: Job) -> tuple[int, ...]:
+    if not job.size:
+        hint = f"start a replica with gpulayer job scale {job.name} 1" if job.is_live else "submit it again"
+        raise Refused(f"{job.name} has no replicas to restart", hint=hint)
     obstacles = {replica.index: obstacle_to_restart(job, replica.index) for replica in job.wanted}
     if found := tuple(index for index, why in obstacles.items() if not why):
         return found

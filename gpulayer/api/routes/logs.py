@@ -137,7 +137,8 @@ def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Sel
     if named is not None:
         check_replica(job, named, also_past=True)
     chosen = named if named is not None else index
-    replicas = tuple(replica.index for replica in job.wanted) if chosen is None else (chosen,)
+    every = job.wanted or job.replicas[:REPLICAS_MAX]  # a service at zero shows its stopped replicas
+    replicas = tuple(replica.index for replica in every) if chosen is None else (chosen,)
     if len(replicas) > REPLICAS_MAX:
         raise InvalidRequest(
             f"{job.name} has {len(replicas)} replicas, and at most {REPLICAS_MAX} logs can be merged",
@@ -425,6 +426,8 @@ def _is_over(node: NodeFacade, asked: _Selection, copies: Sequence[Copy]) -> boo
     job = _state(node).jobs.get(asked.job)
     if job is None or job.outcome is not None:
         return True
+    if asked.is_all and asked.run is None and job.stopping is None:
+        return False  # scaling may add replicas, also after the followed ones have stopped
     return all(_has_ended(node, job, index, asked.run, copies) for index in asked.replicas)
 
 

@@ -82,7 +82,7 @@ class _Scrape:
             if job.outcome is not None:  # thousands of ended jobs may be kept, so no view is built for them
                 jobs[(job.outcome.result,)] += 1
                 restarts += job.outcome.restarts
-                replicas[("ended",)] += job.spec.replicas
+                replicas[("ended",)] += job.size
                 continue
             seen = self._moment.view(job)
             jobs[(seen.state,)] += 1

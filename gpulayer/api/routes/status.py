@@ -100,8 +100,12 @@ def _jobs_of_log(current: ClusterView) -> _Jobs:
     ]
     views = [(job, current.view(job)) for job in live if not is_waiting(job)]
     by_state.update(view.state for _, view in views)
-    services = [(job, view) for job, view in views if view.state == "running" and job.spec.kind == "service"]
-    unhealthy = [job_summary(view, job.spec) for job, view in views if view.state not in ("running", "waiting")]
+    services = [
+        (job, view) for job, view in views if view.state in ("running", "idle", "parked") and job.spec.kind == "service"
+    ]
+    unhealthy = [
+        job_summary(view, job.spec) for job, view in views if view.state not in ("running", "waiting", "idle", "parked")
+    ]
     return {
         "cluster_id": state.cluster_id,
         "index": state.index,

@@ -98,11 +98,12 @@ def job_scale(
     """Change a service's number of replicas, and wait until all are ready.
 
     Replicas that stay are not touched. Scaling down stops unready replicas first, then the highest indexes.
+    An autoscaled service accepts only 0 or a number within its range, and autoscaling continues from that number.
 
     Parameters
     ----------
     replicas
-        The new number of replicas.
+        The new number of replicas. 0 parks the service: it frees its GPUs and stays live until it is scaled again.
     """
     whole_job(job, "scale")
     if not _NUMBER.fullmatch(replicas):
@@ -115,6 +116,8 @@ def job_scale(
         note(f"warning: {reason_sentence(answer['warning'])}")
         note(f"hint: {clean(answer['warning']['hint'])}")
     told = f"scaling {answer['name']} to {counted(answer['replicas'], 'replica')}"
+    if not answer["replicas"]:
+        told = f"parking {answer['name']}; resume it with: gpulayer job scale {answer['name']} N"
     follow_change(asked, before, answer, told, wait_seconds, detach=detach, json=json)
 
 

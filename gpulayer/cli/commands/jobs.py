@@ -34,12 +34,17 @@ from gpulayer.client.calls import Document
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.errors import NotFound
-from gpulayer.model.units import format_duration, parse_duration
+from gpulayer.model.units import counted, format_duration, parse_duration
 
 # An endpoint that has disappeared again meanwhile would never be listed.
 GOSSIP_SECONDS_MAX = 3.0
 # A shortened endpoint is useless, so WHERE is shortened only if it is wider than an IPv4 endpoint with a count.
 _ENDPOINT_WIDTH = 25
+_LIMITS = {
+    "max_replicas": "the service is at --max-replicas",
+    "no_capacity": "no capacity is free for another replica; the running replicas continue",
+    "failing": "no replica is added until one of the failing replicas is ready",
+}
 
 
 def job_list(
@@ -130,12 +135,35 @@ def say_status(found: Mapping[str, Any], count: int) -> None:
     say(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text})")
     if back := found["rolled_back"]:
         say(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
+    if found.get("autoscaling"):  # absent from a 0.1.0 daemon's response
+        _say_autoscaling(found["autoscaling"])
     told = None
-    if count > 1 or not _is_same(found["reason"], found["replicas"][0]["reason"]):
+    if count != 1 or not _is_same(found["reason"], found["replicas"][0]["reason"]):
         told = found["reason"]
         _say_reason(told, "")
     for alike in _grouped(found["replicas"]):
         _say_replica(alike[0], told, last=alike[-1]["index"])
+
+
+def _say_autoscaling(scaling: Mapping[str, Any]) -> None:
+    say(
+        f"autoscaling: {scaling['min_replicas']} to {scaling['max_replicas']} replicas, "
+        f"target concurrency {scaling['target_concurrency']}, "
+        f"scale down after {format_duration(round(scaling['scale_down_after_seconds']))}"
+    )
+    if load := scaling["load"]:
+        say(
+            f"  load: {load['in_flight']} in flight ({load['held']} held), {load['requests_per_second']:.3g} "
+            f"requests/s; needs {counted(load['needed_replicas'], 'replica')}"
+        )
+        if load["limited_by"]:
+            say(f"  limited: {_LIMITS.get(load['limited_by'], load['limited_by'])}")
+    start, throughput = scaling["start_seconds"], scaling["throughput"]
+    start_text = "unknown" if start is None else format_duration(round(start, 1))
+    throughput_text = "unknown" if throughput is None else f"{throughput:.3g} requests/s per replica"
+    say(f"  measured: start time {start_text}, throughput {throughput_text}")
+    if last := scaling["last_decision"]:
+        say(f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {clean(last['text'])}")
 
 
 def _is_same(reason: Mapping[str, Any] | None, of_replica: Mapping[str, Any] | None) -> bool:

@@ -17,8 +17,8 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster import (
+    autoscaling,
     credentials,
     eviction,
     feature_levels,
@@ -30,6 +30,7 @@ from gpulayer.core.cluster import (
     scaling,
     updates,
 )
+from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.termination import (
@@ -48,6 +49,7 @@ from gpulayer.core.cluster.termination import (
     withdraw_all,
     without_copy,
 )
+from gpulayer.model.autoscaling import within_range
 from gpulayer.model.cluster import ClusterState, IdempotentResult, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, ReplicaId
@@ -100,6 +102,10 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return _restart_replicas(state, command)
         case cmd.ScaleJob():
             return scaling.scale_job(state, command)
+        case cmd.ParkJob():
+            return scaling.park_job(state, command)
+        case cmd.Autoscale():
+            return autoscaling.autoscale(state, command)
         case cmd.StopReplica():
             return scaling.stop_replica(state, command)
         case cmd.UpdateJob():
@@ -183,6 +189,8 @@ def _submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
     spec = command.spec.named(name)
     if (conflict := exposure_conflict(state, command.job, spec)) is not None:
         return Applied(state=state, result=conflict)
+    if spec.is_autoscaled:
+        spec = replace(spec, replicas=within_range(spec, spec.replicas))
     job = Job(
         id=command.job,
         name=name,
@@ -782,7 +790,9 @@ def check(state: ClusterState) -> None:
 
 def _check_job(job: Job) -> None:
     wanted = job.wanted
-    assert len(wanted) == job.spec.replicas, f"{job.id}: {len(wanted)} of {job.spec.replicas} replicas"
+    assert len(wanted) == job.size, f"{job.id}: {len(wanted)} of {job.size} replicas"
+    assert not job.is_idle or (job.spec.is_autoscaled and not job.is_parked), f"{job.id} is idle, but cannot wake"
+    assert job.size or job.rollout is None, f"{job.id} is updating without replicas"
     assert job.name == job.spec.name, f"{job.id}: named {job.name} and {job.spec.name}"
     assert (job.outcome is None) == (job.ended_at_utc is None), f"{job.id}: outcome and end time must be set together"
     holds = any(replica.copies for replica in job.replicas)
@@ -794,7 +804,7 @@ def _check_job(job: Job) -> None:
     elif job.stopping is not None:
         assert holds, f"{job.id} is stopping, holds nothing and has not ended"
     else:
-        assert not ended, f"{job.id} is live, but all its replicas have ended"
+        assert not ended or not wanted, f"{job.id} is live, but all its replicas have ended"
     for index, replica in enumerate(job.replicas):
         where = f"{job.id}.{index}"
         assert replica.index == index, f"{where} has index {replica.index}"

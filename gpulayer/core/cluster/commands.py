@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from gpulayer.model.autoscaling import Decision, Measurements, Surplus
 from gpulayer.model.cluster import Role
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.job import JobSpec
@@ -142,6 +143,23 @@ class ScaleJob(Struct, frozen=True, kw_only=True):
     not_ready: tuple[int, ...] = ()
     keeps_ranks: bool = False
     """Always remove the highest indexes, for replicas that use their index as their rank."""
+
+
+class ParkJob(Struct, frozen=True, kw_only=True):
+    """Stop all replicas of a service and keep it live. Only ScaleJob resumes it."""
+
+    job: JobId
+
+
+class Autoscale(Struct, frozen=True, kw_only=True):
+    """Store the autoscaler's state for a service, and change the replica count if there is a `decision`."""
+
+    job: JobId
+    measured: Measurements
+    surplus: Surplus | None = None
+    decision: Decision | None = None
+    not_ready: tuple[int, ...] = ()
+    """As in ScaleJob."""
 
 
 class StopReplica(Struct, frozen=True, kw_only=True):
@@ -442,6 +460,8 @@ Command: TypeAlias = (
     | StopJob
     | RestartReplicas
     | ScaleJob
+    | ParkJob
+    | Autoscale
     | StopReplica
     | UpdateJob
     | ReplaceReplicas

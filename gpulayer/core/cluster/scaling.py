@@ -2,6 +2,8 @@
 
 A replica removed by a scale-down is `retired`: it keeps its index and attempt count, and its instances hold their
 resources until released. A scale-up reuses the lowest free index.
+
+A service without replicas stays live. It is either parked by a user or idle (autoscaling.py), and has no rollout.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
-from gpulayer.core.cluster.commands import ScaleJob, StopReplica
+from gpulayer.core.cluster.commands import ParkJob, ScaleJob, StopReplica
 from gpulayer.core.cluster.termination import (
     describe_outcome,
     finish,
@@ -19,9 +21,11 @@ from gpulayer.core.cluster.termination import (
     overall,
     stopped,
     stopped_there,
+    with_job,
     with_others_stopped,
     with_replica,
 )
+from gpulayer.model.autoscaling import replica_range
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId
 from gpulayer.model.job import REPLICAS_MAX, TOGETHER_MAX
@@ -46,14 +50,48 @@ def scale_job(state: ClusterState, command: ScaleJob) -> Applied:
         return rejected(
             state, "refused", f"cannot scale {job.name} to {command.replicas} replicas{together}: the limit is {most}"
         )
-    surplus = job.spec.replicas - command.replicas
+    if (outside := _outside_range(job, command.replicas)) is not None:
+        return Applied(state=state, result=outside)
+    return resized(state, job, command.replicas, not_ready=command.not_ready, keeps_ranks=command.keeps_ranks)
+
+
+def park_job(state: ClusterState, command: ParkJob) -> Applied:
+    job = changeable(state, command.job)
+    if isinstance(job, Rejected):
+        return Applied(state=state, result=job)
+    if job.is_parked:
+        return Applied(state=state, result=Accepted(job=job.id, name=job.name))
+    emptied = resized(state, job, 0)
+    parked = replace(emptied.state.jobs[job.id], is_parked=True, is_idle=False)
+    event = event_of(state, "job.parked", f"{job.name} is parked", job=job.id)
+    return replace(emptied, state=with_job(emptied.state, parked), events=(*emptied.events, event))
+
+
+def resized(
+    state: ClusterState, job: Job, replicas: int, *, not_ready: Collection[int] = (), keeps_ranks: bool = False
+) -> Applied:
+    """Set the replica count, which the caller has validated. At 0 the job becomes idle."""
+    surplus = job.size - replicas
     if surplus > 0:
         highest_first = [replica.index for replica in reversed(job.wanted)]
-        going = highest_first if command.keeps_ranks else _first_to_go(job, frozenset(command.not_ready))
+        going = highest_first if keeps_ranks else _first_to_go(job, frozenset(not_ready))
         return _without(state, job, going[:surplus])
     if surplus < 0:
         return _with_more(state, job, -surplus)
     return Applied(state=state, result=Accepted(job=job.id, name=job.name))
+
+
+def _outside_range(job: Job, replicas: int) -> Rejected | None:
+    """Reject a count that the autoscaler would undo at once."""
+    least, most = replica_range(job.spec)
+    if not job.spec.is_autoscaled or least <= replicas <= most:
+        return None
+    option = "--min-replicas" if replicas < least else "--max-replicas"
+    return Rejected(
+        code="refused",
+        message=f"cannot scale {job.name} to {counted(replicas, 'replica')}: it is autoscaled from {least} to {most}",
+        hint=f"change the range with gpulayer job update {job.name} {option} {replicas}",
+    )
 
 
 def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
@@ -68,8 +106,10 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
             state,
             "refused",
             f"cannot remove {job.name}.{replica.index}: a service needs at least one replica",
-            f"stop the service with gpulayer job cancel {job.name}",
+            f"park the service with gpulayer job scale {job.name} 0, or end it with gpulayer job cancel {job.name}",
         )
+    if command.shrinks and (outside := _outside_range(job, job.size - 1)) is not None:
+        return Applied(state=state, result=outside)
     if command.shrinks:
         return _without(state, job, [replica.index])
     if replica.outcome is not None or replica.assignment is None:
@@ -123,9 +163,11 @@ def _first_to_go(job: Job, not_ready: Collection[int]) -> list[int]:
 
 
 def _without(state: ClusterState, job: Job, indexes: Collection[int]) -> Applied:
-    most = job.spec.replicas - len(indexes)
+    most = job.size - len(indexes)
     why = Reason(code="scaled_down", text=f"{job.name} was scaled down to {counted(most, 'replica')}")
     replicas = [_retired(each, why) if each.index in indexes else each for each in job.replicas]
+    if not most:
+        return _scaled(state, job, replace(job, replicas=tuple(replicas), is_idle=True, rollout=None), indexes)
     scaled = replace(job, spec=replace(job.spec, replicas=most), replicas=tuple(replicas))
     if all(replica.outcome is not None for replica in scaled.wanted):
         scaled = replace(scaled, stopping=overall(scaled))  # only ended replicas remain
@@ -150,21 +192,23 @@ def _with_more(state: ClusterState, job: Job, number: int) -> Applied:
             replicas[index] = replace(replicas[index], retired=False, outcome=None)
         else:
             replicas.append(Replica(index=index))
-    most = job.spec.replicas + number
-    scaled = replace(job, spec=replace(job.spec, replicas=most), replicas=tuple(replicas))
+    spec = replace(job.spec, replicas=job.size + number)
+    scaled = replace(job, spec=spec, replicas=tuple(replicas), is_parked=False, is_idle=False)
     return _scaled(state, job, scaled, indexes)
 
 
 def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]) -> Applied:
+    if job.autoscaling is not None:  # the scale-down delay was for the previous count
+        job = replace(job, autoscaling=replace(job.autoscaling, surplus=None))
     indexes = tuple(sorted(changed))
     listed = ", ".join(map(str, indexes[:5])) + (f" and {len(indexes) - 5} more" if len(indexes) > 5 else "")
-    what = "new" if job.spec.replicas > before.spec.replicas else "stopped"
+    what = "new" if job.size > before.size else "stopped"
     event = event_of(
         state,
         "job.scaled",
-        f"{job.name} scaled from {before.spec.replicas} to {counted(job.spec.replicas, 'replica')}; {what}: {listed}",
+        f"{job.name} scaled from {before.size} to {counted(job.size, 'replica')}; {what}: {listed}",
         job=job.id,
-        data=(("replicas", str(job.spec.replicas)), ("was", str(before.spec.replicas))),
+        data=(("replicas", str(job.size)), ("was", str(before.size))),
     )
     finished = finish(state, job, (event,))
     return replace(finished, result=Accepted(job=job.id, name=job.name, replicas=indexes))

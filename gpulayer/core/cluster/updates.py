@@ -13,10 +13,10 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
-from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas, ReplicaEnded, ScaleJob, UpdateJob
+from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas, ReplicaEnded, UpdateJob
 from gpulayer.core.cluster.eviction import judged
 from gpulayer.core.cluster.exposure import exposure_conflict
-from gpulayer.core.cluster.scaling import changeable, scale_job
+from gpulayer.core.cluster.scaling import changeable, resized
 from gpulayer.core.cluster.termination import (
     begun_anew,
     describe_outcome,
@@ -27,6 +27,7 @@ from gpulayer.core.cluster.termination import (
     with_replica,
     without_copy,
 )
+from gpulayer.model.autoscaling import within_range
 from gpulayer.model.cluster import ClusterState, Job, PastRevision, Replica, Rollout
 from gpulayer.model.event import Event
 from gpulayer.model.features import level_of
@@ -42,7 +43,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
-    spec = command.spec if command.scales else replace(command.spec, replicas=job.spec.replicas)
+    size = _size_after(job, command)
+    spec = replace(command.spec, replicas=size or job.spec.replicas)
     if command.revision != job.revision:
         return rejected(
             state,
@@ -62,10 +64,9 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     if (conflict := exposure_conflict(state, job.id, spec)) is not None:
         return Applied(state=state, result=conflict)
     events: tuple[Event, ...] = ()
-    if spec.replicas != job.spec.replicas:
-        scaled = scale_job(state, ScaleJob(job=job.id, replicas=spec.replicas, keeps_ranks=job.starts_together))
-        if isinstance(scaled.result, Rejected):
-            return replace(scaled, state=state)
+    if size != job.size:
+        # JobSpec has validated the count.
+        scaled = resized(state, job, size, keeps_ranks=job.starts_together)
         state, events, job = scaled.state, scaled.events, scaled.state.jobs[job.id]
     # Rolling back a --renew in progress keeps the same spec, but must stop the rollout.
     takes_back = job.rollout is not None and command.back_to != 0 and job.rollout.back_to == command.back_to
@@ -89,6 +90,15 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
     )
     revised = _revised(state, job, spec, rollout, None, adopts=not command.renews)
     return finish(state, revised, (*events, event))
+
+
+def _size_after(job: Job, command: UpdateJob) -> int:
+    """Return the replica count after an update, which neither resumes a parked job nor resets an autoscaled count."""
+    if job.is_parked:
+        return 0
+    if command.spec.is_autoscaled:
+        return within_range(command.spec, job.size)
+    return command.spec.replicas if command.scales else job.spec.replicas
 
 
 def replace_replicas(state: ClusterState, command: ReplaceReplicas) -> Applied:
@@ -214,9 +224,8 @@ def _revised(
     replicas = tuple(_with_revision(replica, revised, alike, proven_up_to) for replica in job.replicas)
     revised = replace(revised, replicas=replicas, rollout=rollout)
     is_unproven = proven_up_to < job.revision and any(not copy.was_adopted for each in replicas for copy in each.copies)
-    if not (is_unproven or revised.has_changed_check) and all(
-        replica.retired or _has_revision(replica, revised.revision) for replica in replicas
-    ):
+    is_done = all(replica.retired or _has_revision(replica, revised.revision) for replica in replicas)
+    if not job.size or (is_done and not (is_unproven or revised.has_changed_check)):
         revised = replace(revised, rollout=None)  # nothing has to be replaced
     return replace(judged(revised, state.nodes), past=_remembered(revised))
 

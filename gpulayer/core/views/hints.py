@@ -84,6 +84,8 @@ HINTS: dict[str, str] = {
         "the update continues automatically, and rolls back if the new revision fails (one that never gets ready "
         "fails only with --start-timeout); `gpulayer job rollback JOB` rolls back now"
     ),
+    "parked": "resume it with `gpulayer job scale JOB 1`",
+    "idle": "no action needed: the next request through the gateway starts a replica",
     "scaled_down": "no action needed: the other replicas keep running; `gpulayer job scale JOB N` scales up again",
 }
 _OTHERWISE = "see `gpulayer job events JOB` and `gpulayer job logs JOB`"

@@ -38,7 +38,18 @@ from gpulayer.model.replica import (
 from gpulayer.model.units import format_duration
 
 JobState: TypeAlias = Literal[
-    "waiting", "starting", "running", "degraded", "updating", "stopping", "succeeded", "failed", "cancelled", "lost"
+    "waiting",
+    "starting",
+    "running",
+    "degraded",
+    "updating",
+    "idle",
+    "parked",
+    "stopping",
+    "succeeded",
+    "failed",
+    "cancelled",
+    "lost",
 ]
 JOB_STATES: tuple[JobState, ...] = (
     "waiting",
@@ -46,6 +57,8 @@ JOB_STATES: tuple[JobState, ...] = (
     "running",
     "degraded",
     "updating",
+    "idle",
+    "parked",
     "stopping",
     "succeeded",
     "failed",
@@ -535,9 +548,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
 
 def is_waiting(job: Job) -> bool:
     """Return whether no replica of the job is placed, without building a view."""
-    return job.stopping is None and all(
-        replica.assignment is None and replica.outcome is None for replica in job.wanted
-    )
+    is_unplaced = all(replica.assignment is None and replica.outcome is None for replica in job.wanted)
+    return job.stopping is None and job.size > 0 and is_unplaced
 
 
 def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
@@ -545,6 +557,8 @@ def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
         return job.outcome.result
     if job.stopping is not None:
         return "stopping"
+    if not job.size:
+        return "parked" if job.is_parked else "idle"
     if job.rollout is not None:
         return "updating"
     if is_waiting(job):
@@ -581,6 +595,10 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
         return job.stopping.reason
     if state == "running":
         return None
+    if state == "parked":
+        return Reason(code="parked", text="scaled to zero by a user")
+    if state == "idle":
+        return Reason(code="idle", text="scaled to zero until the next request")
     if state == "updating":
         return _reason_of_update(job, replicas)
     worst = min((view for view in replicas if _holds_job_back(job, view)), key=_urgency, default=None)

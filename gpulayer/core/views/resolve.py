@@ -67,7 +67,9 @@ def check_replica(job: Job, index: int, *, also_past: bool = False) -> None:
     if index < len(job.replicas) and (also_past or _is_there(job.replicas[index])):
         return
     there = [replica.index for replica in job.replicas if _is_there(replica)]
-    if len(there) == 1:
+    if not there:
+        shown = "no replicas"
+    elif len(there) == 1:
         shown = f"only replica {there[0]}"
     elif there[-1] - there[0] == len(there) - 1:
         shown = f"replicas {there[0]} to {there[-1]}"

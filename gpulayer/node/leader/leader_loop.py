@@ -1,4 +1,4 @@
-"""Run the leader's duties: placement, assignments, node loss, admission, key rotation and voter selection.
+"""Run the leader's duties: placement, assignments, autoscaling, node loss, admission, key rotation and voter selection.
 
 A new loop starts for each term, as soon as all earlier entries are applied, without a grace period. It acts only
 through commits, so a deposed leader that has not noticed yet changes nothing.
@@ -16,6 +16,7 @@ from msgspec import Struct
 from gpulayer.core.cluster.commands import Command, MarkLost, RetireKey, UseKey
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
+from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent, LoadObserved
 from gpulayer.core.leader.core import (
     Leader,
     LeaderEvent,
@@ -73,6 +74,7 @@ from gpulayer.wire.peer.messages import (
     JoinForwarded,
     JoinRejected,
     KeyRingGiven,
+    LoadReported,
     PeerFrame,
 )
 
@@ -140,6 +142,8 @@ class LeaderLoop:
         self._inbox: Inbox[LeaderEvent] = Inbox()
         self._losses = LossDetector(raft.own, now())
         self._losses_inbox: Inbox[LossEvent] = Inbox()
+        self.autoscaler = Autoscaler(now(), raft.now_utc())
+        self._autoscaler_inbox: Inbox[AutoscalerEvent] = Inbox()
         self._given = AssignmentPublisher(
             send=callbacks.send, propose=raft.propose_nowait, state=lambda: raft.state.value
         )
@@ -161,7 +165,9 @@ class LeaderLoop:
         self, node: NodeId, facts: NodeFacts | None, replicas: Mapping[AttemptId, ReplicaStatus], *, is_heard: bool
     ) -> None:
         """Take a node's current record and liveness. This node's own record comes this way too."""
-        self._inbox.put_nowait(node_report(node, facts, replicas, is_heard=is_heard))
+        report = node_report(node, facts, replicas, is_heard=is_heard)
+        self._inbox.put_nowait(report)
+        self._autoscaler_inbox.put_nowait(report)
 
     def members_changed(self) -> None:
         """Take note that a member's gossip state has changed."""
@@ -193,6 +199,8 @@ class LeaderLoop:
                 else:
                     self._forwarded += 1
                     self._nursery.start_soon(self._join, node, frame)
+            case LoadReported(worker=worker, loads=loads):
+                self._autoscaler_inbox.put_nowait(LoadObserved(node=node, worker=worker, loads=loads))
             case CertificateWanted():
                 self._certify(node, frame)
             case LeaseWanted(serial=serial):
@@ -220,6 +228,7 @@ class LeaderLoop:
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(drive, self._leader, self._inbox, self._perform)
             self._nursery.start_soon(drive, self._losses, self._losses_inbox, self._perform_loss)
+            self._nursery.start_soon(drive, self.autoscaler, self._autoscaler_inbox, self._perform_scaling)
             self._nursery.start_soon(self._given.run)
             self._nursery.start_soon(self._follow_state)
             self._nursery.start_soon(self._rotate_keys)
@@ -253,6 +262,7 @@ class LeaderLoop:
             seen = state
             self._inbox.put_nowait(StateAdvanced(state=state))
             self._losses_inbox.put_nowait(StateAdvanced(state=state))
+            self._autoscaler_inbox.put_nowait(StateAdvanced(state=state))
             self._given.advanced(state)
             if ring_is_new:
                 self._callbacks.broadcast(KeyRingGiven(ring=state.key_ring))
@@ -295,6 +305,18 @@ class LeaderLoop:
                 # The storage failure is permanent and already logged. Stop placing.
                 self.placeable_changed()
             self._inbox.put_nowait(ProposalFailed(command=proposal.command))
+
+    # --- autoscaling ----------------------------------------------------------------------------------------------
+
+    def _perform_scaling(self, effect: Propose) -> None:
+        assert self._nursery is not None
+        self._nursery.start_soon(self._scaling_answered, self.raft.propose_nowait(effect.command))
+
+    async def _scaling_answered(self, proposal: Proposal) -> None:
+        try:
+            await proposal.wait()
+        except GpulayerError as error:
+            log.debug("autoscaler.not_committed", reason=error.message)  # the autoscaler decides again
 
     # --- node loss ------------------------------------------------------------------------------------------------
 

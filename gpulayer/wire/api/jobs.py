@@ -6,7 +6,17 @@ from typing import Annotated, Literal, TypeAlias, TypedDict, cast
 from msgspec import Meta
 
 from gpulayer.core.views.job_status import JOB_STATES, JobView, ReplicaView, Successor
+from gpulayer.model.autoscaling import (
+    Autoscaling,
+    Cause,
+    CurrentLoad,
+    describe_decision,
+    keep_seconds,
+    replica_range,
+    target_concurrency,
+)
 from gpulayer.model.check import CheckStage, status_to_json
+from gpulayer.model.cluster import Job
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import DeviceShare, Exit, Reason, ReplicaState
 from gpulayer.wire.api.job_spec import share
@@ -107,7 +117,7 @@ class _JobFields(Named):
 
 
 class JobJson(_JobFields):
-    replicas: Positive
+    replicas: Count
     node: Annotated[str | None, doc("The node of its first placed replica.")]
     nodes: Annotated[Count, doc("The number of nodes that its replicas are or were placed on.")]
     endpoint: Annotated[str | None, doc("The endpoint of its first ready replica.")]
@@ -125,7 +135,37 @@ class _RolledBack(TypedDict):
     reason: ReasonJson | None
 
 
+class _Load(TypedDict):
+    in_flight: Annotated[Count, doc("Requests at all gateways, including the held ones.")]
+    held: Annotated[Count, doc("Requests that are waiting for a ready replica.")]
+    requests_per_second: float
+    needed_replicas: Annotated[Count, doc("The count that this load needs, regardless of the range.")]
+    limited_by: Annotated[
+        Literal["max_replicas", "no_capacity", "failing"] | None, doc("Why fewer replicas run than are needed.")
+    ]
+
+
+class _Decision(TypedDict):
+    at_utc: Utc
+    was: Count
+    replicas: Count
+    cause: Cause
+    text: str
+
+
+class AutoscalingJson(TypedDict):
+    min_replicas: Count
+    max_replicas: Positive
+    target_concurrency: Positive
+    scale_down_after_seconds: Annotated[float, doc("The delay for the next replica to stop.")]
+    start_seconds: Annotated[float | None, doc("The measured time from placement to readiness.")]
+    throughput: Annotated[float | None, doc("The measured requests per second of one fully used replica.")]
+    load: Annotated[_Load | None, doc("null unless the leader responds.")]
+    last_decision: _Decision | None
+
+
 class JobStatusJson(_JobFields):
+    autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
     command: list[str]
     on_replica_end: Literal["stop", "keep"]
     rollout: Annotated[_Rollout | None, doc("Set while an update is in progress.")]
@@ -172,7 +212,7 @@ def job_summary(view: JobView, spec: JobSpec) -> JobJson:
     nodes = dict.fromkeys(replica.node for replica in view.replicas if replica.node)
     return {
         **_job_fields(view, spec),
-        "replicas": spec.replicas,
+        "replicas": sum(not replica.is_surplus for replica in view.replicas),
         "node": next(iter(nodes), None),
         "nodes": len(nodes),
         "endpoint": next((str(replica.endpoint) for replica in view.replicas if replica.endpoint is not None), None),
@@ -198,13 +238,52 @@ def _job_fields(view: JobView, spec: JobSpec) -> _JobFields:
     }
 
 
+def autoscaling_to_json(job: Job, load: CurrentLoad | None) -> AutoscalingJson | None:
+    if not job.spec.is_autoscaled or job.stopping is not None:
+        return None
+    record = job.autoscaling or Autoscaling()
+    decision, (least, most) = record.decision, replica_range(job.spec)
+    return {
+        "min_replicas": least,
+        "max_replicas": most,
+        "target_concurrency": target_concurrency(job.spec),
+        "scale_down_after_seconds": keep_seconds(job.spec, record.measured, is_last=job.size <= 1),
+        "start_seconds": record.measured.start_seconds,
+        "throughput": record.measured.throughput,
+        "load": None
+        if load is None
+        else {
+            "in_flight": load.in_flight,
+            "held": load.held,
+            "requests_per_second": load.arrival_rate,
+            "needed_replicas": load.needed,
+            "limited_by": load.limit or None,
+        },
+        "last_decision": None
+        if decision is None
+        else {
+            "at_utc": record.decided_at_utc,
+            "was": decision.was,
+            "replicas": decision.replicas,
+            "cause": decision.cause,
+            "text": describe_decision(decision),
+        },
+    }
+
+
 def full_status(
-    view: JobView, spec: JobSpec, *, sandboxes: Mapping[int, str], last_lines: Mapping[int, Sequence[str]]
+    view: JobView,
+    spec: JobSpec,
+    *,
+    sandboxes: Mapping[int, str],
+    last_lines: Mapping[int, Sequence[str]],
+    autoscaling: AutoscalingJson | None = None,
 ) -> JobStatusJson:
     """Return a job's full status. `sandboxes` and `last_lines` are by replica index."""
     rollout, back = view.rollout, view.rolled_back
     return {
         **_job_fields(view, spec),
+        "autoscaling": autoscaling,
         "command": list(spec.argv),
         "on_replica_end": spec.on_replica_end,
         "rollout": None

@@ -194,7 +194,7 @@ def test_a_service_is_scaled_and_told_what_only_a_person_can_change(daemon: Daem
     assert b"GPULAYER_REPLICAS=2\0" in environment, "a new run knows how many there are now"
     answer = daemon.ask("POST", "/v1/jobs/grows/stop", {"replica": 1, "shrink": True})
     assert (answer.status, answer.json["replicas"], answer.json["stopped"]) == (202, 1, [1])
-    for body in ({}, {"replicas": 0}, {"replicas": 10_001}, {"replicas": "2"}):
+    for body in ({}, {"replicas": -1}, {"replicas": 10_001}, {"replicas": "2"}):
         assert daemon.ask("POST", "/v1/jobs/grows/scale", body).status == 400
     assert daemon.ask("POST", "/v1/jobs/grows/stop", {"replica": 1}).status == 404
     assert daemon.ask("POST", "/v1/jobs/grows/stop", {"replica": 0, "shrink": True}).status == 409

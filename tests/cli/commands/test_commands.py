@@ -335,7 +335,7 @@ def test_scaling_reports_progress_and_keeps_other_replicas(daemon: Daemon) -> No
     assert [replica["attempt"] for replica in after] == [1, 3, 1]
     assert [after[0]["pid"], after[2]["pid"]] == [pids[0], pids[2]]
     assert daemon.cli_json("job", "scale", "many", "1", "--detach")["stopped"] == [1, 2]
-    assert daemon.cli("job", "scale", "many", "0").returncode == 2
+    assert daemon.cli("job", "scale", "many", "10001").returncode == 2
     for typed, meant in (("+2", 3), ("-1", 1)):  # int("+2") would scale to 2
         refused = daemon.cli("job", "scale", "many", typed)
         assert refused.returncode == 2

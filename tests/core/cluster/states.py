@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.apply import Accepted, Applied, apply, check
 from gpulayer.core.cluster.commands import (
     AdmitNode,
+    Autoscale,
     BlockNode,
     Command,
     CommitPlan,
@@ -31,6 +32,7 @@ from gpulayer.core.cluster.commands import (
     KeepCopy,
     LogEntry,
     MarkLost,
+    ParkJob,
     Placement,
     Reconcile,
     RemoveNode,
@@ -56,6 +58,7 @@ from gpulayer.core.cluster.commands import (
 from gpulayer.core.cluster.credentials import key_id
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import plan
+from gpulayer.model.autoscaling import Decision, Measurements
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.job import JobSpec, Requirements
@@ -541,6 +544,13 @@ _others: st.SearchStrategy[Act] = st.one_of(
     st.builds(RestartReplicas, job=_job_ids, replicas=st.lists(_small, max_size=3).map(tuple)).map(_always),
     st.builds(
         ScaleJob, job=_job_ids, replicas=st.integers(0, 4), not_ready=st.lists(_small, max_size=2).map(tuple)
+    ).map(_always),
+    st.builds(ParkJob, job=_job_ids).map(_always),
+    st.builds(
+        Autoscale,
+        job=_job_ids,
+        measured=st.just(Measurements(start_seconds=2.0)),
+        decision=st.none() | st.builds(Decision, was=_small, replicas=_small, cause=st.just("load")),
     ).map(_always),
     st.builds(StopReplica, job=_job_ids, replica=_small, shrinks=st.booleans()).map(_always),
     st.builds(

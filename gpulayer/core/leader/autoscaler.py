@@ -1,0 +1,371 @@
+"""Decide the replica counts of autoscaled services. Pure; runs on the leader, and is created anew for each term.
+
+Once a second, demand.py turns the gateways' reports into a needed count. The count rises to the need at once, and falls
+to the highest need during the scale-down delay. A request for an idle service is acted on as soon as it is reported.
+
+A new leader has no history, so it assumes that every replica was needed until its election. If it then finds a surplus,
+it commits since when (`Surplus`), and its successors continue that delay instead of starting their own.
+
+Invariants:
+
+- Nothing is proposed while the count, the measurements and the leader stay the same.
+- No count falls before the gateways have had SETTLE_SECONDS to report to this leader.
+- No count rises while one of the service's replicas is unplaced, or while its replicas fail and none is ready.
+
+The caller must pass every state and every node's record. A proposal that has no effect is decided again.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TypeAlias, assert_never
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gpulayer.core.base import Tick
+from gpulayer.core.cluster.commands import Autoscale
+from gpulayer.core.leader.core import NodeReported, Propose, StateAdvanced
+from gpulayer.core.leader.demand import Demand, Sample
+from gpulayer.model.autoscaling import (
+    START_SECONDS,
+    Autoscaling,
+    Cause,
+    CurrentLoad,
+    Decision,
+    Measurements,
+    Surplus,
+    keep_seconds,
+    target_concurrency,
+    within_range,
+)
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.gateway import ServiceLoad
+from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.replica import ReplicaStatus
+from gpulayer.model.units import NEVER, Instant
+
+TICK_SECONDS = 1.0
+# A commit takes milliseconds, so a proposal that has had no effect after a second has failed.
+RETRY_SECONDS = 1.0
+# Gateways report every second. One that has not reported for this long is silent.
+SETTLE_SECONDS = 3.0
+# A gateway keeps serving while its daemon restarts. Its last requests count for this long, and a scale-down waits this
+# much longer.
+SILENT_GRACE_SECONDS = 60.0
+# After this, a silent node is assumed to have no gateway.
+SILENT_SECONDS_MAX = 600.0
+# The last replica is not stopped while it is starting, unless its start takes longer than this.
+STARTING_SECONDS_MAX = 3600.0
+# A start time is committed by itself only if it differs from the stored one by this factor.
+START_CHANGE = 1.25
+
+
+class LoadObserved(Struct, frozen=True, kw_only=True):
+    """The report of one gateway worker."""
+
+    node: NodeId
+    worker: int
+    loads: tuple[ServiceLoad, ...]
+
+
+AutoscalerEvent: TypeAlias = StateAdvanced | NodeReported | LoadObserved | Tick
+
+
+@dataclass(slots=True)
+class _Replicas:
+    """A service's wanted replicas by condition."""
+
+    ready: int = 0
+    unplaced: int = 0
+    starting: int = 0
+    failing: int = 0
+    ended: int = 0
+    not_ready: list[int] = field(default_factory=list)
+
+
+class _Needs:
+    """When each replica count was last needed."""
+
+    def __init__(self) -> None:
+        self._at: dict[int, float] = {}
+
+    def add(self, at: float, need: int) -> None:
+        self._at[need] = max(at, self._at.get(need, at))
+
+    def highest(self, since: float) -> int:
+        return max((need for need, at in self._at.items() if at >= since), default=0)
+
+
+@dataclass(slots=True, kw_only=True)
+class _Service:
+    job: Job
+    demand: Demand
+    start_seconds: float | None
+    sampled_at: Instant
+    may_commit_surplus: bool
+    """True for a service from an earlier term, until this leader has had its first reports."""
+    sample: Sample = field(default_factory=Sample)
+    reports: dict[tuple[NodeId, int], tuple[Instant, ServiceLoad]] = field(default_factory=dict)
+    """The latest report of each worker that has requests in flight."""
+    needs: _Needs = field(default_factory=_Needs)
+    placed_at: dict[AttemptId, Instant] = field(default_factory=dict)
+    """The instances that were placed in this term and have not been ready yet."""
+    load: CurrentLoad = field(default_factory=CurrentLoad)
+    retry_at: float = -math.inf
+
+    @property
+    def record(self) -> Autoscaling:
+        return self.job.autoscaling or Autoscaling()
+
+    @property
+    def measured(self) -> Measurements:
+        return Measurements(start_seconds=self.start_seconds, throughput=self.demand.throughput)
+
+
+class Autoscaler:
+    """The autoscaler's state machine."""
+
+    def __init__(self, now: Instant, now_utc: float) -> None:
+        self.deadline: Instant = NEVER
+        self._began = now
+        self._utc_offset = now_utc - now
+        self._state: ClusterState | None = None
+        self._services: dict[JobId, _Service] = {}
+        self._statuses: dict[NodeId, Mapping[AttemptId, ReplicaStatus]] = {}
+        self._reported_at: dict[NodeId, Instant] = {}
+
+    def load_of(self, job: JobId) -> CurrentLoad | None:
+        """Return a service's load at the last tick, or None if it is not being autoscaled."""
+        service = self._services.get(job)
+        return None if service is None else service.load
+
+    def step(self, event: AutoscalerEvent, now: Instant) -> list[Propose]:
+        commands: list[Autoscale | None] = []
+        match event:
+            case StateAdvanced(state=state):
+                self._follow(state, now)
+                commands = [self._wake(service, now) for service in self._services.values()]
+            case NodeReported():
+                self._statuses[event.node] = event.statuses if event.is_heard else {}
+                self._measure_starts(event, now)
+            case LoadObserved():
+                self._reported_at[event.node] = now
+                for load in event.loads:
+                    if (service := self._services.get(load.job)) is not None:
+                        _add_report(service, (event.node, event.worker), load, now)
+                        commands.append(self._wake(service, now))
+            case Tick():
+                if now >= self.deadline:
+                    self.deadline = NEVER
+                    grace = SILENT_GRACE_SECONDS if self._is_any_gateway_silent(now) else 0.0
+                    commands = [self._decide(service, grace, now) for service in self._services.values()]
+            case _:
+                assert_never(event)
+        if self._services and self.deadline == NEVER:
+            self.deadline = Instant(now + TICK_SECONDS)
+        return [Propose(command=command) for command in commands if command is not None]
+
+    # --- inputs ---------------------------------------------------------------------------------------------------
+
+    def _follow(self, state: ClusterState, now: Instant) -> None:
+        before, self._state = self._state, state
+        if before is not None and before.nodes is not state.nodes:
+            for node in before.nodes.keys() - state.nodes.keys():
+                self._statuses.pop(node, None)
+                self._reported_at.pop(node, None)
+        if before is not None and before.jobs is state.jobs:
+            return
+        known, self._services = self._services, {}
+        for id, job in state.jobs.items():
+            if job.stopping is not None or job.is_parked or not job.spec.is_autoscaled:
+                continue
+            service = self._services[id] = known.get(id) or self._adopt(job, now, is_inherited=before is None)
+            if before is not None and (old := before.jobs.get(id)) is not job:
+                _follow_job(service, old, job, now)
+
+    def _adopt(self, job: Job, now: Instant, *, is_inherited: bool) -> _Service:
+        record = job.autoscaling or Autoscaling()
+        service = _Service(
+            job=job,
+            demand=Demand(record.measured.throughput),
+            start_seconds=record.measured.start_seconds,
+            sampled_at=now,
+            may_commit_surplus=is_inherited,
+        )
+        if record.surplus is None:
+            service.needs.add(now, job.size)
+        else:
+            service.needs.add(min(now, record.surplus.since_utc - self._utc_offset), job.size)
+            service.needs.add(now, record.surplus.needed)
+        return service
+
+    def _measure_starts(self, report: NodeReported, now: Instant) -> None:
+        for attempt in report.ready:
+            service = self._services.get(attempt.replica.job)
+            placed_at = None if service is None else service.placed_at.pop(attempt, None)
+            if service is not None and placed_at is not None and not report.statuses[attempt].restarts:
+                seconds = now - placed_at
+                service.start_seconds = (seconds + (service.start_seconds or seconds)) / 2
+
+    def _is_any_gateway_silent(self, now: Instant) -> bool:
+        assert self._state is not None
+        return any(
+            SETTLE_SECONDS <= now - self._reported_at.get(id, self._began) < SILENT_SECONDS_MAX
+            for id, node in self._state.nodes.items()
+            if node.lost_at_utc is None
+        )
+
+    def _replicas_of(self, service: _Service, now: Instant) -> _Replicas:
+        found = _Replicas()
+        for replica in service.job.wanted:
+            copy = replica.assignment
+            status = None if copy is None else self._statuses.get(copy.node, {}).get(copy.id)
+            if replica.outcome is not None:
+                found.ended += 1
+            elif copy is None:
+                found.unplaced += 1
+            elif status is not None and _is_serving(status):
+                found.ready += 1
+            else:
+                found.not_ready.append(replica.index)
+                if status is not None and (status.state == "backing_off" or status.start_failed):
+                    found.failing += 1
+                elif status is None or status.state in ("waiting", "assigned"):
+                    found.starting += now - service.placed_at.get(copy.id, -math.inf) < STARTING_SECONDS_MAX
+                elif status.state == "starting" and not status.streaks.short_runs:
+                    now_utc = now + self._utc_offset
+                    found.starting += now_utc - (status.started_at_utc or now_utc) < STARTING_SECONDS_MAX
+        return found
+
+    # --- decisions ------------------------------------------------------------------------------------------------
+
+    def _wake(self, service: _Service, now: Instant) -> Autoscale | None:
+        """Start the first replica of an idle service that has a request."""
+        if service.job.size or now < service.retry_at:
+            return None
+        in_flight = sum(load.in_flight for at, load in service.reports.values() if now - at < SETTLE_SECONDS)
+        if not in_flight:
+            return None
+        service.load = replace(service.load, in_flight=in_flight)
+        return _scale(service, within_range(service.job.spec, 1), "request", now)
+
+    def _decide(self, service: _Service, grace_seconds: float, now: Instant) -> Autoscale | None:
+        job, replicas = service.job, self._replicas_of(service, now)
+        _update_load(service, replicas, now)
+        if now < service.retry_at:
+            return None
+        if job.size != within_range(job.spec, job.size):
+            return _scale(service, within_range(job.spec, job.size), "range", now, replicas.not_ready)
+        if not job.size:
+            return self._wake(service, now)
+        need = service.load.needed
+        if replicas.starting or job.rollout is not None:
+            need = max(need, 1)  # finish the start or the update, which shows whether the revision works
+        need = within_range(job.spec, need + replicas.ended if need else 0)
+        service.needs.add(now, min(need, job.size))
+        if need > job.size and service.load.limit in ("", "max_replicas"):
+            return _scale(service, need, "load", now)
+        is_settled = now - self._began >= SETTLE_SECONDS
+        if is_settled and (kept := _kept(service, grace_seconds, now)) < job.size:
+            return _scale(service, kept, "unneeded", now, replicas.not_ready)
+        surplus = self._surplus(service, need, is_settled=is_settled)
+        if surplus == service.record.surplus and not _is_news(service.measured, service.record.measured):
+            return None
+        service.retry_at = now + RETRY_SECONDS
+        return Autoscale(job=job.id, measured=service.measured, surplus=surplus)
+
+    def _surplus(self, service: _Service, need: int, *, is_settled: bool) -> Surplus | None:
+        """Return the surplus that the replicated state should hold. A leader starts at most one per service."""
+        surplus = service.record.surplus
+        recent = max(need, service.needs.highest(self._began + TICK_SECONDS / 2))
+        if surplus is None and service.may_commit_surplus and is_settled:
+            surplus = Surplus(since_utc=self._began + self._utc_offset, needed=recent)
+        service.may_commit_surplus &= not is_settled
+        if surplus is None or max(recent, surplus.needed) >= service.job.size:
+            return None
+        return replace(surplus, needed=max(recent, surplus.needed))
+
+
+def _is_serving(status: ReplicaStatus) -> bool:
+    return status.state == "ready" or (status.reason is not None and status.reason.code == "too_busy")
+
+
+def _follow_job(service: _Service, old: Job | None, job: Job, now: Instant) -> None:
+    service.job, service.retry_at = job, -math.inf
+    if old is None or job.size > old.size:
+        service.needs.add(now, job.size)
+    earlier = {copy.id for replica in old.replicas for copy in replica.copies} if old is not None else set()
+    service.placed_at = {
+        copy.id: service.placed_at.get(copy.id, now)
+        for replica in job.wanted
+        for copy in replica.copies
+        if copy.id in service.placed_at or copy.id not in earlier
+    }
+
+
+def _add_report(service: _Service, worker: tuple[NodeId, int], load: ServiceLoad, now: Instant) -> None:
+    if load.in_flight > 0:
+        service.reports[worker] = now, load
+    else:
+        service.reports.pop(worker, None)
+    # A report that covers a time without a leader counts with its average, not as a burst.
+    share = min(1.0, SETTLE_SECONDS / load.seconds) if load.seconds > 0 else 1.0
+    service.sample.arrived += round(share * load.arrived)
+    service.sample.completed += round(share * load.completed)
+    service.sample.request_seconds += share * load.request_seconds
+    if load.idle_seconds is not None:  # also covers requests whose reports were lost
+        service.needs.add(now - load.idle_seconds, 1)
+
+
+def _update_load(service: _Service, replicas: _Replicas, now: Instant) -> None:
+    """Close the current sample, and compute the service's load and need."""
+    spec, demand = service.job.spec, service.demand
+    target, start_seconds = target_concurrency(spec), service.start_seconds or START_SECONDS
+    if now - service.sampled_at >= TICK_SECONDS / 2:
+        sample, service.sample = service.sample, Sample()
+        sample.seconds, service.sampled_at = now - service.sampled_at, now
+        demand.add(sample, ready=replicas.ready, target=target, start_seconds=start_seconds)
+    service.reports = {key: each for key, each in service.reports.items() if now - each[0] < SILENT_GRACE_SECONDS}
+    in_flight = sum(load.in_flight for _, load in service.reports.values())
+    needed = demand.needed(in_flight, ready=replicas.ready, target=target, start_seconds=start_seconds)
+    load = CurrentLoad(
+        in_flight=in_flight,
+        held=sum(load.held for _, load in service.reports.values()),
+        arrival_rate=round(demand.arrival_rate, 3),
+        needed=needed,
+    )
+    if replicas.unplaced:
+        load = replace(load, limit="no_capacity")
+    elif replicas.failing and not replicas.ready:
+        load = replace(load, limit="failing")
+    elif needed > within_range(spec, needed):
+        load = replace(load, limit="max_replicas")
+    service.load = load
+
+
+def _kept(service: _Service, grace_seconds: float, now: Instant) -> int:
+    """Return the highest need during the scale-down delay, which may be longer for the last replica."""
+    spec, measured = service.job.spec, service.measured
+    kept = service.needs.highest(now - keep_seconds(spec, measured) - grace_seconds)
+    last = service.needs.highest(now - keep_seconds(spec, measured, is_last=True) - grace_seconds)
+    return within_range(spec, max(kept, min(last, 1)))
+
+
+def _is_news(measured: Measurements, stored: Measurements) -> bool:
+    """Return whether measurements deserve an entry of their own. Otherwise the next decision stores them."""
+    if measured.throughput is not None and stored.throughput is None:
+        return True
+    new, old = measured.start_seconds, stored.start_seconds
+    return new is not None and (old is None or max(new, old) > START_CHANGE * min(new, old))
+
+
+def _scale(service: _Service, replicas: int, cause: Cause, now: Instant, not_ready: Sequence[int] = ()) -> Autoscale:
+    service.retry_at = now + RETRY_SECONDS
+    job, load = service.job, service.load
+    decision = Decision(
+        was=job.size, replicas=replicas, cause=cause, in_flight=load.in_flight, arrival_rate=load.arrival_rate
+    )
+    return Autoscale(job=job.id, measured=service.measured, decision=decision, not_ready=tuple(not_ready))
