@@ -160,6 +160,19 @@ class Job(Struct, frozen=True, kw_only=True):
             return self.spec
         return next((past.spec for past in self.past if past.number == revision), self.spec)
 
+    def drain_seconds_of(self, revision: int) -> float:
+        """Return the drain timeout of a revision's instances.
+
+        Gateways also send requests to older revisions, so the current specification has precedence.
+        """
+        own = self.spec_of(revision)
+        is_current_set = self.spec.is_exposed or self.spec.drain_timeout_seconds is not None
+        return (self.spec if is_current_set and own.port else own).drain_seconds
+
+    def is_draining(self, copy: Assignment) -> bool:
+        """Return whether a withdrawn instance is allowed to finish its requests."""
+        return copy.may_drain and self.drain_seconds_of(copy.revision) > 0
+
     @property
     def has_changed_check(self) -> bool:
         """Whether the update in progress brings another check than the revision that it would roll back to."""

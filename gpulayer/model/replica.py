@@ -64,7 +64,10 @@ REASON_CODES: tuple[str, ...] = (
     "parked",
     "idle",
     "updating",
+    "draining",
 )
+# The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
+DRAIN_REASONS = ("replaced", "scaled_down", "moved")
 
 
 # The reasons for a failed start in which the host is at fault and the job never ran.
@@ -168,6 +171,11 @@ class Assignment(Struct, frozen=True, kw_only=True):
     @property
     def id(self) -> AttemptId:
         return AttemptId(self.replica, self.attempt)
+
+    @property
+    def may_drain(self) -> bool:
+        """Whether it is withdrawn for a reason that lets it finish its requests."""
+        return self.withdrawn is not None and self.withdrawn.code in DRAIN_REASONS and self.device_fault is None
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):

@@ -13,10 +13,12 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 from gpulayer.core.orders.lease import lease_until
+from gpulayer.core.replica.drain import timeout_of
 from gpulayer.core.replica.health import Health
 from gpulayer.core.replica.messages import (
     AttemptEvent,
     CheckReported,
+    ConnectionsCounted,
     Discard,
     FoundAttempt,
     FoundRun,
@@ -32,6 +34,7 @@ from gpulayer.core.replica.messages import (
     StartRun,
     StopRun,
     TreeGone,
+    WatchConnections,
 )
 from gpulayer.model.check import CheckResult, CheckStage
 from gpulayer.model.ids import AttemptId
@@ -62,6 +65,8 @@ class Program:
     loads: float = 0.0
     """Its health check passes from this age on, until the age `sickens`."""
     sickens: float = math.inf
+    streams: float = 0.0
+    """For how long a connection stays open after its drain has begun."""
 
 
 def command(**does: float) -> tuple[str, ...]:
@@ -93,6 +98,7 @@ class Execution:
     health: Health | None = None
     """Belongs to the daemon, and ends with it."""
     saved_stage: CheckStage = "starting"
+    draining_since: float | None = None
 
     @property
     def attempt(self) -> AttemptId:
@@ -198,6 +204,7 @@ class Machine:
             gone=last.is_gone,
             stopping=last.stopping if last.is_alive else "",
             check_stage=last.saved_stage,
+            draining_seconds=0.0 if last.draining_since is None else self.uptime - last.draining_since,
         )
         ago = self.uptime - last.began_at if box.boot == self.boot else None
         return FoundAttempt(attempt=attempt, shim_alive=box.has_shim, first_started_seconds_ago=ago, last=run)
@@ -213,9 +220,12 @@ class Machine:
             case StartRun():
                 self._start(attempt, order, effect, is_withdrawn)
             case StopRun():
+                self._check_drained(attempt, order)
                 self._stop(attempt, effect)
             case SetCheck():
                 self._set_check(attempt, effect)
+            case WatchConnections():
+                self._watch_connections(attempt, effect)
             case Discard():
                 box = self.sandboxes.get(attempt)
                 if box is not None:
@@ -345,6 +355,32 @@ class Machine:
         if not run.is_gone:
             run.is_gone = True
             self._say(run.attempt, TreeGone(run=run.start.run))
+
+    # --- drains ---------------------------------------------------------------------------------------------------
+
+    def _watch_connections(self, attempt: AttemptId, effect: WatchConnections) -> None:
+        run = self.sandboxes[attempt].last
+        if run is not None and run.start.run == effect.run:
+            if run.draining_since is None:
+                run.draining_since = self.uptime
+            self._after(effect.after_seconds, partial(self._count_connections, run))
+
+    def _streams_for(self, run: Execution) -> float:
+        return 0.0 if run.draining_since is None else run.draining_since + run.program.streams - self.uptime
+
+    def _check_drained(self, attempt: AttemptId, order: Order | None) -> None:
+        """Assert that a stop cuts no stream before the drain timeout."""
+        run = self.sandboxes[attempt].last if attempt in self.sandboxes else None
+        if order is not None and run is not None and run.is_alive and run.draining_since is not None:
+            is_due = self.uptime + 1e-6 >= run.draining_since + timeout_of(order)
+            assert is_due or self._streams_for(run) <= 0, f"{attempt} was stopped in mid-stream"
+
+    def _count_connections(self, run: Execution) -> None:
+        if run.is_alive and not run.stopping:
+            left = self._streams_for(run)
+            self._say(run.attempt, ConnectionsCounted(run=run.start.run, count=int(left > 0)))
+            if left > 0:
+                self._after(left + PROBE_SECONDS, partial(self._count_connections, run))
 
     # --- health checks --------------------------------------------------------------------------------------------
 

@@ -150,6 +150,9 @@ def draw_job(chance: random.Random, name: str) -> JobSpec:
     if more["port"] and more["stop_grace_seconds"] == 1.0:
         more["check"] = HealthCheck(path="/health", interval_seconds=1.0)
         does |= {"loads": 2.0} | ({"sickens": 25.0} if more["spread"] == "any" else {})
+    if more["port"] and more["replicas"] == 1:
+        more["drain_timeout_seconds"] = 8.0
+        does["streams"] = 5.0 if more["spread"] == "any" else 60.0
     return with_command(service(name, **more), **does)
 
 

@@ -223,7 +223,9 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
             continue
         for view in current.view(job).replicas:
             if view.index in here:
-                waits = current.reason_to_move(job, view.index)
+                draining = (each.reason for each in view.draining if each.node == node.name)
+                own = view.reason if view.node == node.name and view.reason and view.reason.code == "draining" else None
+                waits = own or next(draining, None) or current.reason_to_move(job, view.index)
                 left.append(
                     {
                         "job": job.id,

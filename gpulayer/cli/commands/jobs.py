@@ -208,6 +208,8 @@ def _say_replica(replica: Mapping[str, Any], told: Mapping[str, Any] | None, *, 
     _say_reason(replica["reason"], "  ", told)
     if replica["next"]:
         say(f"  next: {clean(replica['next'])}")
+    for old in replica.get("draining", ()):
+        say(f"  attempt {old['attempt']} on {old['node']}: {reason_sentence(old['reason'])}")
     if (check := replica.get("check")) and check["last"]:
         say(f"  check: {_check_text(check)}")
     if replica["last_exit"]:

@@ -22,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.replica import lifecycle
+from gpulayer.core.replica import drain, lifecycle
 from gpulayer.core.replica import messages as msg
 from gpulayer.core.replica.lifecycle import Lifecycle
 from gpulayer.core.replica.reasons import unkillable
@@ -90,6 +90,8 @@ class _Found(Struct, frozen=True, kw_only=True):
 
     def at_now(self, now: Instant) -> msg.FoundAttempt:
         last, first, waited = self.attempt.last, self.attempt.first_started_seconds_ago, now - self.at
+        if last is not None and last.draining_seconds:
+            last = replace(last, draining_seconds=last.draining_seconds + waited)
         return replace(
             self.attempt,
             first_started_seconds_ago=first + waited if first is not None else None,
@@ -247,7 +249,9 @@ class Agent:
         assignment = order.assignment
         effects += self._accepted(attempt, now)
         if assignment.withdrawn is not None:
-            effects += self._deliver(attempt, msg.Withdrawn(reason=assignment.withdrawn), now)
+            effects += self._deliver(
+                attempt, msg.Withdrawn(reason=assignment.withdrawn, drain_seconds=drain.timeout_of(order)), now
+            )
         elif order.outcome_known:
             # The outcome is usually this node's own report. If not, whatever is still running must stop.
             effects += self._deliver(attempt, msg.Withdrawn(reason=_END_KNOWN), now)

@@ -48,6 +48,7 @@ from gpulayer.core.cluster.termination import (
     with_replica,
     withdraw_all,
     without_copy,
+    without_drains,
 )
 from gpulayer.model.autoscaling import within_range
 from gpulayer.model.cluster import ClusterState, IdempotentResult, Job, Replica
@@ -240,6 +241,8 @@ def _stop_job(state: ClusterState, command: cmd.StopJob) -> Applied:
             f"job {job.name} has already ended ({job.outcome.result} {ago} ago: {describe_outcome(job.outcome)})",
             "no action needed: none of its replicas is running",
         )
+    if job.stopping is not None and any(job.is_draining(copy) for each in job.replicas for copy in each.copies):
+        return finish(state, without_drains(job, command.reason), ())
     if job.stopping is not None and all(replica.outcome is not None for replica in job.replicas):
         return rejected(
             state,

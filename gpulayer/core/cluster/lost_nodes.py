@@ -22,6 +22,7 @@ from gpulayer.core.cluster.termination import (
     with_primary,
     with_replica,
     without_copy,
+    without_drains,
 )
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
@@ -102,9 +103,10 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
             )
         job = with_replica(job, replica)
     if is_moved and job.starts_together and job.stopping is None:
-        job = _placed_again_as_one(
-            job, Reason(code="moved", text=f"rescheduling all replicas of {job.name}: {reason.text}")
-        )
+        text = f"rescheduling all replicas of {job.name}: {reason.text}"
+        job = _placed_again_as_one(job, Reason(code="moved", text=text))
+        # The remaining replicas cannot finish a request without the lost one.
+        job = without_drains(job, Reason(code="replica_ended", text=text))
     for index, outcome in ended:
         job, more = by_policy(state, job, index, outcome)
         events += more

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import CordonNode, DrainNode, StopDrained, UncordonNode
 from gpulayer.core.cluster.eviction import with_leaving
-from gpulayer.core.cluster.termination import stopped_there, with_copies_on
+from gpulayer.core.cluster.termination import stopped_there, with_copies_on, without_drain
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
@@ -63,20 +63,22 @@ def stop_drained(state: ClusterState, command: StopDrained) -> Applied:
     anew = tuple(
         _drained_event(state, copy, node) for copy in going_on if state.jobs[copy.replica.job].spec.kind == "batch"
     )
-    state = with_copies_on(state, (node.id,), lambda _, replica, copy: stopped_there(replica, copy, why))
+    state = with_copies_on(
+        state, (node.id,), lambda job, replica, copy: without_drain(job, stopped_there(replica, copy, why), copy, why)
+    )
     text = f"the drain deadline of node {node.name} has passed: stopping {counted(len(going_on), 'replica')}"
     done = _marked(state, node, "node.drain_ended", text)
     return replace(done, events=(*done.events, *anew))
 
 
 def _live_instances(state: ClusterState, nodes: Collection[NodeId]) -> list[Assignment]:
-    """Return the instances on these nodes that are neither withdrawn nor ended."""
+    """Return the instances on these nodes that are draining, or are neither withdrawn nor ended."""
     return [
         copy
         for job in state.jobs.values()
         for replica in job.replicas
         for copy in replica.copies
-        if copy.node in nodes and copy.withdrawn is None and replica.outcome is None
+        if copy.node in nodes and (job.is_draining(copy) or (copy.withdrawn is None and replica.outcome is None))
     ]
 
 

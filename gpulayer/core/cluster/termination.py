@@ -75,6 +75,21 @@ def stopped_there(replica: Replica, copy: Assignment, why: Reason) -> Replica:
     return replace(freed, others=(*freed.others, stopped(copy, why)))
 
 
+def without_drain(job: Job, replica: Replica, copy: Assignment, why: Reason) -> Replica:
+    """Make a draining instance stop now. `why` must not be one of DRAIN_REASONS."""
+    return with_copy(replica, replace(copy, withdrawn=why)) if job.is_draining(copy) else replica
+
+
+def without_drains(job: Job, why: Reason) -> Job:
+    """Make all of the job's draining instances stop now."""
+    replicas = []
+    for replica in job.replicas:
+        for copy in replica.copies:
+            replica = without_drain(job, replica, copy, why)
+        replicas.append(replica)
+    return replace(job, replicas=tuple(replicas))
+
+
 def begun_anew(replica: Replica) -> Replica:
     """Requeue an ended replica. Its old instance holds its resources until released."""
     assert replica.outcome is not None
@@ -93,7 +108,7 @@ def withdraw_all(state: ClusterState, job: Job, outcome: Outcome, why: Reason) -
         job=job.id,
         data=(("result", outcome.result), ("reason", outcome.reason.code)),
     )
-    return told, (event,)
+    return without_drains(told, why), (event,)
 
 
 def _told_to_stop(replica: Replica, why: Reason) -> Replica:

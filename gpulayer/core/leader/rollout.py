@@ -4,7 +4,8 @@
   `min_healthy_seconds`.
 - A replica that is not serving is replaced immediately, regardless of that limit.
 - Normally the new instance is ready before the old one stops (duplicate_replicas.py). If both do not fit, the old one
-  stops first, provided that another replica is serving or that it is the only one.
+  stops first, provided that another replica is serving or that it is the only one. It does not while a
+  replaced instance is still draining, because that one's room may be enough.
 
 An instance of the new revision that exits, cannot be started or fails its health check causes a rollback. So does a
 changed check that fails on an instance which was adopted without a restart.
@@ -245,6 +246,8 @@ class Rollouts:
             return self._fits_instead(job, [replica.index])
         key = job.id, job.revision, replica.index
         wanted.add(key)
+        if _frees_room_soon(job):
+            self._without_place.pop(key, None)
         since = self._without_place.setdefault(key, now)
         if now < since + ROOM_SECONDS:
             self._due_at = min(self._due_at, Instant(since + ROOM_SECONDS))
@@ -273,6 +276,12 @@ class Rollouts:
     def _serves(self, copy: Assignment | None, now: Instant) -> bool:
         """Return whether an instance may be serving. Without a current report from its node, assume that it is."""
         return copy is not None and now < self._idle.get(copy.node, {}).get(copy.id, NEVER)
+
+
+def _frees_room_soon(job: Job) -> bool:
+    """Return whether an instance is draining whose own replica does not need the room that it will free."""
+    settled = (replica for replica in job.replicas if replica.assignment is not None or replica.retired)
+    return any(job.is_draining(copy) for replica in settled for copy in replica.others)
 
 
 def _with_staying(job: Job, indexes: Collection[int]) -> Job:

@@ -7,9 +7,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.job import JobSpec
+from gpulayer.model.replica import Assignment
 
 # An allowance for field names, ids and devices. A plain order encodes to about 400 bytes.
 ORDER_BYTES = 600
@@ -39,9 +43,17 @@ def _orders(job: Job, replica: Replica) -> list[Order]:
         return []
     known = replica.outcome is not None
     return [
-        Order(assignment=copy, spec=job.spec_of(copy.revision), job_name=job.name, outcome_known=known)
+        Order(assignment=copy, spec=_spec_of(job, copy), job_name=job.name, outcome_known=known)
         for copy in replica.copies
     ]
+
+
+def _spec_of(job: Job, copy: Assignment) -> JobSpec:
+    """Return the specification of the instance's revision, with the drain timeout that applies to it."""
+    spec = job.spec_of(copy.revision)
+    if copy.may_drain and (seconds := job.drain_seconds_of(copy.revision)) != spec.drain_seconds:
+        return replace(spec, drain_timeout_seconds=seconds)
+    return spec
 
 
 def bytes_of(order: Order) -> int:

@@ -63,7 +63,7 @@ class Health:
         return self._serial
 
     def finish(self, serial: int, result: CheckResult | None, now: Instant) -> bool:
-        """Record a probe's result (None: the node could not run it). Return whether the new status must be published.
+        """Record a probe's result (None: it was inconclusive). Return whether the new status must be published.
 
         A steady run publishes nothing, so its checks cause neither agent steps nor gossip.
         """

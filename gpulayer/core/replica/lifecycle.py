@@ -10,6 +10,7 @@ runtime/process/supervisor.py performs the effects and reports the results.
                               └── until, and TreeGone ──> Launching (next run)
 
 With a health check (health.py), Ready also needs the check's verdict, and the check may stop an Unready run.
+A withdrawn run may finish its requests in Stopping before StopRun is sent (drain.py).
 
 Invariants, for every order of events (tests/core/replica/test_invariants.py):
 - a run starts only after the previous run's processes are gone (TreeGone), so at most one run is alive;
@@ -31,19 +32,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.replica import backoff, health, reasons, streaks
+from gpulayer.core.replica import backoff, drain, health, reasons, streaks
 from gpulayer.core.replica import messages as msg
+from gpulayer.core.replica.drain import UNLISTED_SECONDS, Drain
 from gpulayer.model.check import CheckStatus, HealthCheck
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import Endpoint, Exit, Outcome, Reason, ReplicaState, ReplicaStatus, Streaks
-from gpulayer.model.units import NEVER, Instant
+from gpulayer.model.units import NEVER, Instant, counted, format_duration
 
 # Without a port there is nothing to probe. A process that survives one second has at least loaded its libraries.
 READY_WITHOUT_PORT_AFTER = 1.0
 
-# After this long, clients that poll the endpoints every second have stopped sending requests.
-UNLISTED_SECONDS = 2.0
 # Stop reasons which imply that other instances are serving.
 OTHERS_SERVE = ("replaced", "scaled_down")
 
@@ -108,6 +108,8 @@ class Stopping(Struct, frozen=True, kw_only=True):
     """Set only if cancelled: the main process has exited, but other processes remain."""
     stop_at: Instant = NEVER
     """StopRun is deferred until then. The run is unlisted, but still serves clients with a stale endpoint list."""
+    drain: Drain | None = None
+    """Set while the run finishes its requests. It determines `stop_at`."""
 
 
 class BackingOff(Struct, frozen=True, kw_only=True):
@@ -202,6 +204,7 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
         if isinstance(self.phase, Stopping):
             assert self.phase.cancelled or self.phase.exit is None
             assert self.phase.exit is None or self.phase.stop_at == NEVER, "a run that has exited has a deferred stop"
+            assert self.phase.drain is None or self.phase.drain.stop_at == self.phase.stop_at
 
 
 Step: TypeAlias = tuple[Lifecycle, list[msg.ReplicaEffect]]
@@ -226,9 +229,11 @@ def begin(order: msg.Order, now: Instant, *, advertise: str) -> Step:
 
 def adopt(order: msg.Order, found: msg.FoundAttempt, now: Instant, *, advertise: str) -> Step:
     """Resume an attempt that a previous daemon started, without starting anything twice (P8)."""
-    if order.outcome_known:
-        return release(order, found, now, advertise=advertise)
     last = found.last
+    # A replica that a scale-down has removed has its outcome while it is still draining.
+    is_draining = last is not None and last.alive and found.shim_alive and drain.timeout_of(order) > 0
+    if order.outcome_known and not is_draining:
+        return release(order, found, now, advertise=advertise)
     if last is None:
         # Without a marker nothing was executed, so this is safe for a batch too.
         return begin(order, now, advertise=advertise)
@@ -315,8 +320,10 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             return _not_clear(life, text)
         case msg.RunWarning(warning=warning):
             return _warned(life, warning)
-        case msg.Withdrawn(reason=reason):
-            return _withdrawn(life, reason, now)
+        case msg.Withdrawn(reason=reason, drain_seconds=seconds):
+            return _drained(life, reason, seconds, now) if seconds else _withdrawn(life, reason, now)
+        case msg.ConnectionsCounted(count=count):
+            return _connections_counted(life, count, now)
         case msg.RestartRequested(serial=serial):
             return _restart_requested(life, serial, now)
         case Tick():
@@ -352,8 +359,8 @@ def _proceed(life: Lifecycle, now: Instant) -> Step:
             return _end(life, "failed", reasons.timed_out(life.spec), life.last_exit, gone=gone)
         case BackingOff(until=until, gone=True, cause=cause, counts=counts) if until <= now:
             return _launch(life, cause, counts=counts)
-        case Stopping(process=process, reason=reason, stop_at=stop_at) if stop_at <= now:
-            return _stop(life, process, reason, cancelled=True)
+        case Stopping(process=process, reason=reason, stop_at=stop_at, drain=draining) if stop_at <= now:
+            return _after(_drain_timed_out(life, draining), _stop(life, process, reason, cancelled=True))
         case Launching() | Starting() | Ready() | Unready() | Stopping() | BackingOff() | Ended():
             return life, []
         case _:
@@ -579,6 +586,10 @@ def _withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
             return replace(life, phase=phase), []
         case Stopping(process=process, stop_at=stop_at) if stop_at != NEVER and not _others_serve(life, reason):
             return _stop(life, process, reason, cancelled=True)
+        case Stopping(process=process, drain=Drain(settled_at=settled_at)):
+            # An update has turned draining off.
+            phase = Stopping(process=process, reason=reason, cancelled=True, stop_at=settled_at)
+            return _proceed(replace(life, phase=phase), now)
         case Starting(process=process) | Ready(process=process) | Unready(process=process):
             return _stop(life, process, reason, cancelled=True)
         case Stopping(process=process, cancelled=False):
@@ -594,6 +605,47 @@ def _withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
             return life, []  # duplicate, or already ended
         case _:
             assert_never(life.phase)
+
+
+def _drained(life: Lifecycle, reason: Reason, seconds: float, now: Instant) -> Step:
+    """Withdraw a run that may finish its requests. A run that was never listed has none."""
+    match life.phase:
+        case Ready(process=process) | Unready(process=process) | Starting(process=process, is_adopted=True):
+            return _begin_drain(life, process, reason, drain.begin(seconds, now), now)
+        case Stopping(drain=Drain() as draining) as phase:
+            return _with_drain(life, phase, replace(draining, timeout_seconds=seconds), now)
+        case _:
+            return _withdrawn(life, reason, now)
+
+
+def _begin_drain(life: Lifecycle, process: Process, reason: Reason, draining: Drain, now: Instant) -> Step:
+    text = f"draining run {life.run}: {reason.text or reason.code}"
+    effects: list[msg.ReplicaEffect] = [
+        msg.WatchConnections(run=life.run, after_seconds=draining.settled_at - now),
+        _announce(life, "replica.draining", text, reason=reason.code),
+    ]
+    return _after(effects, _with_drain(life, Stopping(process=process, reason=reason, cancelled=True), draining, now))
+
+
+def _connections_counted(life: Lifecycle, count: int, now: Instant) -> Step:
+    if isinstance(life.phase, Stopping) and life.phase.drain is not None:
+        return _with_drain(life, life.phase, replace(life.phase.drain, connections=count), now)
+    return life, []
+
+
+def _with_drain(life: Lifecycle, phase: Stopping, draining: Drain, now: Instant) -> Step:
+    return _proceed(replace(life, phase=replace(phase, drain=draining, stop_at=draining.stop_at)), now)
+
+
+def _drain_timed_out(life: Lifecycle, draining: Drain | None) -> list[msg.ReplicaEffect]:
+    if draining is None or not draining.connections:
+        return []
+    left = counted(draining.connections, "connection")
+    text = f"the drain timeout of {format_duration(draining.timeout_seconds)} has passed with {left} open"
+    return [
+        msg.Note(text=text),
+        _announce(life, "replica.drain_timed_out", text, connections=str(draining.connections)),
+    ]
 
 
 def _others_serve(life: Lifecycle, reason: Reason) -> bool:
@@ -775,7 +827,7 @@ def _exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> Step
             return _after([announce], _follow(life, end, now))
         if process.tree_gone:
             return _after([announce], _cancelled(life, phase.reason, exit, gone=True))
-        return replace(life, phase=replace(phase, exit=exit, stop_at=NEVER)), [announce]
+        return replace(life, phase=replace(phase, exit=exit, stop_at=NEVER, drain=None)), [announce]
     if exit.ended_by == "timeout":
         return _after([announce], _end(life, "failed", end.reason, exit, gone=end.gone))
     is_requested = life.serial_wanted > life.run_serial or exit.ended_by == "stop:restart_requested"
@@ -829,8 +881,8 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
         cause = f"{end.reason.text or end.reason.code}; {number}"
         then = f"restarts in {reasons.seconds(delay)}{reasons.restarts_used(life.all_restarts, life.spec.max_restarts)}"
         ready_seconds = None if life.first_ready is None else end.ended - life.first_ready
-        counted = streaks.after_run(life.streaks, code=end.reason.code, failed=end.failed, ready_seconds=ready_seconds)
-        life = replace(life, streaks=counted)
+        updated = streaks.after_run(life.streaks, code=end.reason.code, failed=end.failed, ready_seconds=ready_seconds)
+        life = replace(life, streaks=updated)
     note = f"{end.told}; {then}"
     waiting = BackingOff(
         until=until,
@@ -1019,6 +1071,9 @@ def _take_over(life: Lifecycle, last: msg.FoundRun, now: Instant) -> Step:
         else:
             phase = Stopping(process=process, reason=_reason_to_stop(life, last.stopping), cancelled=False)
         return replace(life, phase=phase), [announce]
+    if withdrawn is not None and (seconds := drain.timeout_of(life.order)):
+        draining = drain.begin(seconds, now, elapsed_seconds=last.draining_seconds)
+        return _after([announce], _begin_drain(life, process, withdrawn, draining, now))
     if withdrawn is not None:
         return _after([announce], _stop(life, process, withdrawn, cancelled=True))
     if life.serial_wanted > life.run_serial:
@@ -1101,6 +1156,8 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
             return "ready", None, process
         case Unready(process=process, reason=reason):
             return "unready", reason, process
+        case Stopping(process=process, reason=reason, drain=Drain() as draining):
+            return "stopping", draining.reason(reason), process
         case Stopping(process=process, reason=reason, exit=exit):
             return "stopping", stuck or reason, process if exit is None else None
         case BackingOff(gone=gone, counts=counts, reason=reason):
@@ -1165,6 +1222,7 @@ def _run_of(
     | msg.ListenerFound
     | msg.ListenerMissing
     | msg.CheckReported
+    | msg.ConnectionsCounted
     | msg.ShimDied
     | msg.Unkillable
     | msg.RunWarning

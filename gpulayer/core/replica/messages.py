@@ -83,6 +83,13 @@ class CheckReported(Struct, frozen=True, kw_only=True):
     status: CheckStatus
 
 
+class ConnectionsCounted(Struct, frozen=True, kw_only=True):
+    """The number of open connections to a draining run's port has changed."""
+
+    run: int
+    count: int
+
+
 class ShimDied(Struct, frozen=True, kw_only=True):
     """The shim died during or after `run`, and the remaining processes are being killed. TreeGone follows."""
 
@@ -115,6 +122,8 @@ class Withdrawn(Struct, frozen=True, kw_only=True):
     """The assignment was withdrawn: stop the attempt and release its resources."""
 
     reason: Reason
+    drain_seconds: float = 0.0
+    """How long the run may finish its requests first."""
 
 
 class RestartRequested(Struct, frozen=True, kw_only=True):
@@ -138,6 +147,7 @@ ReplicaEvent: TypeAlias = (
     | ListenerFound
     | ListenerMissing
     | CheckReported
+    | ConnectionsCounted
     | OrderAmended
     | ShimDied
     | Unkillable
@@ -171,6 +181,13 @@ class StopRun(Struct, frozen=True, kw_only=True):
     signal: str
     grace_seconds: float
     why: str
+
+
+class WatchConnections(Struct, frozen=True, kw_only=True):
+    """Record that the run is draining. From `after_seconds` on, send ConnectionsCounted until it is stopped."""
+
+    run: int
+    after_seconds: float
 
 
 class SetCheck(Struct, frozen=True, kw_only=True):
@@ -223,7 +240,7 @@ class Announce(Struct, frozen=True, kw_only=True):
 
 Owed: TypeAlias = Report | ReportReleased | ReportRefused | ReportAccepted
 """A report that is repeated until it is committed."""
-ReplicaEffect: TypeAlias = StartRun | StopRun | SetCheck | Note | Owed | Discard | Announce
+ReplicaEffect: TypeAlias = StartRun | StopRun | SetCheck | WatchConnections | Note | Owed | Discard | Announce
 
 # --- adoption ---------------------------------------------------------------------------------------------------
 
@@ -249,6 +266,8 @@ class FoundRun(Struct, frozen=True, kw_only=True):
     stopping: str = ""
     check_stage: CheckStage = "starting"
     """The stage of its health check that the previous daemon saved."""
+    draining_seconds: float = 0.0
+    """The time since a previous daemon began to drain it."""
 
 
 class FoundAttempt(Struct, frozen=True, kw_only=True):

@@ -80,6 +80,7 @@ HINTS: dict[str, str] = {
     ),
     "moved": "no action needed: the replica is moving to another place",
     "replaced": "no action needed: another instance is serving",
+    "draining": "wait for its requests to end; `gpulayer job update JOB --drain-timeout 0` stops it now",
     "updating": (
         "the update continues automatically, and rolls back if the new revision fails (one that never gets ready "
         "fails only with --start-timeout); `gpulayer job rollback JOB` rolls back now"

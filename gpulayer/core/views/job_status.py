@@ -85,6 +85,14 @@ class Successor(Struct, frozen=True, kw_only=True):
     """Empty until it is placed."""
 
 
+class Draining(Struct, frozen=True, kw_only=True):
+    """A previous instance of a replica that is finishing its requests."""
+
+    attempt: int
+    node: str
+    reason: Reason
+
+
 class ReplicaView(Struct, frozen=True, kw_only=True):
     """The user-facing status of one replica."""
 
@@ -114,6 +122,7 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     revision: int = 0
     """The running revision; 0 if the replica is not placed."""
     successor: Successor | None = None
+    draining: tuple[Draining, ...] = ()
     is_surplus: bool = False
     """Removed by a scale-down, but still holding its resources."""
     check: CheckStatus | None = None
@@ -255,6 +264,7 @@ def _replica_view(
         devices=assignment.devices if assignment is not None else (),
         revision=assignment.revision if assignment is not None else 0,
         is_surplus=replica.retired,
+        draining=_draining(job, replica, statuses, node_names),
     )
     if status is not None:
         base = _with_status(base, status)
@@ -294,6 +304,17 @@ def _replica_view(
         view,
         reason=with_hint(view.reason, job.name) if view.reason is not None else None,
         warning=with_hint(view.warning, job.name) if view.warning is not None else None,
+    )
+
+
+def _draining(
+    job: Job, replica: Replica, statuses: Mapping[AttemptId, ReplicaStatus], node_names: Mapping[NodeId, str]
+) -> tuple[Draining, ...]:
+    reported = ((copy, statuses.get(copy.id)) for copy in replica.others if copy != replica.assignment)
+    return tuple(
+        Draining(attempt=copy.attempt, node=node_names.get(copy.node, copy.node), reason=with_hint(reason, job.name))
+        for copy, status in reported
+        if status is not None and (reason := status.reason) is not None and reason.code == "draining"
     )
 
 
@@ -535,6 +556,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return f"restarts {when}{restarts_used(view.restarts, spec.max_restarts)}"
         case "stopping" if view.reason is not None and view.reason.code == "devices_not_clear":
             return f"continues when its GPUs are confirmed free, within {format_duration(CONFIRM_SECONDS)}"
+        case "stopping" if view.reason is not None and view.reason.code == "draining":
+            return f"gets SIG{spec.stop_signal} when its connections have closed, or at the drain timeout"
         case "stopping":
             return f"killed if still running {format_duration(spec.stop_grace_seconds)} after SIG{spec.stop_signal}"
         case "ready" if spec.kind == "batch":

@@ -7,7 +7,6 @@ table is sufficient proof, so one dump of the table checks any number of runs. E
 
 from __future__ import annotations
 
-import errno
 import ipaddress
 import os
 import socket
@@ -25,6 +24,7 @@ from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.messages import AttemptEvent, ListenerFound, ListenerMissing
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Endpoint, Reason
+from gpulayer.runtime.checks import sock_diag
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.process.orphans import variable
 from gpulayer.shim import tree
@@ -43,18 +43,8 @@ LOOKUPS_MAX = 3
 # Report a lone shell only after this long, because a script is briefly alone between two programs.
 ONLY_SHELL_SECONDS = 1.0
 
-_SOCK_DIAG_BY_FAMILY = 20
-_NETLINK_SOCK_DIAG = 4
-_NLM_F_REQUEST_DUMP = 0x301
-_NLMSG_ERROR, _NLMSG_DONE = 2, 3
-_LISTEN = 10
 _INET_DIAG_SKV6ONLY = 11
-_REQUEST = struct.Struct("=IHHIIBBBBI48x")
-_MESSAGE_HEADER = struct.Struct("=IHHII")
-_SOCKET_HEADER = struct.Struct("=BBBB")
 _SOCKET_TAIL = struct.Struct("=IIIII")  # expires, rqueue, wqueue, uid, inode
-_SOCKET_BYTES = 72
-_ANSWER_BYTES_MAX = 64 * 1024
 # Limits how much of another process's command line is read.
 ARGUMENTS_BYTES_MAX = 16 * 1024
 
@@ -89,81 +79,27 @@ def listening() -> list[ListeningSocket]:
 
 
 def _listening_by_sock_diag() -> list[ListeningSocket]:
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_SOCK_DIAG) as netlink:
-        netlink.settimeout(1.0)
-        found: list[ListeningSocket] = []
-        for sequence, family in enumerate((socket.AF_INET, socket.AF_INET6), start=1):
-            netlink.send(
-                _REQUEST.pack(
-                    _REQUEST.size,
-                    _SOCK_DIAG_BY_FAMILY,
-                    _NLM_F_REQUEST_DUMP,
-                    sequence,
-                    0,
-                    family,
-                    socket.IPPROTO_TCP,
-                    0,
-                    0,
-                    1 << _LISTEN,
-                )
-            )
-            while not _take_answer(netlink.recv(_ANSWER_BYTES_MAX), sequence, found):
-                pass
-        return found
-
-
-def _take_answer(answer: bytes, sequence: int, found: list[ListeningSocket]) -> bool:
-    """Append the sockets in one netlink response to `found`. Return True at the end of the dump."""
-    at = 0
-    while at + _MESSAGE_HEADER.size <= len(answer):
-        size, kind, _, answers, _ = _MESSAGE_HEADER.unpack_from(answer, at)
-        if size < _MESSAGE_HEADER.size:
-            raise OSError(errno.EBADMSG, "sock_diag: invalid message length")
-        if answers == sequence:
-            if kind == _NLMSG_DONE:
-                return True
-            if kind == _NLMSG_ERROR:
-                code = -struct.unpack_from("=i", answer, at + _MESSAGE_HEADER.size)[0]
-                if code == errno.ENOENT:
-                    return True  # a kernel without IPv6
-                raise OSError(code, f"sock_diag: {os.strerror(code)}")
-            found.append(_parse_socket(answer[at + _MESSAGE_HEADER.size : at + size]))
-        at += (size + 3) & ~3
-    return False
+    return [_parse_socket(message) for message in sock_diag.dump((sock_diag.LISTEN,))]
 
 
 def _parse_socket(message: bytes) -> ListeningSocket:
-    family, _, _, _ = _SOCKET_HEADER.unpack_from(message)
-    (port,) = struct.unpack_from("!H", message, 4)
-    raw = message[8:12] if family == socket.AF_INET else message[8:24]
+    family = message[0]
+    address = socket.inet_ntop(family, message[8:12] if family == socket.AF_INET else message[8:24])
     _, queued, _, uid, inode = _SOCKET_TAIL.unpack_from(message, 52)
-    v6only: bool | None = None
-    at = _SOCKET_BYTES
-    while at + 4 <= len(message):
-        size, kind = struct.unpack_from("=HH", message, at)
-        if kind == _INET_DIAG_SKV6ONLY and size >= 5:
-            v6only = bool(message[at + 4])
-        at += (max(size, 4) + 3) & ~3
-    return ListeningSocket(socket.inet_ntop(family, raw), port, inode, uid, v6only, queued)
+    v6only = sock_diag.attribute(message, _INET_DIAG_SKV6ONLY)
+    return ListeningSocket(
+        address, sock_diag.local_port(message), inode, uid, bool(v6only[0]) if v6only else None, queued
+    )
 
 
 def _listening_by_proc() -> list[ListeningSocket]:
     found = []
-    for path, family in (("/proc/net/tcp", socket.AF_INET), ("/proc/net/tcp6", socket.AF_INET6)):
-        try:
-            with open(path) as table:
-                lines = table.readlines()[1:]
-        except FileNotFoundError:
-            continue  # a kernel without IPv6
-        for line in lines:
-            words = line.split()
-            if words[3] != "0A":
-                continue
-            address, port = words[1].split(":")
-            # 32-bit words in the host's byte order, each printed as a number.
-            raw = b"".join(struct.pack("=I", int(address[at : at + 8], 16)) for at in range(0, len(address), 8))
-            inode, uid, queued = int(words[9]), int(words[7]), int(words[4].partition(":")[2], 16)
-            found.append(ListeningSocket(socket.inet_ntop(family, raw), int(port, 16), inode, uid, queued=queued))
+    for family, columns in sock_diag.proc_rows((sock_diag.LISTEN,)):
+        address, port = columns[1].split(":")
+        # 32-bit words in the host's byte order, each printed as a number.
+        raw = b"".join(struct.pack("=I", int(address[at : at + 8], 16)) for at in range(0, len(address), 8))
+        inode, uid, queued = int(columns[9]), int(columns[7]), int(columns[4].partition(":")[2], 16)
+        found.append(ListeningSocket(socket.inet_ntop(family, raw), int(port, 16), inode, uid, queued=queued))
     return found
 
 

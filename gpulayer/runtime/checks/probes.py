@@ -18,9 +18,11 @@ import structlog
 import trio
 from msgspec import Struct
 
+from gpulayer.core.replica.streaming import is_streaming
 from gpulayer.model.check import OUTPUT_CHARS_MAX, CheckResult, HealthCheck
 from gpulayer.model.replica import Endpoint
 from gpulayer.model.units import format_duration
+from gpulayer.runtime.checks.connections import traffic
 
 log = structlog.get_logger()
 
@@ -87,19 +89,25 @@ class _Output:
 
 
 async def probe(check: HealthCheck, target: Target) -> CheckResult | None:
-    """Run the check once. Return None if this node lacks the resources to run it."""
+    """Run the check once. Return None if the result says nothing about the run's health.
+
+    That is so if this node lacks the resources to run the check, or if it times out while the run is streaming.
+    """
     at_utc, began, output = time.time(), trio.current_time(), _Output()
     output.secrets += (*target.secrets, *_secret_values(check, target.env))
     status: int | None = None
     passed, summary = False, f"timed out after {format_duration(check.timeout_seconds)}"
     try:
-        with trio.move_on_after(check.timeout_seconds):
+        with trio.move_on_after(check.timeout_seconds) as timeout:
             if check.command is None:
                 status = await _request(check, target, output)
                 passed, summary = check.accepts(status), f"HTTP {status}"
             else:
                 status = await _run(check.command, target, output)
                 passed, summary = status == 0, f"exit code {status}" if status >= 0 else f"killed by signal {-status}"
+        if timeout.cancelled_caught and await _is_streaming(target, began):
+            log.info("check.timeout_excused", endpoint=str(target.endpoint))
+            return None
     except _Failed as failure:
         summary = str(failure)
     except OSError as error:
@@ -116,6 +124,13 @@ async def probe(check: HealthCheck, target: Target) -> CheckResult | None:
         summary=summary,
         output=output.text(),
     )
+
+
+async def _is_streaming(target: Target, since: float) -> bool:
+    if target.endpoint is None:
+        return False
+    connections = await trio.to_thread.run_sync(traffic, target.endpoint.port, abandon_on_cancel=True)
+    return is_streaming(connections, trio.current_time() - since)
 
 
 def _secret_values(check: HealthCheck, env: Mapping[str, str]) -> list[str]:

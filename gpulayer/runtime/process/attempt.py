@@ -20,6 +20,7 @@ from gpulayer.model.check import CheckStatus
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Endpoint, Reason
 from gpulayer.runtime.checks.checker import Checker
+from gpulayer.runtime.checks.connections import watch_connections
 from gpulayer.runtime.checks.probes import Target
 from gpulayer.runtime.process.adoption import OnDisk, cgroup_of, run_id_from
 from gpulayer.runtime.process.attempt_context import AttemptContext, Services
@@ -102,6 +103,28 @@ class AttemptShell:
             save=partial(self._services.sandboxes.save_check_stage, self.id, effect.run),
         )
         self._context.start_soon(self._checker.run)
+
+    def watch_connections(self, effect: messages.WatchConnections) -> None:
+        """Count the connections of a draining run until it is stopped or exits."""
+        run = self._tracker.run
+        if run is not None and run.number == effect.run and run.port is not None:
+            self._context.start_soon(self._save_drain_start, run)
+            self._context.start_soon(self._watch_connections, run, run.port, effect.after_seconds)
+
+    async def _save_drain_start(self, run: Run) -> None:
+        save = self._services.sandboxes.save_drain_start
+        try:
+            await trio.to_thread.run_sync(save, self.id, run.number, abandon_on_cancel=True)
+        except OSError as error:  # the next daemon would count the timeout from its own start
+            self._context.log.warning("drain.start_not_saved", error=str(error))
+
+    async def _watch_connections(self, run: Run, port: int, after_seconds: float) -> None:
+        await trio.sleep(after_seconds)
+        await watch_connections(
+            port,
+            report=lambda count: self._context.emit(messages.ConnectionsCounted(run=run.number, count=count)),
+            is_over=lambda: run.is_stopping or run.has_exited or run.is_gone,
+        )
 
     @property
     def check_status(self) -> CheckStatus | None:

@@ -22,7 +22,7 @@ from typing import Any, TypeAlias, cast, get_args
 from gpulayer.model.check import CheckStage
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
-from gpulayer.shim import notes
+from gpulayer.shim import linux, notes
 
 Json: TypeAlias = dict[str, Any]
 
@@ -99,6 +99,19 @@ class Sandboxes:
         saved = _read_json(self.path(attempt) / "check.json") or {}
         is_valid = saved.get("run") == run and saved.get("stage") in get_args(CheckStage)
         return cast(CheckStage, saved["stage"]) if is_valid else "starting"
+
+    def save_drain_start(self, attempt: AttemptId, run: int) -> None:
+        """Record when the run's drain began, unless a previous daemon has. No sync: a reboot ends the run anyway."""
+        if not self.draining_seconds(attempt, run):
+            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW
+            with open(os.open(self.path(attempt) / "drain.json", flags, 0o600), "w") as file:
+                json.dump({"run": run, "since_boottime": linux.boot_time()}, file)
+
+    def draining_seconds(self, attempt: AttemptId, run: int) -> float:
+        """Return the time since the live run's drain began, or 0 if none is recorded."""
+        saved = _read_json(self.path(attempt) / "drain.json") or {}
+        since, now = saved.get("since_boottime"), linux.boot_time()
+        return now - since if saved.get("run") == run and isinstance(since, float) and 0 <= since <= now else 0.0
 
     def runs(self, attempt: AttemptId) -> list[notes.RunRecord]:
         """Return the recorded runs, oldest first."""

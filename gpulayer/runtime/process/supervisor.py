@@ -27,6 +27,7 @@ from gpulayer.core.replica.messages import (
     SetCheck,
     StartRun,
     StopRun,
+    WatchConnections,
 )
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.ids import AttemptId, NodeId
@@ -157,6 +158,8 @@ class Supervisor:
             self._attempt(effect.attempt).enqueue(effect.effect, effect.order)
         elif isinstance(effect.effect, SetCheck) and effect.attempt in self._attempts:
             self._attempts[effect.attempt].set_check(effect.effect, effect.order)
+        elif isinstance(effect.effect, WatchConnections) and effect.attempt in self._attempts:
+            self._attempts[effect.attempt].watch_connections(effect.effect)
 
     def check_status(self, attempt: AttemptId) -> CheckStatus | None:
         """Return the attempt's latest health check status; None if it is not being checked."""
@@ -284,7 +287,11 @@ class Supervisor:
     async def _adopt(self, disk: OnDisk, hello: Json | None) -> FoundAttempt:
         found = found_run(disk, hello)
         if found is not None and found.alive:
-            found = replace(found, check_stage=self._services.sandboxes.read_check_stage(disk.attempt, found.run))
+            found = replace(
+                found,
+                check_stage=self._services.sandboxes.read_check_stage(disk.attempt, found.run),
+                draining_seconds=self._services.sandboxes.draining_seconds(disk.attempt, found.run),
+            )
         self._remember_ports(disk, found)
         await self._attempt(disk.attempt).adopt(disk, found, disk.shim)
         return FoundAttempt(

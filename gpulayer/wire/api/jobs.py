@@ -74,6 +74,12 @@ class _Successor(TypedDict):
     reason: ReasonJson | None
 
 
+class _Draining(TypedDict):
+    attempt: Count
+    node: str
+    reason: ReasonJson | None
+
+
 class ReplicaJson(TypedDict):
     index: Count
     state: ReplicaState
@@ -94,6 +100,7 @@ class ReplicaJson(TypedDict):
     warning: ReasonJson | None
     revision: Annotated[Positive | None, doc("The running revision; null if the replica is not placed.")]
     successor: Annotated[_Successor | None, doc("The instance of a newer revision that takes over when it is ready.")]
+    draining: Annotated[list[_Draining], doc("Its previous instances that are finishing their requests.")]
     check: CheckStatusJson | None
     crash_looping: Annotated[bool, doc("Its runs keep ending early.")]
     surplus: Annotated[bool, doc("Removed by scaling and still stopping. It does not count towards the job.")]
@@ -323,6 +330,10 @@ def replica_status(view: ReplicaView, sandbox: str | None, last_lines: Sequence[
         "warning": reason_to_json(view.warning),
         "revision": view.revision or None,
         "successor": _successor_to_json(view.successor),
+        "draining": [
+            {"attempt": each.attempt, "node": each.node, "reason": reason_to_json(each.reason)}
+            for each in view.draining
+        ],
         "check": cast(CheckStatusJson | None, status_to_json(view.check)),
         "crash_looping": view.crash_loop is not None,
         "surplus": view.is_surplus,

@@ -18,11 +18,12 @@ from msgspec.structs import replace
 
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.base import Tick
-from gpulayer.core.replica import backoff
+from gpulayer.core.replica import backoff, drain
 from gpulayer.core.replica.messages import (
     AgentEvent,
     AttemptEvent,
     AttemptsFound,
+    ConnectionsCounted,
     DevicesNotClear,
     Discard,
     FoundAttempt,
@@ -44,6 +45,7 @@ from gpulayer.core.replica.messages import (
     StartRun,
     StopRun,
     TreeGone,
+    WatchConnections,
 )
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
@@ -58,7 +60,7 @@ NODE = NodeId("n-1")
 HAPPENINGS = (
     *("quick", "carry out", "deliver", "a moment", "exit 1", "listener", "daemon killed") * 3,
     *("a start fails", "a while", "exit 0", "tree ends", "commit", "restart", "shim killed") * 2,
-    *("a start is refused", "placed again") * 2,
+    *("a start is refused", "placed again", "replace", "connections") * 2,
     *("withdraw", "given up", "reboot"),
     *("orders lapse", "orders are current", "orders are current", "daemon killed alone"),
 )
@@ -92,6 +94,9 @@ class Host:
     executions: int = 0
     listed_run: int | None = None
     """The run that the agent last saw listening, unless it has seen otherwise since."""
+    draining_since: float | None = None
+    connections: int | None = None
+    """The count that this daemon's agent last received."""
     is_discarded: bool = False
     is_refused: bool = False
     """The agent has reported a refusal."""
@@ -149,8 +154,12 @@ class World(RuleBasedStateMachine):
                 assert host.tree or host.events, "a stop for nothing that was known to be over"
                 assert effect.run == host.run
                 assert not host.stopping or not host.shim, "the same run is not stopped twice"
+                self.may_stop(attempt, host)
                 host.listed_run = None
                 host.requests.append(effect)
+            case WatchConnections():
+                host.listed_run = host.connections = None
+                host.draining_since = host.draining_since or self.now
             case Report(released=released):
                 assert not released or not host.tree, "P7: released, and something is left"
                 assert not host.is_refused, "one end is enough"
@@ -170,6 +179,15 @@ class World(RuleBasedStateMachine):
                 host.is_discarded = True
             case _:
                 assert not host.is_discarded or not host.process
+
+    def may_stop(self, attempt: AttemptId, host: Host) -> None:
+        timeout = drain.timeout_of(self.heard[attempt]) if attempt in self.heard else 0.0
+        if timeout and host.shim and host.process:
+            assert host.listed_run is None or host.draining_since is not None, "a listed run was not drained"
+            if host.draining_since is not None:
+                waited = self.now - host.draining_since + 1e-6
+                assert waited >= drain.SETTLE_SECONDS, "stopped before clients knew"
+                assert host.connections == 0 or waited >= timeout, "stopped in mid-request"
 
     def may_start(self, attempt: AttemptId, host: Host, start: StartRun) -> None:
         spec = self.specs[attempt]
@@ -241,6 +259,7 @@ class World(RuleBasedStateMachine):
                 max_restarts=max_restarts,
                 port=port,
                 start_timeout_seconds=start_timeout,
+                drain_timeout_seconds=30.0 if port and self.submitted != 1 else None,
             )
         self.submitted += 1
         self.place(ReplicaId(JobId(f"j-{self.submitted}"), 0), 1, spec)
@@ -260,6 +279,12 @@ class World(RuleBasedStateMachine):
 
     def withdraw(self, number: int) -> None:
         self.change(number, withdrawn=Reason(code=("cancelled", "replaced")[number % 2], text="by hand"))
+
+    def connections_are_counted(self, number: int, count: int) -> None:
+        picked = self.pick(number)
+        if picked is not None and picked[1].draining_since is not None:
+            picked[1].connections = count
+            self.hear(AttemptEvent(attempt=picked[0], event=ConnectionsCounted(run=picked[1].run, count=count)))
 
     def request_restart(self, number: int) -> None:
         picked = self.pick(number)
@@ -484,6 +509,7 @@ class World(RuleBasedStateMachine):
                 exit=exit,
                 gone=not host.tree,
                 stopping=host.stopping if host.tree else "",
+                draining_seconds=self.now - (host.draining_since or self.now),
             )
         return FoundAttempt(attempt=attempt, shim_alive=host.shim, first_started_seconds_ago=None, last=last)
 
@@ -537,6 +563,11 @@ class World(RuleBasedStateMachine):
                 self.commit(is_lost=flag and is_heard)
             case "withdraw":
                 self.withdraw(number)
+            case "replace":
+                self.all_is_quick(number, listens=flag)
+                self.change(number, withdrawn=Reason(code="replaced"))
+            case "connections":
+                self.connections_are_counted(number, count=2 if flag else 0)
             case "restart":
                 self.request_restart(number)
             case "given up":

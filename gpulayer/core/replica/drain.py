@@ -1,0 +1,52 @@
+"""Decide when a withdrawn run, which is no longer listed, gets its stop signal.
+
+Pure. lifecycle.py keeps a `Drain` in its Stopping phase, and runtime/checks/connections.py counts the connections.
+
+    withdrawn ── SETTLE_SECONDS ──> no connection to its port, or the drain timeout has passed ──> stop signal
+
+Gateways close their idle connections to an unlisted replica, so an open connection is a request in progress.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from gpulayer.core.replica.messages import Order
+from gpulayer.model.replica import Reason
+from gpulayer.model.units import Instant, counted
+
+# After this long, clients that poll the endpoints every second have stopped sending requests.
+UNLISTED_SECONDS = 2.0
+# One more second lets gossip carry the unlisting to every gateway.
+SETTLE_SECONDS = UNLISTED_SECONDS + 1.0
+
+
+class Drain(Struct, frozen=True, kw_only=True):
+    since: Instant
+    settled_at: Instant
+    """Until then, clients with a stale endpoint list may still connect."""
+    timeout_seconds: float
+    connections: int | None = None
+    """None until they have been counted."""
+
+    @property
+    def stop_at(self) -> Instant:
+        if self.connections == 0:
+            return self.settled_at
+        return max(self.settled_at, Instant(self.since + self.timeout_seconds))
+
+    def reason(self, withdrawn: Reason) -> Reason:
+        """Describe what the run is waiting for, and why it was withdrawn."""
+        waits_for = f"{counted(self.connections, 'connection')} open" if self.connections else "unlisted"
+        return Reason(code="draining", text=f"draining: {waits_for} ({withdrawn.text or withdrawn.code})")
+
+
+def begin(timeout_seconds: float, now: Instant, *, elapsed_seconds: float = 0.0) -> Drain:
+    """Begin a drain, or resume one that a previous daemon began `elapsed_seconds` ago and may not have gossiped."""
+    since = Instant(now - elapsed_seconds)
+    return Drain(since=since, settled_at=Instant(now + SETTLE_SECONDS), timeout_seconds=timeout_seconds)
+
+
+def timeout_of(order: Order) -> float:
+    """Return how long the order's run may be drained; 0 if it is not withdrawn, or must stop without a drain."""
+    return order.spec.drain_seconds if order.assignment.may_drain else 0.0
