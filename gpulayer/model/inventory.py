@@ -45,6 +45,8 @@ class DeviceReading(Struct, frozen=True, kw_only=True):
     """Up to PROCESSES_MAX processes, without small graphics-only ones; None if the driver cannot list them."""
     process_count: int = 0
     """The total number of processes, which may exceed the length of `processes`."""
+    busy_percent: int | None = None
+    """The share of the driver's last sample period in which the device was working. None for a part of a GPU."""
     problems: tuple[str, ...] = ()
     """Why the device is unhealthy: it is lost, has ECC errors or pages to retire, or reports impossible values."""
     is_lost: bool = False

@@ -55,7 +55,7 @@ typedef struct {
     int capability_major, capability_minor;
     int ecc, retired, remap[4]; /* -1: not supported */
     int fault, handle_error;
-    int recovery, compute_mode, fabric_state, fabric_status;
+    int busy, recovery, compute_mode, fabric_state, fabric_status;
     unsigned xids[XIDS_MAX], xid_count;
     unsigned slices;
     Link links[LINKS_MAX];
@@ -152,6 +152,7 @@ static void read_line(char *line)
     else if (!strcmp(line, "remap"))
         sscanf(value, "%d %d %d %d", &device->remap[0], &device->remap[1], &device->remap[2], &device->remap[3]);
     else if (!strcmp(line, "recovery")) device->recovery = atoi(value);
+    else if (!strcmp(line, "busy")) device->busy = atoi(value);
     else if (!strcmp(line, "mode")) device->compute_mode = atoi(value);
     else if (!strcmp(line, "fabric")) sscanf(value, "%d %d", &device->fabric_state, &device->fabric_status);
     else if (!strcmp(line, "xid") && device->xid_count < XIDS_MAX) device->xids[device->xid_count++] = atoi(value);
@@ -517,6 +518,14 @@ PROCESSES(nvmlDeviceGetGraphicsRunningProcesses, GRAPHICS, sizeof(ProcessV1))
 PROCESSES(nvmlDeviceGetComputeRunningProcesses_v3, COMPUTE, V3_SIZE)
 PROCESSES(nvmlDeviceGetGraphicsRunningProcesses_v3, GRAPHICS, V3_SIZE)
 PROCESSES(nvmlDeviceGetMPSComputeRunningProcesses_v3, MPS, V3_SIZE)
+
+int nvmlDeviceGetUtilizationRates(void *handle, unsigned rates[2]) /* GPU, memory */
+{
+    BEGIN(handle);
+    rates[0] = device->busy;
+    rates[1] = 0;
+    return SUCCESS;
+}
 
 int nvmlDeviceGetComputeMode(void *handle, int *mode)
 {

@@ -103,6 +103,7 @@ class FakeGpu:
     """The Xid events so far, at most 16."""
     recovery_action: int = 0
     compute_mode: int = 0
+    busy_percent: int = 0
     fabric: tuple[int, int] = (0, 0)
     """The NVLink fabric's state and status. State 0 means that there is no fabric."""
     fault: int = 0
@@ -141,6 +142,7 @@ class FakeGpu:
             f"handle {self.handle_error}",
             f"flood {self.flood}",
             f"recovery {self.recovery_action}",
+            f"busy {self.busy_percent}",
             f"mode {self.compute_mode}",
             f"fabric {self.fabric[0]} {self.fabric[1]}",
             *(f"xid {xid}" for xid in self.xids),

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
 from time import perf_counter
-from typing import Annotated, Any, TypeAlias, TypedDict
+from typing import Annotated, Any, NotRequired, TypeAlias, TypedDict
 from urllib.parse import quote
 
 import trio
@@ -54,6 +54,7 @@ class _Endpoint(TypedDict):
     node: str
     verified: bool
     age_seconds: float
+    gpu_percent: NotRequired[Annotated[Count, doc("The utilization of its GPUs, if the service balances on it.")]]
 
 
 Endpoints: TypeAlias = Annotated[list[_Endpoint], Meta(title="Endpoints")]
@@ -94,13 +95,13 @@ async def endpoints(request: Request, query: _Query) -> Endpoints | Response:
 
 
 async def _watch(views: ViewFactory, job: JobId) -> AsyncIterator[Sequence[Item]]:
-    last: list[tuple[int, str, bool]] | None = None
+    last: list[tuple[int, str, bool, int | None]] | None = None
     keepalive = KeepaliveTimer()
     while True:
         began = perf_counter()
         current = views.now()
         documents = await _documents(views, current, job)
-        shown = [(each["replica"], each["endpoint"], each["verified"]) for each in documents]
+        shown = [(each["replica"], each["endpoint"], each["verified"], each.get("gpu_percent")) for each in documents]
         if shown != last:
             last = shown
             keepalive.reset()
@@ -218,10 +219,14 @@ def _listed(current: ClusterView, job: JobId) -> list[ReadyReplica]:
 def _document(current: ClusterView, listed: ReadyReplica) -> _Endpoint:
     seen = listed.node
     age = current.node.verified_seconds_ago() if seen.is_self else seen.age_seconds
-    return {
+    document: _Endpoint = {
         "endpoint": str(listed.endpoint),
         "replica": listed.replica,
         "node": seen.name,
         "verified": age <= VERIFIED_SECONDS_MAX if seen.is_self else seen.is_verified,
         "age_seconds": round(age, 3),
     }
+    for record in seen.replicas.values():
+        if record.gpu_percent is not None and record.status.endpoint == listed.endpoint:
+            document["gpu_percent"] = record.gpu_percent
+    return document

@@ -242,6 +242,11 @@ class Inventory:
         """Why the last query of NVIDIA's driver failed."""
         return self._drivers["cuda"].failure
 
+    def busy_percent(self, uuid: str) -> int | None:
+        """Return a device's utilization in the latest reading, or None if it is unknown."""
+        seen = self._seen.get(uuid)
+        return None if seen is None else seen.busy_percent
+
     def failure_of(self, uuid: str) -> ReadingFailed | None:
         """Return why the last query of a detected device's driver failed."""
         return self._drivers[self._found[uuid].facts.kind].failure if uuid in self._found else None

@@ -18,7 +18,7 @@ def _block_ends() -> tuple[int, ...]:
 
 BLOCK_ENDS: Final = _block_ends()
 """The tokens in the first N blocks of a prompt. Later blocks are longer, so that 4 million tokens are 281 blocks."""
-CACHE_TOKENS: Final = 2_000_000
+CACHE_TOKENS: Final = 4_000_000
 """The assumed size of a replica's cache. Too high a guess costs little, and too low a guess loses hits."""
 BRANCHES_MAX: Final = 4096
 

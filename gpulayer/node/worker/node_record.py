@@ -15,6 +15,7 @@ import trio
 
 from gpulayer import __version__
 from gpulayer.core.cluster.feature_levels import level_to_pin
+from gpulayer.core.gateway.gpu_load import SAMPLE_SECONDS, GpuLoadMeter
 from gpulayer.core.leader.node_loss import HostsClassified
 from gpulayer.model.address import Address
 from gpulayer.model.errors import StorageFailed
@@ -73,6 +74,7 @@ class OwnRecord:
         self._host, self._cards, self._devices = host, cards, devices
         self._statuses, self._context, self._on_said = statuses, context, on_said
         self._load: Load | None = None
+        self._gpu_load = GpuLoadMeter()
         self._room = DiskBudget(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
         self._looks = trio.CapacityLimiter(VOLUME_LOOKS_MAX)
@@ -171,6 +173,7 @@ class OwnRecord:
                 cpus_milli=order.assignment.cpus_milli,
                 memory_mib=order.assignment.memory_mib,
                 disk_mib=order.assignment.disk_mib,
+                gpu_percent=self._gpu_load.percents.get(attempt),
             )
         return NodeRecord(facts=self.facts(), load=self._load, replicas=replicas)
 
@@ -178,6 +181,7 @@ class OwnRecord:
         """Publish changes until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._measure_load)
+            nursery.start_soon(self._measure_gpu_load)
             nursery.start_soon(self._pin_supported_levels)
             seen = -1
             while True:
@@ -213,6 +217,18 @@ class OwnRecord:
             await self.check_volumes()
             # Publish even without a known change. That costs no traffic, and bounds the delay of a missed one.
             self.say()
+
+    async def _measure_gpu_load(self) -> None:
+        """Sample the GPUs of the replicas whose service balances on their utilization."""
+        while True:
+            await next_tick(SAMPLE_SECONDS)
+            busy = {
+                attempt: [self._devices.inventory.busy_percent(share.uuid) for share in order.assignment.devices]
+                for attempt, order in self._context.orders.items()
+                if order.spec.policy == "gpu"
+            }
+            if self._gpu_load.sample(busy):
+                self.say()
 
     async def check_volumes(self) -> None:
         """Check which volumes exist. A hung file system affects only its own volumes."""

@@ -210,8 +210,15 @@ def _device(
         numa_node=_optional_number(card / "numa_node"),
         processes=listed,
         process_count=len(listed or ()),
+        busy_percent=None if is_partition or listed is None else _busy_percent(card, is_used=bool(listed)),
         problems=tuple(f"no permission to open /{name}: add the user to the render group" for name in denied[:1]),
     )
+
+
+def _busy_percent(card: Path, *, is_used: bool) -> int | None:
+    """Return a card's utilization. An unused card is not queried, because that could keep it from suspending."""
+    percent = _optional_number(card / "gpu_busy_percent") if is_used else 0
+    return percent if percent is not None and percent <= 100 else None
 
 
 @lru_cache(maxsize=64)

@@ -356,6 +356,7 @@ class Driver:
             "nvlink_peers": self._peers.get(uuid, []),
             "is_split": instances is not None,
             **processes,
+            "busy_percent": _busy_percent(query) if instances is None else None,
             "problems": query.problems,
             "is_lost": query.is_gone,
         }
@@ -513,6 +514,14 @@ def _uuid(query: _DeviceQuery) -> str:
     elif not query.problems:
         query.problem("the driver reports no UUID")
     return ""
+
+
+def _busy_percent(query: _DeviceQuery) -> int | None:
+    """Return the GPU's utilization. Only routing uses it, so an error is not a problem of the device."""
+    if query.is_gone:
+        return None
+    rates = _DeviceQuery(query.handle).ask("utilization", pynvml.nvmlDeviceGetUtilizationRates)
+    return int(rates.gpu) if rates is not None and rates.gpu <= 100 else None
 
 
 def _check_health(query: _DeviceQuery) -> None:

@@ -114,3 +114,10 @@ def test_the_survey_lists_a_gpu_whose_firmware_hangs(kfd: FakeKfd) -> None:
     with hanging(kfd.add().card / "gpu_busy_percent"):
         (found,) = surveyed(kfd).devices
     assert found.usage == kfd_module.Usage()
+
+
+def test_utilization_is_read_only_from_a_card_with_processes(kfd: FakeKfd) -> None:
+    for gpu in (kfd.add(unique_id=1), kfd.add(unique_id=2)):
+        (gpu.card / "gpu_busy_percent").write_text("73\n")
+    kfd.start_process(4242, {1: 100})
+    assert [each.busy_percent for each in reading(kfd).devices] == [0, 73]

@@ -135,6 +135,7 @@ def test_a_gpu_is_told_with_all_that_the_driver_knows(fake: FakeNvml) -> None:
         numa_node=1,
         processes=(DeviceProcess(pid=4711, memory_mib=20480), DeviceProcess(pid=4712)),
         process_count=2,
+        busy_percent=0,
     )
     assert result.devices[1].uuid == fake.uuids[1]
     assert result.devices[1].numa_node is None
@@ -1062,3 +1063,10 @@ def test_a_gpu_with_a_garbage_name_is_usable(fake: FakeNvml) -> None:
     result = once(fake)
     assert (healthy(result.devices), {device.model for device in result.devices}) == ([0, 1, 2], {""})
     pin(result.notes[0])
+
+
+def test_utilization_is_read_and_its_failure_does_not_harm_the_gpu(tmp_path: Path) -> None:
+    fake = FakeNvml(tmp_path, gpus=3)
+    fake.gpus[0].busy_percent, fake.gpus[1].busy_percent = 73, 101
+    fake.on("nvmlDeviceGetUtilizationRates", "error", 999, gpu=2)
+    assert [(each.busy_percent, each.problems) for each in once(fake).devices] == [(73, ()), (None, ()), (None, ())]
