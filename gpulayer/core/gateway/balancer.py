@@ -25,7 +25,7 @@ from gpulayer.model.gateway import Policy, Target
 
 REQUEST_TOKENS: Final = 100
 """A request in flight counts as this many waiting prompt tokens."""
-MISS_WEIGHT: Final = 4
+MISS_WEIGHT: Final = 6
 """An uncached token of the new request counts this many times: it also delays later requests and evicts a token."""
 STARVED_ROUNDS: Final = 4
 """A replica that was passed over for this many requests per replica is offered the shared prefixes that it lacks."""
