@@ -27,6 +27,7 @@ GROUPS = {
             "status": ("jobs:job_status", "Show a job's state, endpoints and reasons."),
             "logs": ("job_logs:job_logs", "Show a job's output."),
             "endpoints": ("jobs:job_endpoints", "Print host:port of each ready replica."),
+            "url": ("jobs:job_url", "Print the gateway URL of an exposed service."),
             "events": ("jobs:job_events", "Show a job's events."),
             "explain": ("jobs:job_explain", "Explain a job's placement, node by node."),
             "wait": ("job_control:job_wait", "Wait for one or more jobs to end."),

@@ -72,6 +72,19 @@ def endpoints(self: Handle) -> Call[list[str]]:
     return Call(path=f"{job_path(self.id)}/endpoints", read=read)
 
 
+def url(self: Handle, replica: int | None = None) -> Call[str]:
+    """Return the gateway URL of an exposed service, or of one replica. Raises Refused if it is not exposed."""
+    return Call(path=path_of(f"{job_path(self.id)}/url", replica=replica), read=lambda response: str(response["url"]))
+
+
+def url_document(self: Handle, replica: int | None = None, *, wait: bool = True) -> Call[Document]:
+    """Return `url`, `public`, `models`, `base_url` (for OpenAI clients), `tcp`, and the addresses on all `nodes`.
+
+    With `wait`, the daemon waits a few seconds for a gateway that is still starting.
+    """
+    return get(path_of(f"{job_path(self.id)}/url", replica=replica, wait=None if wait else 0))
+
+
 # --- streams ----------------------------------------------------------------------------------------------------------
 
 

@@ -193,6 +193,8 @@ class Job:
     explain = _method(job_calls.explain)
     history = _method(job_calls.history)
     endpoint_documents = _method(job_calls.endpoint_documents)
+    url = _method(job_calls.url)
+    url_document = _method(job_calls.url_document)
     watch = _stream(job_calls.watch)
     watch_endpoints = _stream(job_calls.watch_endpoints)
     events = _stream(job_calls.events)

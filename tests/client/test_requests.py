@@ -70,7 +70,8 @@ def test_the_body_is_the_specification_as_the_node_writes_it() -> None:
         gl.batch(["a"], name="x", disk="10GiB", volumes="models"),
         gl.batch(["a"], name="x", gpus=2, gpu_memory="24GiB", vendor="nvidia", timeout_seconds=60, priority=7),
     ):
-        assert {"check": None, "gpu_ids": None, "ports": 1} | request.body() == spec_to_json(request.spec)
+        omitted = {each.json: [] if each.default == () else each.default for each in OPTIONS.values() if each.added}
+        assert omitted | request.body() == spec_to_json(request.spec)
         assert submit_from_json(request.body()).spec == request.spec
     unnamed = gl.batch(["a"])
     assert submit_from_json(unnamed.body()).name_is_derived

@@ -45,6 +45,7 @@ from gpulayer.api.routes import (
     status,
     tokens,
     updates,
+    urls,
 )
 from gpulayer.model.errors import GpulayerError, InvalidRequest, StorageFailed, Unreachable
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Json, invalid, shown
@@ -61,6 +62,7 @@ OPERATIONS = operations_in(
     explain,
     updates,
     endpoints,
+    urls,
     logs,
     events,
     audit,

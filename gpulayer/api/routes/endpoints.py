@@ -123,7 +123,7 @@ async def _resolve(current: ClusterView, text: str, *, may_ask: bool) -> JobId:
     try:
         if not may_ask:
             raise Unreachable("a request is forwarded only once")
-        return JobId((await _ask_leader(current, text))["id"])
+        return JobId((await ask_leader_about(current, text))["id"])
     except Unreachable as error:
         if current.node.leads:  # it won the election that the request waited for
             return resolve_job(current.node.state, text).id
@@ -141,14 +141,14 @@ async def _has_ended(current: ClusterView, job: JobId) -> bool:
     if job in known_jobs(current.table):
         return False
     try:
-        return (await _ask_leader(current, job))["ended_at_utc"] is not None
+        return (await ask_leader_about(current, job))["ended_at_utc"] is not None
     except NotFound:
         return True
     except Unreachable:
         return False  # unknown without a leader
 
 
-async def _ask_leader(current: ClusterView, job: str, below: str = "") -> Any:
+async def ask_leader_about(current: ClusterView, job: str, below: str = "") -> Any:
     """Return the leader's JSON response for a job, or for a path below it."""
     path = f"/v1/jobs/{quote(job, safe='')}{below}"
     head = RequestHead(method="GET", path=path, query="", headers=(), role="node", body=b"")
@@ -180,7 +180,7 @@ async def _wait_for_gossip(views: ViewFactory, job: JobId) -> None:
             current = views.now()
             if current.table.leader in (None, current.node.node_id) or _listed(current, job):
                 return
-            if not await _ask_leader(current, job, "/endpoints"):
+            if not await ask_leader_about(current, job, "/endpoints"):
                 return
             await trio.sleep(GOSSIP_POLL_SECONDS)
 

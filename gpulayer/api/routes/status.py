@@ -12,6 +12,7 @@ from gpulayer import __version__
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, views_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
+from gpulayer.core.views.addresses import gateway_of, serving_nodes
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.resolve import resolve_node
 from gpulayer.model.errors import GpulayerError
@@ -50,6 +51,7 @@ class StatusJson(_Jobs):
     leader: str | None
     version: str
     node: Annotated[str, doc("The responding node.")]
+    gateway_url: Annotated[str | None, doc("Of the responding node, or else of another one; null if none listens.")]
     uptime_seconds: float
     nodes_by_state: dict[str, Count]
     away: list[AwayNodeJson]
@@ -71,6 +73,7 @@ async def status(request: Request) -> StatusJson:
         "leader": node.leader_name or None,
         "version": __version__,
         "node": node.node_name,
+        "gateway_url": next((gateway_of(each).url for each in serving_nodes(current.table)), None),
         "uptime_seconds": round(current.now_utc - node.started_at_utc, 3),
         "nodes_by_state": nodes_by_state(usage),
         "away": away_to_json(usage),

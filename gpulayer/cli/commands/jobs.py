@@ -1,4 +1,4 @@
-"""gpulayer job list, status, explain, events and endpoints."""
+"""gpulayer job list, status, explain, events, endpoints and url."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from gpulayer.cli.render import (
     say_wrapped,
     utc,
 )
+from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import Document
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
@@ -106,7 +107,8 @@ def _list_reason(job: Mapping[str, Any]) -> str:
 def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
     """Show a job's state, and each replica's endpoint, reason and last exit."""
     name, index = job_and_replica(job)
-    found = job_handle(connection.client(), name).status()
+    handle = job_handle(connection.client(), name)
+    found = handle.status()
     count = sum(not replica["surplus"] for replica in found["replicas"])
     if index is not None:
         check_replica(found, index)
@@ -114,10 +116,11 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
     if json:
         say_json(found)
         return
-    say_status(found, count)
+    is_served = found.get("gateway") and found["state"] not in (*ENDED_STATES, "stopping")
+    say_status(found, count, url_lines(handle, wait=False) if is_served else ())
 
 
-def say_status(found: Mapping[str, Any], count: int) -> None:
+def say_status(found: Mapping[str, Any], count: int, addresses: Sequence[str] = ()) -> None:
     """Print the status of a job that has `count` replicas."""
     say(
         pairs(
@@ -133,6 +136,10 @@ def say_status(found: Mapping[str, Any], count: int) -> None:
     say(f"command: {clean(shlex.join(found['command']))}")
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""
     say(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text})")
+    if gateway := found.get("gateway"):
+        say(f"gateway: {_gateway_text(gateway)}")
+    for line in addresses:
+        say(line)
     if back := found["rolled_back"]:
         say(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
     if found.get("autoscaling"):  # absent from a 0.1.0 daemon's response
@@ -164,6 +171,16 @@ def _say_autoscaling(scaling: Mapping[str, Any]) -> None:
     say(f"  measured: start time {start_text}, throughput {throughput_text}")
     if last := scaling["last_decision"]:
         say(f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {clean(last['text'])}")
+
+
+def _gateway_text(gateway: Mapping[str, Any]) -> str:
+    return pairs(
+        balance=gateway["balance"],
+        public="yes" if gateway["public"] else None,
+        keep_prefix="yes" if gateway["keep_prefix"] else None,
+        hold_timeout=format_duration(gateway["hold_timeout_seconds"]),
+        drain_timeout=format_duration(gateway["drain_timeout_seconds"]),
+    )
 
 
 def _is_same(reason: Mapping[str, Any] | None, of_replica: Mapping[str, Any] | None) -> bool:
@@ -347,6 +364,19 @@ def job_endpoints(
     for item in listed:
         say(item["endpoint"])
     _note_unverified(listed)
+
+
+def job_url(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Print the gateway URL of an exposed service, which stays the same while its replicas change.
+
+    --json adds the URL on every node, the base URL for OpenAI clients, and the address of --expose-port.
+    """
+    name, index = job_and_replica(job)
+    found = job_handle(connection.client(), name).url_document(index)
+    if json:
+        say_json(found)
+    else:
+        say(clean(found["url"]))
 
 
 def _once_gossiped(asked: Job, ready: Sequence[str]) -> list[Document]:

@@ -74,7 +74,9 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
     )
     for trouble in [*troubles(found), *found["warnings"]]:
         say_wrapped(trouble, indent="  ")
+    gateway = found.get("gateway") or {}
     _say_pairs(address=found["address"] or None, api=found["api"], peers=found["peer_address"])
+    _say_pairs(gateway=gateway.get("url"), domain=gateway.get("domain"))
     _say_pairs(
         cpus=f"{found['cpus_free']:g}/{found['cpus']:g}",
         memory=f"{format_size(found['memory_free_mib'])}/{format_size(found['memory_mib'])}",
@@ -172,6 +174,7 @@ def troubles(node: Mapping[str, Any]) -> list[str]:
     found += [
         block["text"] if block["gpu"] is None else f"{block['gpu']} is {block['text']}" for block in node["blocks"]
     ]
+    found += [f"gateway: {problem}" for problem in (node.get("gateway") or {}).get("problems", ())]
     # Detection notes are irrelevant on a node without GPUs.
     found += node["undetected"] if node["gpu_detect"] == "error" else []
     return found

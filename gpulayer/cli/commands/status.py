@@ -51,6 +51,7 @@ def say_cluster(found: Mapping[str, Any]) -> None:
             node=found["node"],
             version=found["version"],
             up=format_duration(round(found["uptime_seconds"])),
+            gateway=found.get("gateway_url"),
         ),
         indent="  ",
         first="",

@@ -14,6 +14,7 @@ from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import add_job_options, given_keys, request_from_keys
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.render import clean, note, pairs, refusal_lines, say, say_json
+from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
@@ -40,8 +41,8 @@ def submit(
     """Submit a job: gpulayer submit [options] -- CMD ARG…
 
     For a service, the command returns when every replica is ready, and prints the job's id and one host:port per
-    replica. For a batch, it shows the output and exits with the job's exit code: 128+n for signal n, or 125 if there is
-    none. Ctrl-C leaves the job running, except with --target local.
+    replica, and on stderr the URL of an exposed service. For a batch, it shows the output and exits with the job's exit
+    code: 128+n for signal n, or 125 if there is none. Ctrl-C leaves the job running, except with --target local.
 
     Parameters
     ----------
@@ -83,7 +84,11 @@ def submit(
             return _say_dry_run(client.dry_run(request), json=json)
         answer = _submitted(client, request)
         job = Job(client, answer["id"], answer["name"])
-        return _detach(job, answer, json=json) if detach else _follow(job, request, wait_seconds, json=json)
+        code = _detach(job, answer, json=json) if detach else _follow(job, request, wait_seconds, json=json)
+        if request.spec.is_exposed:
+            for line in url_lines(job, wait=True):
+                note(line)
+        return code
     except GpulayerError as error:
         raise SubmitFailed(error, is_attached_batch=is_attached_batch) from error
 

@@ -12,6 +12,7 @@ from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.render import Row, ago, clean, fitted_table, note, reason_sentence, say_json
+from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import changes_of
 from gpulayer.client.sync import Job
@@ -142,6 +143,9 @@ def _followed(
         told = f"updating {answer['name']} to revision {answer['revision']} ({what})"
     revision = answer["revision"] if answer["revision"] != answer["was"] else 0
     follow_change(job, before, answer, told, wait_seconds, detach=detach, json=json, revision=revision)
+    if not {"expose", "model", "expose_port"}.isdisjoint(answer["changed"]) and job.status().get("gateway"):
+        for line in url_lines(job, wait=True):
+            note(line)
 
 
 def job_rollback(

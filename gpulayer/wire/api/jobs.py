@@ -171,7 +171,19 @@ class AutoscalingJson(TypedDict):
     last_decision: _Decision | None
 
 
+class _Gateway(TypedDict):
+    http: Annotated[bool, doc("False if only the TCP port is exposed.")]
+    public: bool
+    keep_prefix: bool
+    models: list[str]
+    tcp_port: Positive | None
+    balance: Annotated[str, doc("The policy in effect.")]
+    hold_timeout_seconds: float
+    drain_timeout_seconds: float
+
+
 class JobStatusJson(_JobFields):
+    gateway: Annotated[_Gateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
     command: list[str]
     on_replica_end: Literal["stop", "keep"]
@@ -291,6 +303,7 @@ def full_status(
     return {
         **_job_fields(view, spec),
         "autoscaling": autoscaling,
+        "gateway": _gateway_to_json(spec),
         "command": list(spec.argv),
         "on_replica_end": spec.on_replica_end,
         "rollout": None
@@ -306,6 +319,21 @@ def full_status(
             replica_status(replica, sandboxes.get(replica.index), last_lines.get(replica.index, ()))
             for replica in view.replicas
         ],
+    }
+
+
+def _gateway_to_json(spec: JobSpec) -> _Gateway | None:
+    if not spec.is_exposed:
+        return None
+    return {
+        "http": spec.expose or bool(spec.models),
+        "public": spec.public,
+        "keep_prefix": spec.keep_prefix,
+        "models": list(spec.models),
+        "tcp_port": spec.expose_port,
+        "balance": spec.policy,
+        "hold_timeout_seconds": spec.hold_timeout_seconds,
+        "drain_timeout_seconds": spec.drain_seconds,
     }
 
 

@@ -82,6 +82,12 @@ class _Capacity(_Liveness):
     undetected: Annotated[list[str], doc("What could not be detected, and why.")]
 
 
+class _NodeGateway(TypedDict):
+    url: Annotated[str | None, doc("Null while it is not listening.")]
+    domain: str | None
+    problems: Annotated[list[str], doc("Such as a port that is taken.")]
+
+
 class NodeJson(_Capacity):
     id: str
     conditions: Annotated[
@@ -93,6 +99,7 @@ class NodeJson(_Capacity):
     record: Annotated[str, one_of(("current", "earlier", "none")), doc("Which run of its daemon reported these facts.")]
     address: Annotated[str, doc("The address in its endpoints.")]
     api: Annotated[str | None, doc("host:port of its API; null if other hosts cannot reach it.")]
+    gateway: Annotated[_NodeGateway | None, doc("Null until a service is exposed.")]
     peer_address: Annotated[str | None, doc("host:port for other nodes.")]
     epoch: Annotated[Count, doc("Increases with every start of its daemon.")]
     incarnation: Annotated[Count, doc("Increases when it refutes a suspicion.")]

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from gpulayer.core.placement.capacity import NodeUsage
+from gpulayer.core.views.addresses import gateway_of
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.node import Accelerator, Node
 from gpulayer.model.node_view import NODE_STATES, NodeView, Table
@@ -36,7 +37,7 @@ from gpulayer.wire.api.node_types import (
 def node_to_json(usage: NodeUsage) -> NodeJson:
     seen, node = usage.seen, usage.node
     has, facts = node.capabilities, seen.facts
-    held = _held_by(usage)
+    held, gateway = _held_by(usage), gateway_of(seen)
     return {
         "name": node.name,
         "id": node.id,
@@ -51,6 +52,9 @@ def node_to_json(usage: NodeUsage) -> NodeJson:
         "record": _record_of(seen),
         "address": node.advertise,
         "api": str(facts.api) if facts is not None and facts.api is not None else None,
+        "gateway": {"url": gateway.url or None, "domain": gateway.domain or None, "problems": list(gateway.problems)}
+        if gateway.url or gateway.problems
+        else None,
         "peer_address": str(seen.peer_address) if seen.peer_address is not None else None,
         "epoch": seen.epoch,
         "incarnation": seen.incarnation,

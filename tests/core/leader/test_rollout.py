@@ -61,6 +61,7 @@ class Fleet:
     """The ready count per original revision, recorded at each change."""
     commands: list[str] = field(default_factory=list)
     broken: set[AttemptId] = field(default_factory=set)
+    withdrawn_at: dict[AttemptId, float] = field(default_factory=dict)
 
     def step(self, event: LeaderEvent) -> None:
         for wanted in self.leader.step(event, Instant(self.now)):
@@ -89,6 +90,9 @@ class Fleet:
             began = self.since.setdefault(copy.id, self.now)
             program = self.programs[self.job.spec_of(copy.revision).argv[0]]
             if copy.withdrawn is not None:
+                drains_for = self.job.drain_seconds_of(copy.revision)
+                if self.now < self.withdrawn_at.setdefault(copy.id, self.now) + drains_for:
+                    continue
                 if copy.id not in self.broken:
                     self.broken.add(copy.id)
                     how = Outcome(result="cancelled", reason=copy.withdrawn)
@@ -165,6 +169,20 @@ def fleet(nodes: int, *, replicas: int = 1, v1: Program | None = None, v2: Progr
     found.go(5)
     assert found.ready[-1][1][0] == replicas
     return found
+
+
+def test_an_update_waits_for_the_gpu_of_a_draining_instance_instead_of_stopping_another() -> None:
+    two = fleet(3, replicas=2, drain_timeout_seconds=70.0)
+    two.update("v2")
+    two.go(90)
+    assert (two.job.rollout, two.runs, two.least) == (None, {"v2"}, 2)
+
+
+def test_without_a_spare_gpu_long_drains_only_delay_an_update() -> None:
+    two = fleet(2, replicas=2, drain_timeout_seconds=70.0)
+    two.update("v2")
+    two.go(170)
+    assert (two.job.rollout, two.runs, two.least) == (None, {"v2"}, 1)
 
 
 def test_without_a_spare_gpu_the_old_one_ends_first_and_nothing_waits_for_ever() -> None:

@@ -1,0 +1,127 @@
+"""Report the gateway addresses of an exposed service. Any node responds."""
+
+from typing import Annotated, TypedDict
+
+import trio
+from msgspec import Meta, Struct
+from starlette.requests import Request
+
+from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import ClusterView, views_of
+from gpulayer.api.routes.endpoints import ask_leader_about
+from gpulayer.core.views.addresses import gateway_of, http_url, serving_nodes, tcp_address
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused
+from gpulayer.model.job import REPLICAS_MAX
+from gpulayer.model.node_view import NodeView
+from gpulayer.wire.api.jobs import Named, full_status
+from gpulayer.wire.api.schema import Count, doc
+
+# The gateways start when the first service is exposed, which takes about a second on an idle host.
+GATEWAY_START_SECONDS = 10.0
+
+
+class _Query(Struct, frozen=True):
+    replica: Annotated[Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | None, doc("Address only this replica.")] = None
+    wait: Annotated[bool, doc("Wait a few seconds for a gateway that is still starting.")] = True
+
+
+class _NodeUrl(TypedDict):
+    node: str
+    url: str
+    tcp: str | None
+
+
+class UrlJson(Named):
+    replica: Count | None
+    url: Annotated[str, doc("On the responding node if its gateway listens. tcp://host:port if only TCP is exposed.")]
+    public: Annotated[bool, doc("HTTP requests need no key.")]
+    models: list[str]
+    base_url: Annotated[str | None, doc("For OpenAI clients; null if the service has no model.")]
+    tcp: Annotated[str | None, doc("host:port of the TCP relay; null without expose_port.")]
+    nodes: Annotated[list[_NodeUrl], doc("The addresses on every node whose gateway listens.")]
+
+
+class _Service(Struct, frozen=True, kw_only=True):
+    id: str
+    name: str
+    is_http: bool
+    is_public: bool
+    models: list[str]
+    tcp_port: int | None
+
+    def addresses(self, node: NodeView, replica: int | None, *, by_domain: bool = False) -> _NodeUrl:
+        gateway = gateway_of(node)
+        tcp = tcp_address(gateway, self.tcp_port) if self.tcp_port is not None else None
+        url = http_url(gateway, self.name, replica, by_domain=by_domain) if self.is_http else f"tcp://{tcp}"
+        return {"node": node.name, "url": url, "tcp": tcp}
+
+
+@operation("GET", "/v1/jobs/{job}/url", role="read", served_by="any_node", errors=(404, 409))
+async def job_url(request: Request, query: _Query) -> UrlJson:
+    """Show the lasting addresses of an exposed service, or of one of its replicas."""
+    current, text = views_of(request).now(), request.path_params["job"]
+    service = await _from_leader(current, text, query.replica)
+    if query.replica is not None and not service.is_http:
+        raise InvalidRequest(
+            f"{service.name} is exposed only over TCP, which cannot address one replica",
+            hint=f"omit the replica, or see gpulayer job endpoints {service.name}",
+        )
+    nodes = await _gateways(current.node, GATEWAY_START_SECONDS if query.wait else 0.0)
+    first = service.addresses(nodes[0], query.replica, by_domain=True)
+    return {
+        "id": service.id,
+        "name": service.name,
+        "replica": query.replica,
+        "url": first["url"],
+        "public": service.is_public,
+        "models": service.models,
+        "base_url": f"{gateway_of(nodes[0]).url}/v1" if service.models else None,
+        "tcp": first["tcp"],
+        "nodes": [service.addresses(node, query.replica) for node in nodes],
+    }
+
+
+async def _from_leader(current: ClusterView, text: str, replica: int | None) -> _Service:
+    if current.node.leads:
+        job = resolve_job(current.state, text)
+        status = full_status(current.view(job), job.spec, sandboxes={}, last_lines={})
+    else:
+        status = await ask_leader_about(current, text)
+    name, gateway = status["name"], status.get("gateway")
+    if status["kind"] == "batch":
+        raise Refused(f"{name} is a batch, which has no URL", hint="submit a service with --service --expose")
+    if status["state"] == "stopping" or status["ended_at_utc"] is not None:
+        raise Refused(f"{name} has no URL, because its state is {status['state']}", hint="submit it again")
+    if gateway is None:
+        raise Refused(
+            f"{name} is not exposed", hint=f"expose it without a restart: gpulayer job update {name} --expose"
+        )
+    if replica is not None and all(each["index"] != replica for each in status["replicas"]):
+        raise NotFound(f"job {name} has no replica {replica}", hint=f"see gpulayer job status {name}")
+    return _Service(
+        id=status["id"],
+        name=name,
+        is_http=gateway["http"],
+        is_public=gateway["public"],
+        models=gateway["models"],
+        tcp_port=gateway["tcp_port"],
+    )
+
+
+async def _gateways(node: NodeFacade, wait_seconds: float) -> list[NodeView]:
+    """Return the nodes whose gateway listens, after waiting for this node's to listen or fail. Raises Refused."""
+    with trio.move_on_after(wait_seconds):
+        while True:
+            seen, own = node.version_of_view, gateway_of(node.table().nodes[node.node_id])
+            if own.url or (own.problems and (len(node.table().nodes) == 1 or serving_nodes(node.table()))):
+                break
+            await node.wait_for_change(seen)
+    if serving := serving_nodes(node.table()):
+        return serving
+    problems = "; ".join(gateway_of(node.table().nodes[node.node_id]).problems)
+    raise Refused(
+        "no node's gateway is listening" + (f" ({node.node_name}: {problems})" if problems else " yet"),
+        hint="gpulayer status shows each gateway's problems",
+    )

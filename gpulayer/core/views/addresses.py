@@ -1,0 +1,40 @@
+"""Build the addresses of an exposed service from the gateway facts in the nodes' records. Pure."""
+
+from __future__ import annotations
+
+from gpulayer.model.gateway import GatewayFacts
+from gpulayer.model.node_view import NodeView, Table
+
+# A gateway keeps serving while its daemon is down, which is the state `unsupervised`.
+_SERVING_STATES = ("alive", "suspect", "unsupervised")
+
+
+def gateway_of(node: NodeView) -> GatewayFacts:
+    return (node.facts.gateway if node.facts is not None else None) or GatewayFacts()
+
+
+def serving_nodes(table: Table) -> list[NodeView]:
+    """Return the nodes whose gateway listens: the table's own node first, then the others by health and name."""
+    serving = (node for node in table.nodes.values() if node.state in _SERVING_STATES and gateway_of(node).url)
+    return sorted(serving, key=lambda node: (not node.is_self, _SERVING_STATES.index(node.state), node.name))
+
+
+def http_url(gateway: GatewayFacts, name: str, replica: int | None = None, *, by_domain: bool = False) -> str:
+    """Return the URL of a service or of one replica. `by_domain` uses the service's host name if it has one."""
+    if replica is not None:
+        return f"{gateway.url}/s/{name}.{replica}/"
+    if by_domain and gateway.domain:
+        scheme, _, port = _split(gateway.url)
+        return f"{scheme}://{name}.{gateway.domain}{port}/"
+    return f"{gateway.url}/s/{name}/"
+
+
+def tcp_address(gateway: GatewayFacts, port: int) -> str:
+    return f"{_split(gateway.url)[1]}:{port}"
+
+
+def _split(url: str) -> tuple[str, str, str]:
+    """Return a gateway URL's scheme, its host, and `:port` or an empty string."""
+    scheme, _, authority = url.partition("://")
+    host, _, port = authority.rpartition(":")
+    return (scheme, host, f":{port}") if port.isdecimal() else (scheme, authority, "")
