@@ -32,7 +32,9 @@ WEB = JobId("j-web")
 
 def running(**options: Any) -> Cluster:
     cluster = Cluster(
-        admit("n1"), RaiseFeatureLevel(level=1, nodes=(NodeId("n-n1"),)), submit(service(spread="any", **options))
+        admit("n1"),
+        RaiseFeatureLevel(level=1, nodes=frozenset({NodeId("n-n1")})),
+        submit(service(spread="any", **options)),
     )
     cluster.plan()
     return cluster
