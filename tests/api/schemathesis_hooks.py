@@ -15,6 +15,8 @@ import schemathesis
 from schemathesis.core.failures import Failure
 from schemathesis.openapi.checks import RejectedPositiveData
 
+from tests.own_ports import free_port
+
 ENDED_JOB = os.environ["GPULAYER_TEST_ENDED_JOB"]
 """Id of one that has ended: the one whose streams end, too."""
 LIVE_JOB = os.environ["GPULAYER_TEST_LIVE_JOB"].split()
@@ -22,6 +24,7 @@ LIVE_JOB = os.environ["GPULAYER_TEST_LIVE_JOB"].split()
 OWN_TOKEN = os.environ["GPULAYER_TEST_OWN_TOKEN"]
 """Id of the token that all of this is asked with."""
 REPLICAS_MAX = 3
+RELAYED_PORT = free_port()
 
 
 @schemathesis.deserializer("application/x-ndjson")
@@ -83,6 +86,8 @@ def _spare_what_is_needed(case: schemathesis.Case) -> None:
 def _name_replicas_that_are_there(case: schemathesis.Case) -> None:
     """Else 404 is about a replica, and is taken for a job that was just made and is not found."""
     body = case.body
+    if case.path.endswith("/url") and case.query and case.query.get("replica") in range(10_001):
+        case.query["replica"] = 0
     if case.path.endswith("/restart") and isinstance(body, dict) and isinstance(body.get("replicas"), list):
         body["replicas"] = [0 if index in range(10_000) else index for index in body["replicas"]]
     if case.path.endswith("/stop") and isinstance(body, dict) and type(body.get("replica")) in (int, float):
@@ -103,6 +108,12 @@ def _make_harmless(body: dict[str, Any]) -> None:
     is_program = isinstance(command, list) and command and isinstance(command[0], str) and command[0]
     if is_program and not command[0].startswith("/nonexistent/"):  # a case may be sent more than once
         command[0] = f"/nonexistent/{command[0]}"
-    replicas = body.get("replicas")
-    if isinstance(replicas, int | float) and REPLICAS_MAX < replicas <= 10_000:
-        body["replicas"] = REPLICAS_MAX
+    for key in ("replicas", "min_replicas", "max_replicas"):
+        if isinstance(count := body.get(key), int | float) and REPLICAS_MAX < count <= 10_000:
+            body[key] = REPLICAS_MAX
+    # The gateway would bind the port, and some ranges are reserved.
+    if type(port := body.get("expose_port")) in (int, float) and port in range(1, 65536):
+        body["expose_port"] = RELAYED_PORT
+    # The schema does not compare the two limits.
+    if body.get("min_replicas") in range(REPLICAS_MAX + 1) and body.get("max_replicas") in range(1, REPLICAS_MAX):
+        body["max_replicas"] = REPLICAS_MAX

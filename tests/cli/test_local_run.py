@@ -456,6 +456,17 @@ def test_a_service_that_ends_permanently_reports_why(host: Host) -> None:
     assert host.is_clean()
 
 
+@pytest.mark.full
+def test_an_exposed_service_runs_locally_without_a_gateway(host: Host) -> None:
+    options = ("--name", "llm", "--model", "m", "--min-replicas", "0", "--max-replicas", "4", "--restart", "never")
+    done = host.submit(
+        "--target", "local", "--service", *options, "--", "sh", "-c", "echo $GPULAYER_URL_PREFIX; exit 7"
+    )
+    pin(done.stderr.splitlines()[0])
+    assert (done.returncode, "/s/llm" in done.stderr.splitlines()) == (1, True)
+    assert host.is_clean()
+
+
 def test_a_restart_says_the_new_address(host: Host) -> None:
     command = host.start("--target", "local", "--service", "--", *SERVE)
     assert command.stdout is not None

@@ -24,6 +24,8 @@ from gpulayer.client.connection_routes import Routes
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import CONNECT_SECONDS_MAX, not_connected
 from gpulayer.client.logins import Login, fingerprint, logins_directory, read_logins, save
+from gpulayer.core.cluster.commands import RaiseFeatureLevel
+from gpulayer.core.cluster.feature_levels import members_of
 from gpulayer.runtime.pki import x509
 from tests.node.nodes import Node, running
 from tests.own_ports import free_port
@@ -297,6 +299,10 @@ async def test_login_refuses_what_is_not_certain(tmp_path: Path, home: Path) -> 
         assert no_pin.returncode == 2
         no_token = await in_thread(cli, "login", url_of(node), "--fingerprint", pin)
         assert no_token.returncode == 2
+        await node.propose(RaiseFeatureLevel(level=1, nodes=frozenset(members_of(node.state))))
+        key = await node.token("invoke")
+        gateway_key = await in_thread(cli, "login", url_of(node), "--fingerprint", pin, GPULAYER_TOKEN=key)
+        assert (gateway_key.returncode, read_logins(os.environ)) == (5, [])
         bad_token = await in_thread(cli, "login", url_of(node), "--fingerprint", pin, GPULAYER_TOKEN="gpl_no")
         assert bad_token.returncode == 5
         of_hosts = await in_thread(cli, "login", url_of(node), "--fingerprint", pin, GPULAYER_TOKEN="gpj_secret.pin")

@@ -103,6 +103,7 @@ _WITH_OR_WITHOUT_GPUS: list[Json] = [
             "driver": {"enum": [None]},
             "cuda": {"enum": [None]},
             "rocm": {"enum": [None]},
+            "balance": {"not": {"const": "gpu"}},
         },
     },
     {
@@ -132,6 +133,13 @@ _EXPOSED_OR_NOT: list[Json] = [
     {
         "title": "not exposed",
         "properties": _NOT_HTTP | {"hold_timeout_seconds": {"const": HOLD_SECONDS}, "max_replicas": _UNSET},
+    },
+]
+_WITH_OR_WITHOUT_PORT: list[Json] = [
+    {"title": "with a port", "properties": {"port": {"enum": [True, None]}}},
+    {
+        "title": "without a port",
+        "properties": _NOT_HTTP | dict.fromkeys(("expose_port", "balance", "drain_timeout_seconds"), _UNSET),
     },
 ]
 _AUTOSCALED_OR_NOT: list[Json] = [
@@ -239,7 +247,11 @@ def _request(kind: JobKind, required: list[str], kind_schema: Json) -> Json:
 JOB_SCHEMAS: dict[str, Json] = {
     "Specification": {"oneOf": [ref("Service"), ref("Batch")]},
     "Service": _request("service", ["kind", "command"], {"const": "service"})
-    | {"allOf": [{"anyOf": each} for each in (_ALONE_OR_TOGETHER, _EXPOSED_OR_NOT, _AUTOSCALED_OR_NOT)]},
+    | {
+        "allOf": [
+            {"anyOf": each} for each in (_ALONE_OR_TOGETHER, _EXPOSED_OR_NOT, _AUTOSCALED_OR_NOT, _WITH_OR_WITHOUT_PORT)
+        ]
+    },
     "Batch": _request("batch", ["command"], {"const": "batch", "default": "batch"}),
     "Check": closed((), **_CHECK) | {"anyOf": _HTTP_OR_COMMAND},
     "SpecificationInForce": record(

@@ -134,7 +134,12 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
     if command.role not in ROLES:
         return rejected(state, "invalid_request", f"unknown role {command.role!r}", "use " + ", ".join(ROLES))
     if command.job and (command.role != "invoke" or not NAME_PATTERN.fullmatch(command.job)):
-        return rejected(state, "invalid_request", "only an invoke token can be limited to a service, by its name")
+        return rejected(
+            state,
+            "invalid_request",
+            "only an invoke token can be limited to a service",
+            "use --role invoke and the name of a service",
+        )
     if command.role == "invoke" and sum(token.role == "invoke" for token in state.tokens.values()) >= KEYS_MAX:
         return rejected(
             state,

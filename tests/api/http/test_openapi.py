@@ -262,6 +262,8 @@ GOOD_BODIES: list[Json] = [
     {"command": ["true"], "workdir": "/tmp", "timeout_seconds": 0.5, "stop_signal": "INT", "stop_grace_seconds": 0},
     {"command": ["true"], "kind": "service", "restart": "on_failure", "max_restarts": 3, "start_timeout_seconds": 1},
     {"command": ["true"], "kind": "service", "port": None, "restart": None, "retry_max_attempts": None},
+    {"command": ["true"], "kind": "service", "model": "Qwen/Qwen3", "public": True, "max_replicas": 2},
+    {"command": ["true"], "kind": "service", "expose_port": 9000, "hold_timeout_seconds": 1, "balance": "session"},
 ]  # fmt: skip
 
 

@@ -16,6 +16,7 @@ from gpulayer.core.cluster.commands import (
     RaiseFeatureLevel,
     ScaleJob,
     StopJob,
+    StopReplica,
     UpdateJob,
 )
 from gpulayer.core.cluster.maintenance import overdue_drains
@@ -105,7 +106,7 @@ def test_a_drain_in_progress_can_be_ended(ended_by: str) -> None:
     elif ended_by == "update":
         cluster.do(update(cluster, drain_timeout_seconds=0.0))
     else:
-        cluster.do(ScaleJob(job=WEB, replicas=0), DrainNode(node=NodeId("n-n1"), by_utc=cluster.state.time_utc + 9))
+        cluster.do(StopReplica(job=WEB, replica=0), DrainNode(node=NodeId("n-n1"), by_utc=cluster.state.time_utc + 9))
         assert drain_timeouts(cluster) == [DRAIN_SECONDS] * 2
         cluster.do(*overdue_drains(cluster.state, cluster.state.time_utc + 10))
         assert not overdue_drains(cluster.state, cluster.state.time_utc + 10)
