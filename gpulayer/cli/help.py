@@ -18,7 +18,7 @@ _LABEL_WIDTH_MAX = 28
 # Placeholders for option values that are more specific than TEXT.
 _VALUES = {
     "DURATION": "--timeout --wait --for --deadline",
-    "N": "--replica --tail --run --api-port --peer-port --uses",
+    "N": "--replica --tail --run --api-port --peer-port --gateway-port --uses",
     "FILE": "--file --config --token-file",
     "DIR": "--data-dir",
     "NAME": "--name",

@@ -41,6 +41,8 @@ class ExposedService(Struct, frozen=True, kw_only=True):
     hold_seconds: float = HOLD_SECONDS
     is_autoscaled: bool = False
     is_parked: bool = False
+    replica_end: int = 1
+    """One more than its highest replica index."""
     created_at_utc: int = 0
 
 
@@ -74,6 +76,17 @@ class Target(Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         """Its name in a balancer. A restarted replica has another port, and so starts with an empty cache."""
         return str(self.endpoint)
+
+
+class Route(Struct, frozen=True, kw_only=True):
+    """An exposed service as one node sees it."""
+
+    service: ExposedService
+    targets: tuple[Target, ...] = ()
+    is_starting: bool = False
+    """A replica may become ready without any action by the leader."""
+    chooser: Address | None = None
+    """The gateway that chooses a replica for each request."""
 
 
 class ServiceLoad(Struct, frozen=True, kw_only=True):

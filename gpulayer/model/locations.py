@@ -9,6 +9,7 @@ SOCKET_NAME = "gpulayer.sock"
 LEFT_NAME = "cluster-left.json"
 API_PORT = 7450
 PEER_PORT = 7451
+GATEWAY_PORT = 7452
 CONFIG_PATH = "/etc/gpulayer/gpulayer.toml"
 
 

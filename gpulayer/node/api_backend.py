@@ -25,11 +25,13 @@ from gpulayer.model.autoscaling import CurrentLoad
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
+from gpulayer.model.gateway import Catalog
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.member import DISK_LOW
 from gpulayer.model.node_view import Table
 from gpulayer.model.replica import ReplicaStatus
 from gpulayer.node.config import Config
+from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.leader.planning import Planning
 from gpulayer.node.membership.certificates import Certificates
@@ -62,6 +64,7 @@ class Facade:
         *,
         config: Config,
         data: DataDir,
+        catalogs: CatalogStore,
         context: NodeContext,
         own_record: OwnRecord,
         placeable: Placeable,
@@ -87,7 +90,7 @@ class Facade:
         self._config, self._data, self._context = config, data, context
         self._own_record, self._placeable, self._planning = own_record, placeable, planning
         self._certificates, self._agent, self._supervisor, self._devices = certificates, agent, supervisor, devices
-        self._view, self._lag = view, lag
+        self._view, self._lag, self._catalogs = view, lag, catalogs
         self._observed: tuple[ClusterState, int, ClusterState] | None = None
 
     # --- state ----------------------------------------------------------------------------------------------------
@@ -184,6 +187,10 @@ class Facade:
             return self.node_name if not self.not_ready else ""
         table = self.table()
         return table.nodes[table.leader].name if table.leader is not None else ""
+
+    @property
+    def catalog(self) -> Catalog:
+        return self._catalogs.catalog.value
 
     @property
     def ca_pem(self) -> str:

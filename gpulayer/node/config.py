@@ -25,6 +25,8 @@ from gpulayer.model.job import GPU_IDS, GpuIds, checked_node_env, sorted_pairs
 from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, default_data_dir, user_config_path
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.units import MILLI, parse_count, parse_cpus, parse_size
+from gpulayer.node.gateway.config import KEYS as GATEWAY_KEYS
+from gpulayer.node.gateway.config import GatewayConfig, gateway_config
 from gpulayer.runtime.accelerators.declared import declared_accelerators, declared_drivers
 from gpulayer.runtime.accelerators.exclude import checked_exclusions
 from gpulayer.wire.peer.join_token import JoinTokenText, parse_join_token
@@ -48,6 +50,7 @@ class UpOptions(WithSecrets, frozen=True, kw_only=True):
     advertise: str | None = None
     api_port: int | None = None
     peer_port: int | None = None
+    gateway_port: int | None = None
     join: tuple[str, ...] = ()
     join_token: str | None = None
     join_token_file: str | None = None
@@ -87,6 +90,7 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     """None: only the unix socket."""
     peer_port: int | None = PEER_PORT
     """The UDP and TCP port for other nodes, on `bind`. 0: any free port. None: no peers."""
+    gateway: GatewayConfig = GatewayConfig()
     seeds: tuple[Seed, ...] = ()
     join_token: JoinTokenText | None = None
     join_token_file: str = ""
@@ -153,6 +157,7 @@ _KNOWN: Mapping[str, Any] = {
     "logs": {"max_bytes": (int, str), "keep": int},
     "supervision": {"cgroups": str, "service_ports": str},
     "storage": {"snapshot_every": int, "free_min": str},
+    "gateway": GATEWAY_KEYS,
 }
 _ARRAYS_OF_TABLES = ("accelerators",)
 _ENVIRONMENT = (
@@ -161,6 +166,7 @@ _ENVIRONMENT = (
     "advertise",
     "api_port",
     "peer_port",
+    "gateway_port",
     "join_token_file",
     "name",
     "log_format",
@@ -223,6 +229,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         advertise=advertise,
         api_port=parse_count(merged.get("api_port", API_PORT), "api_port", least=0, most=65535),
         peer_port=parse_count(merged.get("peer_port", PEER_PORT), "peer_port", least=0, most=65535),
+        gateway=gateway_config(table.get("gateway", {}), merged.get("gateway_port")),
         seeds=seeds,
         join_token=_join_token(options, environ, merged.get("join_token_file")),
         join_token_file=str(merged.get("join_token_file") or ""),

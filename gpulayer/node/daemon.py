@@ -41,6 +41,8 @@ from gpulayer.model.replica import DeviceShare
 from gpulayer.node.api_backend import Facade
 from gpulayer.node.bootstrap import bootstrap, raise_level_if_only_member
 from gpulayer.node.config import Config, DeviceOwner
+from gpulayer.node.gateway.catalog_store import CatalogStore
+from gpulayer.node.gateway.supervisor import Gateway
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.leader.planning import Planning
@@ -77,6 +79,7 @@ from gpulayer.runtime.storage.order_store import open_order_store
 from gpulayer.runtime.storage.peer_cache import PeerCache
 from gpulayer.runtime.timing import gossip_profile
 from gpulayer.runtime.watch import Watch
+from gpulayer.wire.peer.messages import CatalogGiven
 
 log = structlog.get_logger()
 
@@ -170,7 +173,9 @@ class Daemon:
             on_said=self._bump,
         )
         self._own_events = NodeEvents(events, node=self._node, name=config.name, epoch=data.epoch)
+        self._catalogs = CatalogStore(data.path)
         self.facade = Facade(
+            catalogs=self._catalogs,
             config=config,
             data=data,
             context=self._context,
@@ -208,7 +213,9 @@ class Daemon:
         """
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._router = PeerRouter(self._context, self._leadership, self._certificates, self._events, nursery)
+            self._router = PeerRouter(
+                self._context, self._leadership, self._certificates, self._events, self._take_catalog, nursery
+            )
             if sockets.port is not None:
                 self._own_record.api_address = Address(self._config.advertise, sockets.port)
             await nursery.start(self._devices.run)
@@ -232,6 +239,7 @@ class Daemon:
                 nursery.start_soon(self._certificates.run)
                 nursery.start_soon(watch_supervision, mesh, self._agent_loop, self._supervisor)
                 nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib)
+                nursery.start_soon(self._run_gateway)
             nursery.start_soon(self._own_record.run)
             nursery.start_soon(self._lag.run)
             nursery.start_soon(self._planning.run)
@@ -404,6 +412,21 @@ class Daemon:
             )
         finally:
             served.set()
+
+    async def _run_gateway(self) -> None:
+        gateway = Gateway(
+            self._config,
+            self._context,
+            self._catalogs,
+            table=self.facade.table,
+            view=self._view,
+            on_facts=self._own_record.set_gateway,
+        )
+        await gateway.run()
+
+    def _take_catalog(self, given: CatalogGiven) -> None:
+        self._catalogs.take(given)
+        self._bump()
 
     def _write_address(self, port: int | None) -> None:
         """Write the API's address to api.json. On a full disk, delete the stale file and carry on (P10)."""

@@ -21,12 +21,13 @@ BELOW: dict[str, frozenset[str]] = {
     "files": frozenset({"model"}),
     "runtime": frozenset({"model", "core", "wire", "shim"}),
     "api": frozenset({"model", "core", "wire", "runtime"}),
-    "node": frozenset({"model", "core", "wire", "shim", "files", "runtime", "api"}),
+    "gateway": frozenset({"model", "core", "wire"}),
+    "node": frozenset({"model", "core", "wire", "shim", "files", "runtime", "api", "gateway"}),
     "client": frozenset({"model", "files", "wire"}),
     "cli": frozenset({"model", "files", "core", "wire", "shim", "runtime", "api", "node", "client"}),
 }
 # Of core: these stand on top of the machines, which do not know one another; base is under all of them.
-ON_TOP_OF_THE_MACHINES = frozenset({"replicated_state", "leader", "agent", "orders", "views", "membership"})
+ON_TOP_OF_THE_MACHINES = frozenset({"replicated_state", "leader", "agent", "orders", "views", "membership", "gateway"})
 UNDER_THE_MACHINES = frozenset({"base"})
 PURE = ("model", "core", "wire")
 # What would let a pure floor see the time, draw a number, or touch the world.

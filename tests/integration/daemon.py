@@ -96,7 +96,7 @@ class Daemon:
         self.api_port = api_port
         self.peer_port = peer_port
         self.process: subprocess.Popen[bytes] | None = None
-        self.env = clean_environment() | dict(env or {})
+        self.env = clean_environment() | {"GPULAYER_GATEWAY_PORT": "0"} | dict(env or {})
         home.mkdir(parents=True, exist_ok=True)
         self.config_path = home / "gpulayer.toml"
         self.config_path.write_text(undisturbed(config))
@@ -351,6 +351,11 @@ class Daemon:
             if b"gpulayer/shim/" in read(f"/proc/{pid}/cmdline") and opens_below(pid, f"{self.data_dir}/sandboxes/")
         }
 
+    def gateway_workers(self) -> set[int]:
+        """Return the live gateway workers, whose settings name files in this data directory."""
+        wanted = (b"gpulayer.gateway", f"{self.data_dir}/trust/".encode())
+        return {pid for pid in living() if (line := read(f"/proc/{pid}/cmdline")) and all(w in line for w in wanted)}
+
     def all_on_host(self) -> set[int]:
         return self.runs_on_host() | self.shims_on_host()
 
@@ -374,6 +379,8 @@ class Daemon:
                     self.wait_nothing_left()
                 except AssertionError as left:
                     disordered = f"left behind by leave --stop-all: {left}"
+        for pid in self.gateway_workers():
+            end_process(pid)
         for _ in range(50):
             left = self.all_on_host()
             if not left:

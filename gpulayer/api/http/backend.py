@@ -18,6 +18,7 @@ from gpulayer.core.placement.plan import Planner, Verdict
 from gpulayer.model.autoscaling import CurrentLoad
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import ClusterState
+from gpulayer.model.gateway import Catalog
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.model.replica import ReplicaStatus
@@ -152,6 +153,10 @@ class NodeFacade(Protocol):
     def leader_name(self) -> str:
         """The name of the leader; empty if none is known to be up."""
         ...
+
+    @property
+    def catalog(self) -> Catalog:
+        """The exposed services and gateway keys, as last received from a leader."""
 
     @property
     def ca_pem(self) -> str:

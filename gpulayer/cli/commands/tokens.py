@@ -102,7 +102,7 @@ def _command_to_join(made: dict[str, Any]) -> str:
     elif made["node"] is not None:  # a member already has its directory and ports
         where = ""
     else:  # another node on this host needs its own directory and ports
-        where = f"--data-dir ./gpulayer-{made['id']} --api-port 0 --peer-port 0 "
+        where = f"--data-dir ./gpulayer-{made['id']} --api-port 0 --peer-port 0 --gateway-port 0 "
     return f"GPULAYER_JOIN_TOKEN={made['token']} gpulayer up {where}--join {shlex.quote(made['seed'])}"
 
 

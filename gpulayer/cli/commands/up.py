@@ -23,6 +23,7 @@ def up(
     advertise: str | None = None,
     api_port: int | None = None,
     peer_port: int | None = None,
+    gateway_port: int | None = None,
     join: Annotated[tuple[str, ...], Parameter(name="--join")] = (),
     token: str | None = None,
     token_file: str | None = None,
@@ -52,6 +53,8 @@ def up(
         The HTTP API's port; 0 for any free one. Default: 7450.
     peer_port
         The TCP and UDP port for other nodes; 0 for its previous one, or else any free one. Default: 7451.
+    gateway_port
+        The port on which exposed services are served; 0 for any free one. Default: 7452.
     join
         A node of the cluster to join. Repeatable.
     token
@@ -82,6 +85,7 @@ def up(
             advertise=advertise,
             api_port=api_port,
             peer_port=peer_port,
+            gateway_port=gateway_port,
             join=join,
             join_token=token,
             join_token_file=token_file,

@@ -57,6 +57,7 @@ from gpulayer.model.node_view import Table
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import ReplicaStatus
 from gpulayer.model.units import Duration
+from gpulayer.node.gateway.catalog_publisher import CatalogPublisher
 from gpulayer.node.membership.admission import Admission
 from gpulayer.node.raft.proposals import Proposal
 from gpulayer.node.raft.raft_server import RaftServer
@@ -147,6 +148,7 @@ class LeaderLoop:
         self._given = AssignmentPublisher(
             send=callbacks.send, propose=raft.propose_nowait, state=lambda: raft.state.value
         )
+        self._catalog = CatalogPublisher(raft.own, send=callbacks.send, broadcast=callbacks.broadcast)
         self.members = VoterManager(
             raft, table=callbacks.table, leaving=callbacks.leaving, distrusted=callbacks.distrusted
         )
@@ -220,6 +222,7 @@ class LeaderLoop:
             log.debug("orders.not_given", node=node, reason=error.message)  # the node retries
         else:
             self._given.from_node(node, asked)
+            self._catalog.send_to(node)
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -264,6 +267,7 @@ class LeaderLoop:
             self._losses_inbox.put_nowait(StateAdvanced(state=state))
             self._autoscaler_inbox.put_nowait(StateAdvanced(state=state))
             self._given.advanced(state)
+            self._catalog.advanced(state)
             if ring_is_new:
                 self._callbacks.broadcast(KeyRingGiven(ring=state.key_ring))
 

@@ -42,6 +42,8 @@ class Certificates:
         names = [self._config.advertise, self._config.name]
         if not ip_address(self._config.bind).is_unspecified:
             names.append(self._config.bind)
+        if self._config.gateway.domain and self._config.gateway.certificate is None:
+            names.append(f"*.{self._config.gateway.domain}")
         return x509.checked_names(tuple(dict.fromkeys(names)))
 
     @property

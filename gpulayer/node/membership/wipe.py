@@ -5,10 +5,13 @@ One rename records the departure, which works on a full disk too. After a crash,
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.locations import LEFT_NAME
+from gpulayer.node.gateway.catalog_store import FILE_NAME as CATALOG_NAME
+from gpulayer.node.gateway.worker_process import DIRECTORY_NAME as GATEWAY_NAME
 from gpulayer.node.raft.log_files import unlink_log
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.storage.data_dir import sync_directory
@@ -32,9 +35,10 @@ def forget_cluster_if_left(data_dir: Path) -> None:
     if not has_left(data_dir):
         return
     try:
+        shutil.rmtree(data_dir / GATEWAY_NAME, ignore_errors=True)  # this retires the gateway's workers
         TrustFiles(data_dir).remove()
         unlink_log(data_dir / "log.db")
-        for name in ("peers.json", "voters.json", ORDERS_NAME):
+        for name in ("peers.json", "voters.json", ORDERS_NAME, CATALOG_NAME):
             (data_dir / name).unlink(missing_ok=True)
         sync_directory(data_dir)
         (data_dir / LEFT_NAME).unlink()

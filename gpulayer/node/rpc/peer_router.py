@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import structlog
 import trio
 
@@ -16,6 +18,7 @@ from gpulayer.node.worker.event_relay import keep_events
 from gpulayer.runtime.net.frame_stream import FrameStream
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.wire.peer.messages import (
+    CatalogGiven,
     CertificateGiven,
     CertificateWanted,
     EventBatch,
@@ -39,10 +42,12 @@ class PeerRouter:
         leadership: Leadership,
         certificates: Certificates,
         events: EventStore,
+        on_catalog: Callable[[CatalogGiven], None],
         nursery: trio.Nursery,
     ) -> None:
         self._context, self._node, self._leadership = context, context.own, leadership
         self._certificates, self._events, self._nursery = certificates, events, nursery
+        self._on_catalog = on_catalog
         self._peer_api: PeerApi | None = None
         self._peers_served = trio.Event()
 
@@ -68,12 +73,19 @@ class PeerRouter:
                     self._nursery.start_soon(self._try_host, run.node, node)
             case OrdersAsked() | Reported() | JoinForwarded() | CertificateWanted() if not self._context.leads:
                 self._leadership.defer_or_refuse(run.node, frame)
-            case Orders(stamp=stamp) | OrdersDelta(stamp=stamp) | OrdersConfirmed(stamp=stamp) if (
+            case (
+                Orders(stamp=stamp)
+                | OrdersDelta(stamp=stamp)
+                | OrdersConfirmed(stamp=stamp)
+                | CatalogGiven(stamp=stamp)
+            ) if (
                 run.node != self._node
                 and self._context.raft_peers is not None
                 and self._context.raft_peers.may_refuse(stamp.generation)
             ):
                 log.debug("orders.of_another_generation", node=run.node)  # requested again later
+            case CatalogGiven():
+                self._on_catalog(frame)
             case _:
                 leader_loop = self._context.leader_loop
                 if not self._context.session.from_peer(run.node, frame) and not (

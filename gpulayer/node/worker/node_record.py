@@ -20,6 +20,7 @@ from gpulayer.core.leader.node_loss import HostsClassified
 from gpulayer.model.address import Address
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
+from gpulayer.model.gateway import GatewayFacts
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node import Capabilities
 from gpulayer.model.record import Load, MarkedNode, NodeFacts, NodeRecord, ReplicaRecord
@@ -70,6 +71,7 @@ class OwnRecord:
         """`cards` are the GPUs that the kernel sees. `on_said` is called when the record may have changed."""
         self.api_address: Address | None = None
         """The address at which other hosts reach this node's API."""
+        self._gateway: GatewayFacts | None = None
         self._node, self._config, self._data_dir = node, config, data_dir
         self._host, self._cards, self._devices = host, cards, devices
         self._statuses, self._context, self._on_said = statuses, context, on_said
@@ -147,7 +149,12 @@ class OwnRecord:
             hosts_silent=tuple(sorted(hosts.silent)),
             supported_level=SUPPORTED_LEVEL,
             pinned_level=self._pinned_level,
+            gateway=self._gateway,
         )
+
+    def set_gateway(self, facts: GatewayFacts) -> None:
+        self._gateway = facts
+        self.say()
 
     def _marked(self) -> tuple[MarkedNode, ...]:
         nodes = self._context.state.nodes if self._context.leader_loop is not None else {}

@@ -405,7 +405,7 @@ def _checked_name(name: str) -> str:
     try:
         return str(ip_address(name))
     except ValueError:
-        if not _DNS_NAME.fullmatch(name):
+        if not _DNS_NAME.fullmatch(name.removeprefix("*.")):
             raise InvalidRequest(
                 f"{name!r:.300} is neither an IP address nor a DNS name", hint="omit the port and any brackets"
             ) from None

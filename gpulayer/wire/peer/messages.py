@@ -195,6 +195,7 @@ class LoadReported(Struct, frozen=True, kw_only=True):
     """The load of the autoscaled services at one gateway worker. Sent every second, and when a request is held."""
 
     worker: int
+    """Its pid."""
     loads: tuple[ServiceLoad, ...]
 
 

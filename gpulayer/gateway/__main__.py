@@ -1,0 +1,26 @@
+"""Run a gateway worker: `python -m gpulayer.gateway SETTINGS INDEX CONTROL_FD HTTP_FD [CHOOSER_FD]`."""
+
+import gc
+import resource
+import signal
+import socket
+import sys
+
+import msgspec
+
+from gpulayer.gateway.worker import Worker
+from gpulayer.wire.gateway import WorkerSettings
+
+
+def main(settings: str, index: str, *fds: str) -> None:
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    sockets = [socket.socket(fileno=int(fd)) for fd in fds]
+    worker = Worker(msgspec.json.decode(settings, type=WorkerSettings), int(index), *sockets)
+    signal.signal(signal.SIGTERM, lambda *_: setattr(worker, "is_told_to_retire", True))
+    gc.freeze()
+    worker.loop.run()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,56 @@
+"""Load a worker's TLS contexts, and load them again when their files change."""
+
+from __future__ import annotations
+
+import os
+import ssl
+
+from gpulayer.wire.gateway import WorkerSettings
+
+
+class Certificates:
+    """After a failed reload, such as of a half-written file, the previous contexts stay in use."""
+
+    def __init__(self, settings: WorkerSettings) -> None:
+        self.for_clients: ssl.SSLContext | None = None
+        self.as_chooser: ssl.SSLContext | None = None
+        self.to_chooser: ssl.SSLContext | None = None
+        self.problem = ""
+        self._settings = settings
+        self._versions: list[tuple[int, int, int]] | None = None
+
+    def refresh(self) -> None:
+        certificate, trust = self._settings.certificate, self._settings.trust
+        try:
+            found = [os.stat(path) for path in (*(certificate or ()), *(trust or ()))]
+            versions = [(each.st_ino, each.st_size, each.st_ctime_ns) for each in found]
+            if versions != self._versions:
+                if trust is not None:
+                    self.as_chooser = _peer_context(ssl.PROTOCOL_TLS_SERVER, *trust)
+                    self.to_chooser = _peer_context(ssl.PROTOCOL_TLS_CLIENT, *trust)
+                if certificate is not None:
+                    self.for_clients = context_for_clients(*certificate)
+                self._versions = versions
+            self.problem = ""
+        except OSError as error:
+            self.problem = f"cannot load a certificate or its key: {error}"
+
+
+def context_for_clients(certificate_path: str, key_path: str) -> ssl.SSLContext:
+    """Raises OSError. The empty password makes an encrypted key fail instead of prompting."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    context.set_alpn_protocols(["http/1.1"])
+    context.load_cert_chain(certificate_path, key_path, password="")
+    return context
+
+
+def _peer_context(protocol: int, certificate_path: str, key_path: str, authority_path: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(authority_path)
+    context.load_cert_chain(certificate_path, key_path)
+    return context

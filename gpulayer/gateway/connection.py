@@ -1,0 +1,285 @@
+"""Non-blocking sockets for the event loop: connections, with or without TLS, and listeners."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from select import EPOLLERR, EPOLLHUP, EPOLLIN, EPOLLOUT
+from typing import Any
+
+from gpulayer.gateway.loop import Loop
+
+READ_BYTES = 64 * 1024
+# Allows one retransmitted SYN.
+CONNECT_SECONDS = 2.5
+# A peer that takes no data for this long is disconnected.
+STALL_SECONDS = 60
+# Closing a socket with unread input resets it, which can destroy the response. So input is discarded for this long.
+LINGER_SECONDS = 2.0
+
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_HANGUP = EPOLLHUP | EPOLLERR
+
+
+class Connection:
+    """A stream socket. Subclasses override the callbacks, which `write` never calls.
+
+    For back-pressure, pause the source of the data while `unsent` is not empty, and resume it in `drained`.
+    """
+
+    __slots__ = (
+        *("_fd", "_is_broken", "_is_finishing", "_is_paused", "_mask", "_opening"),
+        *("deadline", "is_closed", "loop", "sock", "unsent"),
+    )
+    EVENTS_WHILE_PAUSED = 0
+
+    def __init__(self, loop: Loop, sock: socket.socket, *, is_connecting: bool = False) -> None:
+        self.loop, self.sock, self._fd = loop, sock, sock.fileno()
+        self.unsent = bytearray()
+        self.deadline = loop.now + CONNECT_SECONDS if is_connecting else math.inf
+        self.is_closed = self._is_paused = self._is_finishing = self._is_broken = False
+        self._opening = is_connecting or isinstance(sock, ssl.SSLSocket)
+        self._mask = EPOLLOUT if is_connecting else EPOLLIN
+        loop.add(self._fd, self, self._mask)
+
+    # --- callbacks ---
+
+    def opened(self) -> None:
+        """The connection, including any TLS handshake, is established."""
+
+    def received(self, data: bytes) -> None:
+        """Data has arrived."""
+
+    def ended(self) -> None:
+        """The peer has closed its side."""
+        self.close()
+
+    def drained(self) -> None:
+        """All data that had to wait has been sent."""
+
+    def progressed(self) -> None:
+        """Some of the data that had to wait has been sent."""
+
+    def closed(self) -> None:
+        """The socket was closed, by either side or by an error."""
+
+    def expire(self) -> None:
+        self.close()
+
+    # --- operations ---
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection was ever established."""
+        return not self._opening
+
+    @property
+    def is_closing(self) -> bool:
+        return self._is_finishing or self.is_closed
+
+    def write(self, data: bytes) -> None:
+        if self.unsent or self._opening:
+            self.unsent += data
+            return
+        try:
+            sent = self.sock.send(data)
+        except _WOULD_BLOCK:
+            sent = 0
+        except OSError:
+            self._break()
+            return
+        if sent < len(data):
+            self.unsent += memoryview(data)[sent:]
+            self._watch()
+
+    def pause(self) -> None:
+        if not self._is_paused and not self._is_finishing:
+            self._is_paused = True
+            self._watch()
+
+    def resume(self) -> None:
+        if self._is_paused:
+            self._is_paused = False
+            self._watch()
+
+    def finish(self) -> None:
+        """Send the remaining data, then close. Further input is discarded."""
+        if not self.is_closed and not self._is_finishing:
+            self._is_finishing, self._is_paused = True, False
+            self.deadline = self.loop.now + STALL_SECONDS
+            self._flush()
+
+    def shut_down(self) -> None:
+        """Close the sending side. Nothing may be unsent."""
+        if isinstance(self.sock, ssl.SSLSocket):
+            with suppress(OSError, ValueError):
+                self.sock.unwrap()  # sends close_notify
+        with suppress(OSError):
+            self.sock.shutdown(socket.SHUT_WR)
+
+    def close(self) -> None:
+        if not self.is_closed:
+            self.is_closed, self.deadline = True, math.inf
+            self.loop.remove(self._fd)
+            self.sock.close()
+            self.unsent.clear()
+            self.closed()
+
+    # --- events ---
+
+    def handle(self, events: int) -> None:
+        if events != EPOLLIN or self._opening or self._is_paused:
+            if self._opening:
+                return self._open()
+            if events & EPOLLOUT:
+                self._flush()
+            if self.is_closed or events == EPOLLOUT:
+                return None
+            if self._is_paused:
+                if events & self.EVENTS_WHILE_PAUSED:
+                    return self.close()
+                # A hang-up cannot be masked, so the rest of the kernel's buffer is read despite the pause.
+                if not events & _HANGUP:
+                    return None
+        try:
+            data = self.sock.recv(READ_BYTES)
+        except _WOULD_BLOCK:
+            return None
+        except OSError:
+            return self.close()
+        if not self._is_finishing:
+            return self.received(data) if data else self.ended()
+        if not data:
+            if self.unsent and not events & _HANGUP:
+                self._is_paused = True
+                return self._watch()
+            self.close()
+        return None
+
+    def _open(self) -> None:
+        try:
+            if error := self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                raise OSError(error, os.strerror(error))
+            if isinstance(self.sock, ssl.SSLSocket):
+                self.sock.do_handshake()
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as blocked:
+            self._set_mask(EPOLLIN if isinstance(blocked, ssl.SSLWantReadError) else EPOLLOUT)
+        except OSError as error:
+            self.failed_to_open(error)
+        else:
+            self._opening = False
+            self.opened()
+            if not self.is_closed:
+                self._flush()
+
+    def failed_to_open(self, error: OSError) -> None:
+        self.close()
+
+    def _flush(self) -> None:
+        waiting = len(self.unsent)
+        try:
+            while self.unsent:
+                del self.unsent[: self.sock.send(self.unsent)]
+        except _WOULD_BLOCK:
+            pass
+        except OSError:
+            self._break()
+        self._watch()
+        if self._is_finishing:
+            if not self.unsent:
+                self.shut_down()
+                self.deadline = self.loop.now + LINGER_SECONDS
+            elif len(self.unsent) < waiting:
+                self.deadline = self.loop.now + STALL_SECONDS
+        elif len(self.unsent) < waiting and not self._is_broken:
+            self.progressed() if self.unsent else self.drained()
+
+    def _break(self) -> None:
+        """Give up on sending. The socket stays open until its hang-up is read, as a response may precede that."""
+        self._is_broken = True
+        self.unsent.clear()
+        with suppress(OSError):
+            socket.socket.shutdown(self.sock, socket.SHUT_RDWR)
+
+    def _watch(self) -> None:
+        if not self._opening and not self.is_closed:
+            reading = EPOLLIN if not self._is_paused else 0 if self._is_finishing else self.EVENTS_WHILE_PAUSED
+            self._set_mask(reading | EPOLLOUT if self.unsent else reading)
+
+    def _set_mask(self, mask: int) -> None:
+        if mask != self._mask:
+            self._mask = mask
+            self.loop.poll.modify(self._fd, mask)
+
+
+class Listener:
+    """Passes each accepted socket, and its peer's address, to `accepted`."""
+
+    # Bounds the time for which a flood of connections delays the streams.
+    BATCH = 32
+
+    def __init__(self, loop: Loop, sock: socket.socket, accepted: Callable[[socket.socket, Any], None]) -> None:
+        self.sock, self.deadline = sock, math.inf
+        self._loop, self._accepted = loop, accepted
+        sock.setblocking(False)
+        if sock.family != socket.AF_UNIX:
+            tune(sock)  # accepted sockets inherit the options
+        loop.add(sock.fileno(), self, EPOLLIN)
+
+    def handle(self, events: int) -> None:
+        self._accept(self.BATCH)
+
+    def expire(self) -> None:
+        self._loop.poll.modify(self.sock, EPOLLIN)
+
+    def close(self) -> None:
+        """Do nothing: the loop calls this after a bug, which must not stop the service. See `stop`."""
+
+    def stop(self) -> None:
+        """Stop listening, after accepting the queued connections, which closing would reset."""
+        self._accept(socket.SOMAXCONN)
+        self._loop.remove(self.sock.fileno())
+        self.sock.close()
+
+    def _accept(self, most: int) -> None:
+        for _ in range(most):
+            try:
+                sock, address = self.sock.accept()
+            except BlockingIOError:
+                return
+            except OSError as error:
+                if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
+                    self._loop.poll.modify(self.sock, 0)
+                    self.deadline = self._loop.now
+                    return
+            else:
+                sock.setblocking(False)
+                self._accepted(sock, address)
+
+
+def dial(host: str, port: int) -> socket.socket:
+    """Begin to connect to an IP address. Raises OSError if that fails at once."""
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        tune(sock)
+        error = sock.connect_ex((host, port))
+        if error not in (0, errno.EINPROGRESS):
+            raise OSError(error, os.strerror(error))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def tune(sock: socket.socket) -> None:
+    """Send small writes at once, and detect a dead peer within STALL_SECONDS."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALL_SECONDS * 1000)

@@ -1,0 +1,368 @@
+"""Relay one HTTP request and its response, or one WebSocket, with back-pressure in both directions.
+
+    head ──> reading the body ──> at the service (service.py) ──> connected ──> responding ──> ended
+               (only a small one, or until its model is known)
+
+Invariants:
+- `end` runs once, whichever side fails, and closes the replica's connection unless its response was complete;
+- a request is sent twice only if a reused connection closes unanswered, as when a server closes an idle one.
+"""
+
+from __future__ import annotations
+
+import math
+
+from gpulayer.core.gateway.demand import demand_of, model_of_json, model_of_multipart
+from gpulayer.gateway import rewrite
+from gpulayer.gateway.client import Client
+from gpulayer.gateway.messages import CHUNKED, UNTIL_CLOSE, ChunkedBody, Malformed, RequestHead, ResponseHead, chunk
+from gpulayer.gateway.replies import SIGN_IN_PATH, Refusal, Reply
+from gpulayer.gateway.router import Destination, model_in_query
+from gpulayer.gateway.service import Call
+from gpulayer.gateway.upstream import Pool, Upstream
+
+# A body up to this size is read before a replica is chosen. A longer one is streamed over a new connection.
+SMALL_BYTES = 2**20
+# How much of a body is read to find its model.
+MODEL_BYTES_MAX = 64 * 2**20
+BUFFERED_BYTES_MAX = 512 * 2**20
+# A close that crossed the request arrives within a round trip. After this long, the replica has read the request.
+CROSSED_CLOSE_SECONDS = 1.0
+# A client decides how long a generation may take. This only ends what it has forgotten.
+SILENCE_SECONDS = 3600.0
+
+
+class Exchange(Call):
+    __slots__ = (
+        *("_body", "_buffered", "_chunks", "_client", "_destination", "_grant", "_has_content"),
+        *("_is_rechunked", "_is_responding", "_is_reusable", "_is_reused", "_is_tunnel", "_left", "_look_at"),
+        *("_request", "_response", "_response_chunks", "_response_left", "_stripped", "_upstream", "awaits_body"),
+    )
+
+    def __init__(self, client: Client, request: RequestHead) -> None:
+        Call.__init__(self)
+        self._client, self._request = client, request
+        self._grant = client.clients.router.keys.take(request)
+        self._destination: Destination | None = None
+        self._stripped = b""
+        self._is_reusable = request.is_reusable
+        self._is_reused = self._is_tunnel = False
+        # The request's body.
+        self.awaits_body = request.length != 0
+        self._left = request.length
+        self._chunks = ChunkedBody() if request.length == CHUNKED else None
+        self._body: list[bytes] = []
+        self._buffered = self._look_at = 0
+        # The response.
+        self._upstream: Upstream | None = None
+        self._response: ResponseHead | None = None
+        self._is_responding = self._has_content = self._is_rechunked = False
+        self._response_left = 0
+        self._response_chunks: ChunkedBody | None = None
+
+    @property
+    def wants_input(self) -> bool:
+        return self.awaits_body or self._is_tunnel
+
+    # --- the request ---
+
+    def start(self, data: bytes) -> None:
+        """Route the request. `data` is the input that followed its head."""
+        client, request = self._client, self._request
+        if data and not self.awaits_body:
+            client.keep(data)
+        try:
+            routed = client.clients.router.route(request, self._grant)
+        except Refusal as refusal:
+            return self.refuse(refusal)
+        if isinstance(routed, Reply):
+            return self._reply(routed)
+        self._destination = routed
+        if not self.awaits_body:
+            client.deadline = math.inf
+            return self._proceed()
+        if not data and request.is_modern and request.fields.get(b"expect", b"").lower() == b"100-continue":
+            client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        return self.from_client(data)
+
+    def from_client(self, data: bytes) -> None:
+        client, upstream = self._client, self._upstream
+        if self._is_tunnel:
+            return self._forward(data)
+        if self._chunks is None:
+            if len(data) > self._left:
+                client.keep(data[self._left :])
+                data = data[: self._left]
+            self._left -= len(data)
+            self.awaits_body = self._left > 0
+        else:
+            try:
+                data, is_complete = self._chunks.feed(data)
+            except Malformed as error:
+                return self.refuse(Refusal(error.status, "invalid_request", str(error)))
+            self.awaits_body = not is_complete
+            self._is_reusable &= not self._chunks.has_surplus
+        if not self.awaits_body:
+            client.rearm()
+        if upstream is not None and upstream.is_open:
+            return self._forward(data if self._chunks is None else chunk(data, not self.awaits_body))
+        self._body.append(data)
+        self._buffered += len(data)
+        client.clients.buffered_bytes += len(data)
+        if client.clients.buffered_bytes > BUFFERED_BYTES_MAX and self._buffered > len(data):
+            return self.refuse(Refusal(503, "gateway_overloaded", "the gateway's memory for request bodies is full"))
+        if self.service is None:
+            self._proceed()
+        elif self.awaits_body and self._buffered > SMALL_BYTES:
+            self._pause_client()
+        return None
+
+    def _proceed(self) -> None:
+        """Pass the request to its service, if enough of its body has arrived."""
+        request, destination = self._request, self._destination
+        if destination is None:
+            try:
+                found = self._route_by_body()
+            except Refusal as refusal:
+                return self.refuse(refusal)
+            if not isinstance(found, Destination):
+                return None if found is None else self._reply(found)
+            destination = self._destination = found
+        elif self.awaits_body and 0 < request.length <= SMALL_BYTES:
+            return None
+        service = destination.service
+        self.replica, self.model = destination.replica, destination.model
+        self._stripped = b"" if service.spec.keeps_prefix else destination.prefix
+        body = b"" if self.awaits_body else self._joined()
+        self.demand = demand_of(service.spec.policy, body, request.fields.get(b"x-session-id"))
+        return service.begin(self)
+
+    def _route_by_body(self) -> Destination | Reply | None:
+        client, request = self._client, self._request
+        router, content_type = client.clients.router, request.fields.get(b"content-type", b"")
+        is_sign_in = request.target == SIGN_IN_PATH
+        is_form = not is_sign_in and content_type[:10].lower() == b"multipart/"
+        limit = SMALL_BYTES if is_sign_in else MODEL_BYTES_MAX
+        model = None
+        # A form's model may come before a huge file. Looking at doubling sizes keeps the search linear.
+        if is_form and (not self.awaits_body or self._buffered >= self._look_at):
+            self._look_at = min(2 * self._buffered, limit)
+            model = model_of_multipart(self._joined(), content_type)
+        if model is None:
+            if (self._buffered if is_form else max(self._buffered, request.length)) > limit:
+                text = f"the gateway reads at most {limit // 2**20} MiB of a body to find its model"
+                raise Refusal(413, "too_large", text, "send it to /s/NAME/v1/, which has no limit")
+            if self.awaits_body:
+                return None
+            if is_sign_in:
+                return router.sign_in(request, self._joined(), is_secure=client.is_secure)
+            model = model_of_json(self._joined())
+        return router.by_model(model_in_query(request.target) if model is None else model, request.target, self._grant)
+
+    def _joined(self) -> bytes:
+        if len(self._body) != 1:
+            self._body = [b"".join(self._body)]
+        return self._body[0]
+
+    def _drop_body(self) -> None:
+        self._client.clients.buffered_bytes -= self._buffered
+        self._body, self._buffered = [], 0
+
+    def _forward(self, data: bytes) -> None:
+        assert self._upstream is not None
+        self._upstream.write(data)
+        if not self._is_tunnel:
+            self._upstream.deadline = self._upstream.loop.now + SILENCE_SECONDS
+        if self._upstream.unsent and self.wants_input:
+            self._pause_client()
+
+    def _pause_client(self) -> None:
+        self._client.pause()
+        self._client.rearm()
+
+    # --- the connection to the replica ---
+
+    def send_to(self, pool: Pool) -> None:
+        is_repeatable = not self.awaits_body and self._buffered <= SMALL_BYTES
+        upstream = pool.reuse(self) if is_repeatable else None
+        self._is_reused = upstream is not None
+        self._upstream = upstream or pool.connect(self)
+        if upstream is not None:
+            self.connected(upstream)
+
+    def connected(self, upstream: Upstream) -> None:
+        client, request, body = self._client, self._request, self._joined()
+        assert self._destination is not None
+        if self.awaits_body:
+            # Resume first: the write below pauses the client again if the replica does not take everything.
+            self.replica_drained()
+        if not self.awaits_body:
+            has_length = request.length or b"content-length" in request.fields
+            framing = b"Content-Length: %d\r\n" % len(body) if has_length else b""
+            framing += rewrite.WEBSOCKET_HEADERS if request.is_websocket else b""
+        elif self._chunks is None:
+            framing = b"Content-Length: %d\r\n" % request.length
+        else:
+            framing, body = rewrite.CHUNKED_HEADER, chunk(body, False)
+        head = rewrite.request_head(request, self._destination.target, self._stripped, client.address, client.is_secure)
+        self._forward(b"%b%b\r\n%b" % (head, framing, body))
+        if not self._is_reused:
+            self._drop_body()
+
+    def replica_drained(self) -> None:
+        if self.wants_input:
+            self._client.resume()
+            self._client.rearm()
+
+    def replica_ended(self) -> None:
+        assert self._upstream is not None
+        if self._is_responding and self._response_left == UNTIL_CLOSE:
+            if self._is_rechunked:
+                self._client.write(chunk(b"", True))
+            self._complete(is_reusable=False)
+        else:
+            self._upstream.close()
+
+    def replica_closed(self, upstream: Upstream) -> None:
+        service, pool, waited = self.service, upstream.pool, upstream.loop.now - self.sent_at
+        assert service is not None
+        self._upstream = None
+        if not upstream.is_open:
+            service.retry(self, pool)
+        elif self._is_reused and self._response is None and waited < CROSSED_CLOSE_SECONDS:
+            self._is_reused = False
+            try:
+                self._upstream = pool.connect(self)
+            except OSError as error:
+                service.retry(self, pool, error)
+        elif upstream.has_expired:
+            self._fail(pool, 504, "sent nothing for an hour")
+        else:
+            self._fail(pool, 502, "closed the connection without a response")
+
+    def _fail(self, pool: Pool, status: int, what: str) -> None:
+        assert self.service is not None
+        self.service.failed(pool)
+        name = f"{self.service.spec.name}.{pool.target.replica}"
+        self.refuse(Refusal(status, "replica_failed", f"{name} {what}", f"see gpulayer job logs {name}"))
+
+    # --- the response ---
+
+    def from_replica(self, data: bytes) -> None:
+        client, upstream, head = self._client, self._upstream, b""
+        assert upstream is not None
+        try:
+            if not self._is_responding:
+                rest = self._read_response_head(data)
+                if rest is None:
+                    return
+                head, data = self._begin_response(upstream), rest
+            left, has_surplus = self._response_left, False
+            if self._response_chunks is not None:
+                data, is_complete = self._response_chunks.feed(data)
+                has_surplus = is_complete and self._response_chunks.has_surplus
+            elif left == UNTIL_CLOSE:
+                is_complete = False
+            else:
+                is_complete, has_surplus = len(data) >= left, len(data) > left
+                data = data[:left]
+                self._response_left = left - len(data)
+        except Malformed as error:
+            self._is_responding &= not head  # the head has not been sent yet
+            self._fail(upstream.pool, 502, f"sent an invalid response ({error})")
+            return
+        if output := head + (chunk(data, is_complete) if self._is_rechunked else data):
+            client.write(output)
+        if is_complete:
+            assert self._response is not None
+            self._complete(is_reusable=self._response.is_reusable and not has_surplus)
+            return
+        if data and not self._has_content and self.service is not None:
+            self._has_content = True
+            self.service.responding(self)
+        if not self._is_tunnel:
+            upstream.deadline = client.loop.now + SILENCE_SECONDS
+        if client.unsent:
+            upstream.pause()
+            client.rearm()
+
+    def client_drained(self) -> None:
+        if self._upstream is not None:
+            self._upstream.resume()
+
+    def _read_response_head(self, data: bytes) -> bytes | None:
+        """Return the data after the final response's head, or None if that has not arrived."""
+        while True:
+            response = self._response = self._response or ResponseHead()
+            rest = response.feed(data)
+            if rest is None:
+                return None
+            response.finish(self._request.method)
+            if response.status == 101 and not self._request.is_websocket:
+                raise Malformed("it switched protocols without being asked to")
+            if response.status >= 200 or response.status == 101:
+                return rest
+            self._response, self._is_reused, data = None, False, rest
+
+    def _begin_response(self, upstream: Upstream) -> bytes:
+        request, response, service = self._request, self._response, self.service
+        assert response is not None
+        assert service is not None
+        self._is_responding = True
+        if self._buffered:
+            self._drop_body()
+        service.failed(upstream.pool) if response.status >= 500 else service.succeeded(upstream.pool)
+        self._response_left, more = response.length, upstream.pool.header
+        if response.status == 101:
+            self._is_tunnel, self._is_reusable, self._response_left = True, False, UNTIL_CLOSE
+            upstream.deadline = math.inf
+            more += rewrite.WEBSOCKET_HEADERS
+            self._forward(self._client.take_backlog())
+        else:
+            if response.length < 0:
+                self._response_chunks = ChunkedBody() if response.length == CHUNKED else None
+                self._is_rechunked = request.is_modern
+                self._is_reusable &= request.is_modern
+                more += rewrite.CHUNKED_HEADER if request.is_modern else b""
+            self._is_reusable &= not self.awaits_body and not self._client.clients.is_retiring
+            more += rewrite.connection_header(request, self._is_reusable)
+        allows_any_origin = self._grant.is_explicit and b"origin" in request.fields
+        return rewrite.response_head(response, self._stripped, more, allows_any_origin=allows_any_origin)
+
+    # --- the end ---
+
+    def _complete(self, *, is_reusable: bool) -> None:
+        upstream = self._upstream
+        assert upstream is not None
+        if is_reusable and not self.awaits_body and not upstream.unsent:
+            self._upstream = None
+            upstream.pool.put_back(upstream)
+        self.end(is_complete=True)
+        self._client.exchange_ended(is_reusable=self._is_reusable)
+
+    def refuse(self, refusal: Refusal) -> None:
+        if self._is_responding:
+            # Closing without the rest of the body tells the client that the response is incomplete.
+            self.end()
+            self._client.exchange_ended(is_reusable=False)
+        else:
+            self._reply(refusal.reply(self._request.target), is_error=True)
+
+    def _reply(self, reply: Reply, *, is_error: bool = False) -> None:
+        request, is_reusable = self._request, self._is_reusable and not self.awaits_body
+        headers = rewrite.connection_header(request, is_reusable)
+        if b"origin" in request.fields and (is_error or self._grant.is_explicit) and request.method != b"OPTIONS":
+            headers += rewrite.ANY_ORIGIN
+        self._client.write(reply.encoded(headers, with_body=request.method != b"HEAD"))
+        self.end()
+        self._client.exchange_ended(is_reusable=is_reusable)
+
+    def end(self, *, is_complete: bool = False) -> None:
+        """Release everything that the request holds."""
+        if self._buffered:
+            self._drop_body()
+        if self._upstream is not None:
+            self._upstream.abandon()
+            self._upstream = None
+        if self.service is not None:
+            self.service.end(self, is_complete=is_complete)

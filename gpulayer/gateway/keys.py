@@ -1,0 +1,90 @@
+"""Find the gateway keys in a request, check them, and keep them from replicas. No I/O.
+
+A key is recognized by its prefix, so an application's own Authorization header and cookies pass through.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from hashlib import sha256
+
+from gpulayer.gateway.messages import RequestHead
+from gpulayer.gateway.replies import Refusal
+from gpulayer.model.gateway import ExposedService, GatewayKey
+
+PREFIX = b"gpl_"
+COOKIE = b"gpulayer_key"
+COOKIE_SECONDS = 30 * 86400
+# A browser sends one cookie for each path that matches.
+COOKIES_MAX = 4
+ALL_SERVICES = ""
+
+
+class Grant:
+    """What the keys of one request allow."""
+
+    __slots__ = ("is_explicit", "is_presented", "services")
+
+    def __init__(self) -> None:
+        self.services: list[str] = []
+        self.is_presented = False
+        """The request has a key, valid or not."""
+        self.is_explicit = False
+        """A valid key is in a header, which a browser never adds by itself."""
+
+    def allows(self, service: ExposedService) -> bool:
+        return service.is_public or ALL_SERVICES in self.services or service.name in self.services
+
+    def refusal(self, name: str = "") -> Refusal:
+        create = f"create one with gpulayer token create --role invoke{f' --job {name}' if name else ''}"
+        if self.services:
+            return Refusal(403, "permission_denied", f"this key is for another service than {name}", create)
+        if self.is_presented:
+            return Refusal(401, "invalid_api_key", "this key is unknown, revoked or not of the invoke role", create)
+        return Refusal(401, "missing_api_key", "this request needs a key in Authorization: Bearer KEY", create)
+
+
+class Keys:
+    def __init__(self, keys: Iterable[GatewayKey] = ()) -> None:
+        self._services = {key.digest: key.service for key in keys}
+
+    def service_of(self, key: bytes) -> str | None:
+        """Return the service that a key may call, ALL_SERVICES, or None for an unknown key."""
+        return self._services.get(sha256(key).hexdigest())
+
+    def take(self, head: RequestHead) -> Grant:
+        """Check a request's keys, and put its other credentials among the headers that are passed on."""
+        grant, fields = Grant(), head.fields
+        for name in (b"authorization", b"x-api-key", b"x-gpulayer-key"):
+            if (value := fields.get(name)) is None:
+                continue
+            if PREFIX in value and (key := value.split()[-1]).startswith(PREFIX):
+                grant.is_explicit |= self._check(key, grant)
+            elif name != b"x-gpulayer-key" and not any(word.startswith(PREFIX) for word in value.split()):
+                head.lines.append(b"%b: %b\r\n" % (name.title(), value))
+        if (value := fields.get(b"cookie")) is not None:
+            cookies = [cookie.strip() for cookie in value.split(b";")]
+            if others := [cookie for cookie in cookies if not cookie.startswith(COOKIE + b"=")]:
+                head.lines.append(b"Cookie: %b\r\n" % b"; ".join(others))
+            if is_same_origin(head):
+                for cookie in [cookie for cookie in cookies if cookie.startswith(COOKIE + b"=")][:COOKIES_MAX]:
+                    self._check(cookie[len(COOKIE) + 1 :], grant)
+        return grant
+
+    def _check(self, key: bytes, grant: Grant) -> bool:
+        grant.is_presented = True
+        service = self.service_of(key)
+        if service is not None:
+            grant.services.append(service)
+        return service is not None
+
+
+def is_same_origin(head: RequestHead) -> bool:
+    """Return false if a page of another origin made the request. Such a page must not use a visitor's cookie."""
+    origin = head.fields.get(b"origin")
+    return origin is None or origin.partition(b"://")[2].lower() == head.fields.get(b"host", b"").lower()
+
+
+def cookie_header(key: bytes, path: bytes, *, is_secure: bool) -> bytes:
+    flags = b"HttpOnly; SameSite=Lax; Secure" if is_secure else b"HttpOnly; SameSite=Lax"
+    return b"Set-Cookie: %b=%b; Path=%b; Max-Age=%d; %b\r\n" % (COOKIE, key, path, COOKIE_SECONDS, flags)

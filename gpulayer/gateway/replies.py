@@ -1,0 +1,84 @@
+"""The responses that the gateway makes itself: errors, the model list and the sign-in page."""
+
+from __future__ import annotations
+
+import html
+from collections.abc import Mapping
+from http import HTTPStatus
+
+import msgspec
+from msgspec import Struct
+
+RETRY_AFTER_SECONDS = 5
+SIGN_IN_PATH = b"/.gpulayer/sign-in"
+
+_OPENAI_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
+_SIGN_IN_PAGE = """<!doctype html>
+<html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width"><title>{name}: sign in</title>
+<body style="font: 16px system-ui; max-width: 34em; margin: 15vh auto; padding: 0 1em">
+<h1>{name}</h1><p>{message}</p>
+<form method="post" action="{action}"><input type="hidden" name="next" value="{target}">
+<label>Key <input type="password" name="key" size="40" required autofocus></label> <button>Sign in</button></form>
+<p>An administrator creates a key with <code>gpulayer token create --role invoke --job {name}</code>.</p></body></html>
+"""
+_PAGE_HEADERS = (
+    b"Content-Type: text/html; charset=utf-8\r\n"
+    b"Content-Security-Policy: default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; "
+    b"frame-ancestors 'none'\r\n"
+)
+
+
+class Reply(Struct, frozen=True):
+    status: int
+    headers: bytes = b""
+    body: bytes = b""
+
+    def encoded(self, more_headers: bytes = b"", *, with_body: bool = True) -> bytes:
+        return b"HTTP/1.1 %d %b\r\nContent-Length: %d\r\nCache-Control: no-store\r\n%b%b\r\n%b" % (
+            self.status,
+            HTTPStatus(self.status).phrase.encode(),
+            len(self.body),
+            self.headers,
+            more_headers,
+            self.body if with_body else b"",
+        )
+
+
+class Refusal(Exception):
+    """The reason why a request is not relayed."""
+
+    def __init__(self, status: int, code: str, message: str, hint: str = "") -> None:
+        super().__init__(message)
+        self.status, self.code, self.message, self.hint = status, code, message, hint
+
+    def reply(self, target: bytes) -> Reply:
+        """Return the error in OpenAI's shape for a /v1/ path, and otherwise in that of gpulayer's API."""
+        headers = b"WWW-Authenticate: Bearer\r\n" if self.status == 401 else b""
+        if self.status in (429, 503):
+            headers = b"Retry-After: %d\r\n" % RETRY_AFTER_SECONDS
+        if not target.startswith(b"/v1/"):
+            return json_reply({"code": self.code, "message": self.message, "hint": self.hint}, self.status, headers)
+        error = {
+            "message": f"{self.message}; {self.hint}" if self.hint else self.message,
+            "type": _OPENAI_TYPES.get(self.status, "invalid_request_error" if self.status < 500 else "server_error"),
+            "param": "model" if self.code.startswith("model_") else None,
+            "code": self.code,
+        }
+        return json_reply({"error": error}, self.status, headers)
+
+
+def json_reply(document: Mapping[str, object], status: int = 200, headers: bytes = b"") -> Reply:
+    headers += b"Content-Type: application/json\r\nX-Content-Type-Options: nosniff\r\n"
+    return Reply(status, headers, msgspec.json.encode(document) + b"\n")
+
+
+def sign_in_page(name: str, target: bytes, message: str = "This service needs a key.") -> Reply:
+    """Return a form that stores a key in a cookie and then opens `target`."""
+    values = {"name": name, "target": target.decode("latin-1"), "message": message, "action": SIGN_IN_PATH.decode()}
+    page = _SIGN_IN_PAGE.format_map({key: html.escape(value) for key, value in values.items()})
+    return Reply(401, _PAGE_HEADERS + b"WWW-Authenticate: Bearer\r\n", page.encode())
+
+
+def shown(text: bytes | str) -> str:
+    """Return a client's text for a message: shortened, quoted and printable."""
+    return ascii(text[:128].decode("utf-8", "replace") if isinstance(text, bytes) else text[:128])

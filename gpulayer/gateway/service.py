@@ -1,0 +1,299 @@
+"""Take each request for one service to a replica: choose, hold while none is ready, retry, and count.
+
+Invariant: between `begin` and `end`, a call is in exactly one place: held, waiting for the chooser, or with a lease.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from gpulayer.core.gateway.balancer import NO_DEMAND, Balancer, Demand, Lease
+from gpulayer.core.gateway.ejection import Ejection
+from gpulayer.core.gateway.load import LoadMeter
+from gpulayer.gateway.chooser_link import ChooserLink, Dialer
+from gpulayer.gateway.connection import Connection, dial
+from gpulayer.gateway.loop import Loop
+from gpulayer.gateway.replies import Refusal
+from gpulayer.gateway.upstream import Pool
+from gpulayer.model.address import Address
+from gpulayer.model.gateway import Route
+from gpulayer.model.units import format_duration
+
+HELD_MAX = 1000
+# An election or a daemon restart takes far less. After this long, requests that need a leader are not held.
+LEADERLESS_SECONDS = 30.0
+_LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
+
+
+@dataclass(slots=True, kw_only=True)
+class Context:
+    """What the services of a worker share."""
+
+    loop: Loop
+    seed: int
+    dialer: Dialer
+    own_chooser: Address | None
+    notify: Callable[..., None]
+    """Logs an event with details."""
+    on_held: Callable[[], None]
+    leaderless_since: float | None = field(default=-math.inf)
+
+    @property
+    def is_leaderless(self) -> bool:
+        return self.leaderless_since is not None and self.loop.now - self.leaderless_since > LEADERLESS_SECONDS
+
+
+class Call:
+    """One HTTP request or TCP connection on its way to a replica."""
+
+    __slots__ = ("arrived_at", "demand", "lease", "model", "replica", "sent_at", "service", "ticket")
+
+    def __init__(self) -> None:
+        self.service: Service | None = None
+        """Set between `Service.begin` and `Service.end`."""
+        self.demand: Demand = NO_DEMAND
+        self.replica: int | None = None
+        """The index of the only replica that may serve it."""
+        self.model: str | None = None
+        self.lease: Lease | None = None
+        self.ticket = 0
+        """Its name at the chooser; 0 if the chooser does not know it."""
+        self.arrived_at = self.sent_at = 0.0
+
+    def send_to(self, pool: Pool) -> None:
+        """Connect to the chosen replica. Raises OSError."""
+        raise NotImplementedError
+
+    def refuse(self, refusal: Refusal) -> None:
+        """Tell the client that the call has failed, and call `Service.end`."""
+        raise NotImplementedError
+
+
+class Service:
+    def __init__(self, context: Context, route: Route) -> None:
+        self.route, self.spec = route, route.service
+        self.balancer = Balancer(self.spec.policy, context.seed)
+        self.meter = LoadMeter(self.spec.job, context.loop.now)
+        self.held: dict[Call, None] = {}
+        self.pools: dict[str, Pool] = {}
+        self._context, self._loop = context, context.loop
+        self._ejection = Ejection()
+        self._leased: set[Call] = set()
+        self._chooser: Address | None = None
+        """None if this worker chooses."""
+        self._link: ChooserLink | None = None
+        self._is_removed = False
+        self.update(route)
+
+    # --- routes ---
+
+    def update(self, route: Route) -> None:
+        self.route, self.spec = route, route.service
+        if self.spec.policy != self.balancer.policy:
+            self._change_policy()
+        before, self.pools = self.pools, {}
+        for target in route.targets:
+            pool = before.pop(target.key) if target.key in before else Pool(self._loop, target, self.spec.name)
+            pool.target, self.pools[target.key] = target, pool
+        for pool in before.values():
+            pool.unlist()
+        self.balancer.set_targets(route.targets)
+        self._ejection.set_targets(route.targets, self._loop.now)
+        chooser = None if route.chooser == self._context.own_chooser else route.chooser
+        if chooser != self._chooser:
+            self._chooser = chooser
+            if self._link is not None:
+                self._link.close()
+        self._wake()
+        self.tick()
+
+    def remove(self) -> None:
+        """Refuse the held calls. Those at a replica go on."""
+        self._is_removed = True
+        self.update(Route(service=self.spec))
+
+    def _change_policy(self) -> None:
+        self.balancer = Balancer(self.spec.policy, self._context.seed)
+        for call in self._leased:
+            assert call.lease is not None
+            call.lease = self.balancer.assign(call.lease.key, call.lease.pending)
+
+    def tick(self) -> None:
+        """Probe ejected replicas, and refuse the calls that cannot be held any longer."""
+        for key in self._ejection.due(self._loop.now):
+            endpoint = self.pools[key].target.endpoint
+            try:
+                _Probe(self._loop, dial(endpoint.address, endpoint.port), partial(self._probed, key))
+            except OSError:
+                self._probed(key, False)
+        for call in list(self.held):
+            if (refusal := self._why_not_hold(call)) is not None:
+                call.refuse(refusal)
+
+    def _probed(self, key: str, is_reachable: bool) -> None:
+        if self._ejection.probed(key, self._loop.now, is_reachable=is_reachable):
+            self._context.notify("replica_restored", service=self.spec.name, endpoint=key)
+            self._wake()
+
+    # --- calls ---
+
+    def begin(self, call: Call) -> None:
+        call.service, call.arrived_at = self, self._loop.now
+        self.meter.arrived(call.arrived_at)
+        self._dispatch(call)
+
+    def responding(self, call: Call) -> None:
+        """Note the first byte of a response's body."""
+        if call.lease is not None and call.lease.pending:
+            self.balancer.first_byte(call.lease)
+            if call.ticket and self._link is not None:
+                self._link.responding(call.ticket)
+
+    def succeeded(self, pool: Pool) -> None:
+        self._ejection.succeeded(pool.key)
+
+    def failed(self, pool: Pool, *, is_unreachable: bool = False) -> None:
+        if self._ejection.failed(pool.key, self._loop.now, is_unreachable=is_unreachable):
+            reason = "connections fail" if is_unreachable else "requests keep failing"
+            self._context.notify("replica_ejected", service=self.spec.name, endpoint=pool.key, reason=reason)
+
+    def retry(self, call: Call, pool: Pool, error: OSError | None = None) -> None:
+        """Send a call elsewhere because its connection failed. Nothing of it has reached the replica."""
+        if error is not None and error.errno in _LOCAL_ERRORS:
+            call.refuse(Refusal(503, "gateway_overloaded", f"the gateway cannot connect: {error.strerror}"))
+            return
+        self.failed(pool, is_unreachable=True)
+        self._release(call)
+        self._dispatch(call)
+
+    def end(self, call: Call, *, is_complete: bool = False) -> None:
+        call.service = None
+        if call.lease is None:
+            self.held.pop(call, None)
+        self._release(call)
+        self.meter.ended(self._loop.now, self._loop.now - call.sent_at if is_complete else None)
+
+    def _release(self, call: Call) -> None:
+        if call.lease is not None:
+            self.balancer.release(call.lease)
+            self._leased.remove(call)
+            call.lease = None
+        if call.ticket and self._link is not None:
+            self._link.released(call.ticket)
+        call.ticket = 0
+
+    # --- choosing ---
+
+    def _dispatch(self, call: Call, *, may_ask: bool = True) -> None:
+        excluded = self._excluded(call)
+        if len(excluded) == len(self.pools):
+            self._hold(call)
+            return
+        chooser = self._chooser
+        if chooser is not None and may_ask and call.replica is None and self.balancer.needs_global_view(call.demand):
+            link = self._link or self._connect(chooser)
+            if link is not None and link.is_responsive:
+                call.ticket = link.choose(call.demand, excluded, partial(self._chosen, call))
+                return
+        lease = self.balancer.choose(call.demand, excluded, is_partial=chooser is not None)
+        assert lease is not None
+        if self._link is not None:
+            call.ticket = self._link.placed(lease)
+        self._send(call, lease)
+
+    def _excluded(self, call: Call) -> frozenset[str]:
+        excluded = self._ejection.excluded
+        if call.replica is not None:
+            excluded |= {key for key, pool in self.pools.items() if pool.target.replica != call.replica}
+        if call.model is not None and self.spec.past_models:
+            past, current = dict(self.spec.past_models), self.spec.models
+            pools = self.pools.items()
+            excluded |= {key for key, pool in pools if call.model not in past.get(pool.target.revision, current)}
+        return excluded
+
+    def _chosen(self, call: Call, key: str | None, pending: int) -> None:
+        """Take the chooser's answer. `key` is None if it has none, or did not answer in time."""
+        if key is not None and key in self.pools and key not in self._excluded(call):
+            self._send(call, self.balancer.assign(key, pending))
+        else:
+            self._release(call)
+            self._dispatch(call, may_ask=False)
+
+    def _send(self, call: Call, lease: Lease) -> None:
+        call.lease, call.sent_at = lease, self._loop.now
+        self._leased.add(call)
+        pool = self.pools[lease.key]
+        try:
+            call.send_to(pool)
+        except OSError as error:
+            self.retry(call, pool, error)
+
+    def _connect(self, chooser: Address) -> ChooserLink | None:
+        link = self._link = self._context.dialer.connect(chooser, self.spec.job, self._link_closed)
+        if link is not None:
+            for call in self._leased:
+                assert call.lease is not None
+                call.ticket = link.placed(call.lease)
+        return link
+
+    def _link_closed(self) -> None:
+        self._link = None
+        for call in self._leased:
+            call.ticket = 0
+
+    # --- holding ---
+
+    def _hold(self, call: Call) -> None:
+        refusal = self._why_not_hold(call)
+        if refusal is None and len(self.held) >= HELD_MAX:
+            text = f"{HELD_MAX} requests are already waiting for a replica of {self.spec.name}"
+            refusal = Refusal(429, "queue_full", text, "try again later")
+        if refusal is not None:
+            call.refuse(refusal)
+        else:
+            self.held[call] = None
+        # Also after a refusal: with a hold timeout of 0, the request must still start a replica.
+        if len(self.held) <= 1 and self.spec.is_autoscaled:
+            self._context.on_held()
+
+    def _why_not_hold(self, call: Call) -> Refusal | None:
+        name = self.spec.name
+        status = f"see gpulayer job status {name}"
+        if self._is_removed:
+            return Refusal(503, "service_stopped", f"{name} is no longer served by this gateway", status)
+        if self.spec.is_parked:
+            return Refusal(503, "service_parked", f"{name} is parked", f"resume it with gpulayer job scale {name} 1")
+        if self._context.is_leaderless and not self.route.is_starting and not self.pools:
+            text = f"{name} has no ready replica, and this node has no leader that could start one"
+            return Refusal(503, "no_leader", text, "see gpulayer status, or use another node")
+        if self._loop.now - call.arrived_at >= self.spec.hold_seconds:
+            text = f"no replica of {name} became ready within {format_duration(self.spec.hold_seconds)}"
+            return Refusal(503, "no_ready_replica", text, status)
+        return None
+
+    def _wake(self) -> None:
+        for call in list(self.held):
+            if call in self.held and len(self._excluded(call)) < len(self.pools):
+                del self.held[call]
+                self._dispatch(call)
+
+
+class _Probe(Connection):
+    """Tests whether a replica accepts a connection."""
+
+    __slots__ = ("_report",)
+
+    def __init__(self, loop: Loop, sock: socket.socket, report: Callable[[bool], None]) -> None:
+        super().__init__(loop, sock, is_connecting=True)
+        self._report = report
+
+    def opened(self) -> None:
+        self.close()
+
+    def closed(self) -> None:
+        self._report(self.is_open)

@@ -1,0 +1,107 @@
+"""Connections to replicas, and the pool of idle ones."""
+
+from __future__ import annotations
+
+import math
+import socket
+from typing import Protocol
+
+from gpulayer.gateway.connection import Connection, dial
+from gpulayer.gateway.loop import Loop
+from gpulayer.model.gateway import Target
+
+# Below the 5 s after which uvicorn and llama.cpp close an idle connection.
+IDLE_SECONDS = 3.0
+IDLE_MAX = 256
+
+
+class User(Protocol):
+    """The request that an upstream connection serves."""
+
+    def connected(self, upstream: Upstream) -> None: ...
+    def from_replica(self, data: bytes) -> None: ...
+    def replica_drained(self) -> None: ...
+    def replica_ended(self) -> None: ...
+    def replica_closed(self, upstream: Upstream) -> None: ...
+
+
+class Pool:
+    """The connections to one listed replica."""
+
+    def __init__(self, loop: Loop, target: Target, service: str) -> None:
+        self.target, self.key = target, target.key
+        self.header = b"X-Gpulayer-Replica: %b.%d\r\n" % (service.encode(), target.replica)
+        self.idle: list[Upstream] = []
+        self._loop, self._is_listed = loop, True
+
+    def connect(self, user: User) -> Upstream:
+        """Open a new connection. Raises OSError."""
+        return Upstream(self._loop, dial(self.target.endpoint.address, self.target.endpoint.port), self, user)
+
+    def reuse(self, user: User) -> Upstream | None:
+        if not self.idle:
+            return None
+        upstream = self.idle.pop()
+        upstream.user, upstream.deadline = user, math.inf
+        return upstream
+
+    def put_back(self, upstream: Upstream) -> None:
+        upstream.user = None
+        if self._is_listed and len(self.idle) < IDLE_MAX:
+            upstream.deadline = self._loop.now + IDLE_SECONDS
+            upstream.resume()
+            self.idle.append(upstream)
+        else:
+            upstream.close()
+
+    def unlist(self) -> None:
+        """Keep no idle connection from now on: a draining replica is stopped when its last connection closes."""
+        self._is_listed = False
+        for upstream in list(self.idle):
+            upstream.close()
+
+
+class Upstream(Connection):
+    __slots__ = ("has_expired", "pool", "user")
+
+    def __init__(self, loop: Loop, sock: socket.socket, pool: Pool, user: User) -> None:
+        super().__init__(loop, sock, is_connecting=True)
+        self.pool, self.has_expired = pool, False
+        self.user: User | None = user
+
+    def abandon(self) -> None:
+        """Close without telling the user."""
+        self.user = None
+        self.close()
+
+    def opened(self) -> None:
+        self.deadline = math.inf
+        if self.user is not None:
+            self.user.connected(self)
+
+    def received(self, data: bytes) -> None:
+        if self.user is None:
+            self.close()
+        else:
+            self.user.from_replica(data)
+
+    def drained(self) -> None:
+        if self.user is not None:
+            self.user.replica_drained()
+
+    def ended(self) -> None:
+        if self.user is None:
+            self.close()
+        else:
+            self.user.replica_ended()
+
+    def expire(self) -> None:
+        self.has_expired = True
+        self.close()
+
+    def closed(self) -> None:
+        user, self.user = self.user, None
+        if user is not None:
+            user.replica_closed(self)
+        elif self in self.pool.idle:
+            self.pool.idle.remove(self)

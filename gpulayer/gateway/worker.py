@@ -1,0 +1,218 @@
+"""One gateway worker: its listeners, its link to the daemon, and its lifetime.
+
+A worker outlives its daemon, and then serves with the routes that it received last. It retires when its control socket
+is deleted or on SIGTERM: it stops listening, finishes its requests and exits. The first worker of a node also chooses
+replicas for other gateways and relays the plain TCP ports.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import resource
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from gpulayer.gateway.certificates import Certificates
+from gpulayer.gateway.chooser import Chooser
+from gpulayer.gateway.chooser_link import BatchingConnection, Dialer
+from gpulayer.gateway.client import CONNECTIONS_MAX, Clients
+from gpulayer.gateway.connection import Listener
+from gpulayer.gateway.exchange import Exchange
+from gpulayer.gateway.listeners import listen
+from gpulayer.gateway.loop import Loop
+from gpulayer.gateway.router import Router
+from gpulayer.gateway.service import Context
+from gpulayer.gateway.tcp_relay import Relay
+from gpulayer.model.address import Address
+from gpulayer.wire import gateway as wire
+
+TICK_SECONDS = 0.25
+REPORT_SECONDS = 1.0
+EARLY_REPORT_SECONDS = 0.1
+RETIRE_SECONDS_MAX = 3600.0
+NOTICES_PER_REPORT = 20
+# For listeners, chooser links and idle connections to replicas.
+SPARE_DESCRIPTORS = 200
+
+
+class Worker:
+    def __init__(
+        self,
+        settings: wire.WorkerSettings,
+        index: int,
+        control: socket.socket,
+        http: socket.socket,
+        chooser: socket.socket | None = None,
+    ) -> None:
+        """The sockets are listening. The working directory holds the control socket."""
+        self.is_told_to_retire = False
+        self.loop = loop = Loop(lambda text: self._notify("internal_error", traceback=text))
+        self._settings, self._index, self._port = settings, index, http.getsockname()[1]
+        self._http = http
+        self._control_name = os.path.basename(control.getsockname())
+        self._certificates = Certificates(settings)
+        self._context = Context(
+            loop=loop,
+            seed=int.from_bytes(os.urandom(4)),
+            dialer=Dialer(loop),
+            own_chooser=None,
+            notify=self._notify,
+            on_held=self._report_early,
+        )
+        self.router = Router(self._context, settings.domain)
+        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        connections_max = min(CONNECTIONS_MAX, max(1, (descriptors - SPARE_DESCRIPTORS) // 2))
+        self.clients = Clients(loop, self.router, Exchange, connections_max)
+        self._chooser = Chooser(loop, self.router.balancer_of)
+        self._control = Listener(loop, control, self._daemon_connected)
+        self._daemon: _DaemonLink | None = None
+        self._listeners: list[Listener] = []
+        self._relays: dict[int, Listener] = {}
+        self._relay_problems: list[str] = []
+        self._updates = 0
+        self._notices_left = NOTICES_PER_REPORT
+        self._early_report_at = -math.inf
+        self._exit_at: float | None = None
+        self._refresh_certificates()
+        if settings.certificate is not None and self.clients.tls is None:
+            raise SystemExit(self._certificates.problem)
+        if chooser is not None:
+            self._listeners.append(Listener(loop, chooser, self._chooser.accept))
+            self._context.own_chooser = Address(settings.advertise, chooser.getsockname()[1])
+        loop.every(TICK_SECONDS, self._tick)
+        loop.every(REPORT_SECONDS, self._maintain)
+
+    # --- the daemon ---
+
+    def _daemon_connected(self, sock: socket.socket, _address: Any) -> None:
+        if self._daemon is not None:
+            self._daemon.close()
+        self._daemon = _DaemonLink(self.loop, sock, self._update, self._daemon_left)
+        self._report()
+
+    def _daemon_left(self) -> None:
+        self._daemon = None
+        if self._context.leaderless_since is None:
+            self._context.leaderless_since = self.loop.now
+
+    def _update(self, routes: wire.Routes) -> None:
+        if routes.has_leader:
+            self._context.leaderless_since = None
+        elif self._context.leaderless_since is None:
+            self._context.leaderless_since = self.loop.now
+        self.router.update(routes)
+        if not self._updates and self._exit_at is None:
+            # Clients have waited in the listen queue so far, instead of being told that their service is unknown.
+            self._listeners.append(Listener(self.loop, self._http, self.clients.accept))
+        self._updates += 1
+        self._bind_relays()
+        self._report()
+
+    def _report(self) -> None:
+        now, chooser = self.loop.now, self._context.own_chooser
+        services = self.router.services.values()
+        loads = [(service.spec, service.meter.report(now, len(service.held))) for service in services]
+        if self._daemon is not None:
+            status = wire.WorkerStatus(
+                pid=os.getpid(),
+                index=self._index,
+                settings=msgspec.json.encode(self._settings),
+                port=self._port,
+                updates=self._updates,
+                is_retiring=self._exit_at is not None,
+                chooser_port=None if chooser is None else chooser.port,
+                problems=tuple(filter(None, (self._certificates.problem, *self._relay_problems))),
+                loads=tuple(load for spec, load in loads if spec.is_autoscaled),
+            )
+            self._daemon.send(status)
+
+    def _report_early(self) -> None:
+        """Report a held request at once, because it may have to start a replica."""
+        if self.loop.now - self._early_report_at >= EARLY_REPORT_SECONDS:
+            self._early_report_at = self.loop.now
+            self.loop.deferred.append(self._report)
+
+    def _notify(self, event: str, **details: str) -> None:
+        if self._daemon is not None and self._notices_left > 0:
+            self._notices_left -= 1
+            self._daemon.send(wire.Notice(event=event, details=details))
+
+    # --- periodic work ---
+
+    def _tick(self) -> None:
+        for service in self.router.services.values():
+            service.tick()
+        is_needless = self._daemon is None and self._updates and not self.router.services
+        if self._exit_at is None:
+            if self.is_told_to_retire or is_needless or not os.path.exists(self._control_name):
+                self._retire()
+        elif not self.clients.open or self.loop.now >= self._exit_at:
+            self.loop.is_running = False
+
+    def _maintain(self) -> None:
+        self._notices_left = NOTICES_PER_REPORT
+        self._refresh_certificates()
+        self._bind_relays()
+        self._report()
+
+    def _refresh_certificates(self) -> None:
+        certificates = self._certificates
+        certificates.refresh()
+        self.clients.tls = certificates.for_clients
+        self._chooser.context, self._context.dialer.context = certificates.as_chooser, certificates.to_chooser
+
+    def _retire(self) -> None:
+        self._exit_at = self.loop.now + RETIRE_SECONDS_MAX
+        for listener in (*self._listeners, self._control):
+            listener.stop()
+        self._http.close()
+        self._bind_relays()
+        self.clients.retire()
+        for link in list(self._chooser.links):
+            link.close()
+        self._report()
+
+    # --- plain TCP ports ---
+
+    def _bind_relays(self) -> None:
+        is_relaying = self._index == 0 and self._exit_at is None
+        specs = [service.spec for service in self.router.services.values()] if is_relaying else []
+        wanted = {spec.tcp_port: spec.name for spec in specs if spec.tcp_port is not None}
+        for port in self._relays.keys() - wanted.keys():
+            self._relays.pop(port).stop()
+        self._relay_problems = []
+        for port in sorted(wanted.keys() - self._relays.keys()):
+            try:
+                self._relays[port] = Listener(self.loop, listen(self._settings.bind, port), partial(self._relay, port))
+            except OSError as error:
+                self._relay_problems.append(f"cannot listen on port {port} for {wanted[port]}: {error.strerror}")
+
+    def _relay(self, port: int, sock: socket.socket, _address: Any) -> None:
+        service = next((each for each in self.router.services.values() if each.spec.tcp_port == port), None)
+        if service is None or self.clients.is_full:
+            sock.close()
+        else:
+            Relay(self.loop, sock, service, self.clients.open)
+
+
+class _DaemonLink(BatchingConnection):
+    __slots__ = ("_on_closed", "_on_routes", "_reader")
+
+    def __init__(
+        self, loop: Loop, sock: socket.socket, on_routes: Callable[[wire.Routes], None], on_closed: Callable[[], None]
+    ) -> None:
+        super().__init__(loop, sock)
+        self._on_routes, self._on_closed = on_routes, on_closed
+        self._reader = wire.FrameReader(wire.Routes, wire.ROUTES_BYTES_MAX)
+
+    def received(self, data: bytes) -> None:
+        for routes in self._reader.feed(data):
+            self._on_routes(routes)
+
+    def closed(self) -> None:
+        self._on_closed()

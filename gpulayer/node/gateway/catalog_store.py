@@ -1,0 +1,59 @@
+"""Keep the leader's latest catalog on disk, so that a restarted node serves and checks keys without a leader."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import structlog
+import trio
+
+from gpulayer.core.orders.messages import BEFORE_ALL
+from gpulayer.model.gateway import Catalog
+from gpulayer.runtime.storage.data_dir import atomic_write
+from gpulayer.runtime.watch import Watch
+from gpulayer.wire.codec import DecodeError, decode, encode
+from gpulayer.wire.peer.messages import CatalogGiven
+
+log = structlog.get_logger()
+
+FILE_NAME = "catalog.cbor"
+RETRY_SECONDS = 10.0
+
+
+class CatalogStore:
+    def __init__(self, data_dir: Path) -> None:
+        self._path = data_dir / FILE_NAME
+        self._given = CatalogGiven(stamp=BEFORE_ALL, catalog=Catalog())
+        try:
+            self._given = decode(CatalogGiven, self._path.read_bytes())
+        except FileNotFoundError:
+            pass
+        except (OSError, DecodeError) as error:
+            log.warning("gateway.catalog_unreadable", path=str(self._path), reason=str(error))
+        self.catalog: Watch[Catalog] = Watch(self._given.catalog)
+
+    def take(self, given: CatalogGiven) -> None:
+        """Use a catalog, unless it comes from a leader that has been replaced."""
+        if given.stamp >= self._given.stamp:
+            self._given = given
+            if given.catalog != self.catalog.value:
+                self.catalog.set(given.catalog)
+
+    async def run(self) -> None:
+        """Write each new catalog until cancelled."""
+        stored: Catalog | None = self.catalog.value
+        while True:
+            stored = await self.catalog.wait_for(lambda catalog, stored=stored: catalog is not stored)  # type: ignore[misc]
+            try:
+                await trio.to_thread.run_sync(self._write, self._given)
+            except OSError as error:
+                log.warning("gateway.catalog_not_stored", path=str(self._path), reason=error.strerror)
+                stored = None
+                await trio.sleep(RETRY_SECONDS)
+
+    def _write(self, given: CatalogGiven) -> None:
+        try:
+            atomic_write(self._path, encode(given))
+        except OSError:
+            self._path.unlink(missing_ok=True)  # it may hold a key that has been revoked
+            raise

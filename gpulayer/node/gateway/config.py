@@ -1,0 +1,74 @@
+"""Validate the `[gateway]` table of the configuration."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import Struct
+
+from gpulayer.gateway.certificates import context_for_clients
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.locations import GATEWAY_PORT
+from gpulayer.model.units import parse_count
+
+KEYS: Mapping[str, Any] = {"port": int, "workers": int, "domain": str, "tls": str, "tls_cert": str, "tls_key": str}
+WORKERS_MAX = 64
+_LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+# A service's name, of up to 63 characters, must fit in front of it.
+_DOMAIN = re.compile(rf"(?=.{{1,189}}\Z)(?=.*[a-z]){_LABEL}(\.{_LABEL})*")
+
+
+class GatewayConfig(Struct, frozen=True, kw_only=True):
+    port: int = GATEWAY_PORT
+    """0: any free port."""
+    workers: int = 1
+    domain: str = ""
+    is_plain: bool = False
+    """Plain HTTP also beyond loopback."""
+    certificate: tuple[str, str] | None = None
+    """The paths of a certificate chain and its key, to use instead of the node's."""
+
+    def certificate_problem(self) -> str:
+        """Return why the configured certificate cannot be used, if it cannot. This does not stop the daemon."""
+        if self.certificate is None:
+            return ""
+        try:
+            context_for_clients(*self.certificate)
+        except OSError as error:
+            return (
+                f"cannot use gateway.tls_cert {self.certificate[0]} with gateway.tls_key {self.certificate[1]}: "
+                f"{error.strerror}; they must be a PEM certificate chain and its unencrypted key"
+            )
+        return ""
+
+
+def gateway_config(table: Mapping[str, Any], port: str | int | None) -> GatewayConfig:
+    """`port` comes from a flag or the environment, and overrides the table's. Raises InvalidRequest."""
+    domain, tls = table.get("domain", "").lower().rstrip("."), table.get("tls", "auto")
+    if domain and not _DOMAIN.fullmatch(domain):
+        hint = 'use a name without a scheme, port or wildcard, such as "gpu.example.com"'
+        raise InvalidRequest(f"gateway.domain: {domain!r:.200} is not a DNS name", hint=hint)
+    if tls not in ("auto", "off"):
+        raise InvalidRequest(f"gateway.tls: unknown value {tls!r:.80}", hint="use auto or off")
+    paths = {key: table[key] for key in ("tls_cert", "tls_key") if key in table}
+    if len(paths) == 1:
+        raise InvalidRequest("gateway.tls_cert and gateway.tls_key need each other", hint="set both or neither")
+    if paths and tls == "off":
+        raise InvalidRequest('gateway.tls_cert cannot be used with tls = "off"', hint="remove one of them")
+    for key, path in paths.items():
+        paths[key] = os.path.expanduser(path) if path.isprintable() else ""
+        if not paths[key].startswith("/"):
+            hint = "use a path such as /etc/gpulayer/gateway.pem"
+            raise InvalidRequest(f"gateway.{key}: {path!r:.200} is not an absolute path", hint=hint)
+    return GatewayConfig(
+        port=parse_count(
+            table.get("port", GATEWAY_PORT) if port is None else port, "gateway.port", least=0, most=65535
+        ),
+        workers=parse_count(table.get("workers", 1), "gateway.workers", least=1, most=WORKERS_MAX),
+        domain=domain,
+        is_plain=tls == "off",
+        certificate=(paths["tls_cert"], paths["tls_key"]) if paths else None,
+    )

@@ -1,0 +1,232 @@
+"""Run this node's gateway: keep its workers running, send them the routes, and pass their load on to the leader.
+
+Workers start when the first service is exposed. Those of another version or configuration keep serving until their
+successors are listening on the same port, and then finish their requests.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from ipaddress import ip_address
+from time import perf_counter
+
+import msgspec
+import structlog
+import trio
+
+from gpulayer import __version__
+from gpulayer.core.gateway.catalog import routes_of
+from gpulayer.gateway.listeners import listen
+from gpulayer.model.address import Address
+from gpulayer.model.gateway import GatewayFacts
+from gpulayer.model.job import PORTS_MAX
+from gpulayer.model.node_view import Table
+from gpulayer.node.config import Config
+from gpulayer.node.gateway.catalog_store import CatalogStore
+from gpulayer.node.gateway.worker_process import DIRECTORY_NAME, WorkerProcess, found_in
+from gpulayer.node.node_context import NodeContext
+from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.watch import Watch
+from gpulayer.wire import gateway as wire
+from gpulayer.wire.peer.messages import LoadReported
+
+log = structlog.get_logger()
+
+# A node's state also changes with time alone.
+POLL_SECONDS = 1.0
+# Routes are computed for at most a tenth of the time, however often the cluster changes.
+PAUSE_FACTOR = 9.0
+# After a start, gossip needs this long to bring the other nodes' records.
+SETTLE_SECONDS_MAX = 2.0
+START_SECONDS_MAX = 10.0
+RETRY_SECONDS = 2.0
+# A smaller range of service ports has none to spare for the chooser.
+SPARE_PORT_FROM = 100
+
+
+class Gateway:
+    def __init__(
+        self,
+        config: Config,
+        context: NodeContext,
+        store: CatalogStore,
+        *,
+        table: Callable[[], Table],
+        view: Watch[int],
+        on_facts: Callable[[GatewayFacts], None],
+    ) -> None:
+        """`view` changes whenever `table` may have."""
+        self._config, self._context, self._store = config, context, store
+        self._table, self._view, self._on_facts = table, view, on_facts
+        self._directory = config.data_dir / DIRECTORY_NAME
+        self._settings = _settings(config)
+        self._settings_json = msgspec.json.encode(self._settings)
+        self._routes: Watch[wire.Routes | None] = Watch(None)
+        self._workers: list[WorkerProcess] = []
+        self._workers_changed: Watch[int] = Watch(0)
+        self._port = config.gateway.port
+        self._problem = ""
+        self._facts = GatewayFacts()
+
+    async def run(self) -> None:
+        """Run until cancelled. The workers keep running."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._store.run)
+            for worker in found_in(self._directory):
+                self._watch(nursery, worker)
+            await self._wait_for_statuses()
+            if not self._workers:
+                await self._store.catalog.wait_for(lambda catalog: bool(catalog.services))
+            nursery.start_soon(self._follow_routes)
+            while True:
+                started_at = trio.current_time()
+                await self._replace_workers(nursery)
+                await trio.sleep_until(started_at + RETRY_SECONDS)
+                await self._workers_changed.wait_for(lambda _: bool(self._missing()))
+
+    # --- routes ---
+
+    async def _follow_routes(self) -> None:
+        with trio.move_on_after(SETTLE_SECONDS_MAX):
+            await self._view.wait_for(lambda _: self._context.session.is_current and _is_complete(self._table()))
+        while True:
+            began, seen, catalog = perf_counter(), self._view.value, self._store.catalog.value
+            routes = wire.Routes(
+                routes=routes_of(catalog, self._table()) if catalog.services else (),
+                keys=catalog.keys,
+                has_leader=self._context.session.is_current,
+            )
+            if routes != self._routes.value:
+                self._routes.set(routes)
+            await trio.sleep(min(POLL_SECONDS, (perf_counter() - began) * PAUSE_FACTOR))
+            with trio.move_on_after(POLL_SECONDS):
+                await self._view.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
+
+    # --- workers ---
+
+    def _current(self) -> dict[int, WorkerProcess]:
+        """Return the workers that this configuration wants, by index."""
+        return {
+            status.index: worker
+            for worker in self._workers
+            if (status := worker.status) is not None and not status.is_retiring and not worker.is_retired
+            if status.settings == self._settings_json and status.index < self._config.gateway.workers
+        }
+
+    def _missing(self) -> list[int]:
+        return sorted(set(range(self._config.gateway.workers)) - self._current().keys())
+
+    async def _replace_workers(self, nursery: trio.Nursery) -> None:
+        problem = self._config.gateway.certificate_problem() if self._missing() else ""
+        try:
+            for index in self._missing() if not problem else ():
+                self._watch(nursery, self._start(index))
+        except OSError as error:
+            hint = "; set another one with --gateway-port" if error.errno in (errno.EADDRINUSE, errno.EACCES) else ""
+            problem = f"cannot start on port {self._port}: {error.strerror}{hint}"
+        await self._wait_for_statuses()
+        if problem or not self._missing():
+            self._set_problem(problem)
+        wanted = self._current().values()
+        for worker in self._workers:
+            if worker not in wanted and (worker.status is None or not self._missing()):
+                worker.retire()
+        self._publish()
+
+    def _start(self, index: int) -> WorkerProcess:
+        bind = self._config.bind
+        ours = [each.status.port for each in self._workers if each.status is not None and not each.status.is_retiring]
+        self._port = self._port or next(iter(ours), 0)
+        if self._port not in ours and all(worker.status is not None for worker in self._workers):
+            # A shared socket could silently join another program's, so first test that the port is free.
+            with listen(bind, self._port) as test:
+                self._port = test.getsockname()[1]
+        with ExitStack() as stack:
+            listeners = [stack.enter_context(listen(bind, self._port, is_shared=True))]
+            if index == 0:
+                listeners.append(stack.enter_context(self._chooser_socket()))
+            return WorkerProcess.start(self._directory, self._settings, index, listeners)
+
+    def _chooser_socket(self) -> socket.socket:
+        """Bind one of the service ports, which firewalls between the nodes must allow anyway."""
+        low, high = self._config.service_ports
+        replicas = self._table().nodes[self._context.own].replicas.values()
+        given = [said.status.port for said in replicas if said.status.port is not None]
+        for port in range(high, high - SPARE_PORT_FROM, -1) if high - low >= SPARE_PORT_FROM else ():
+            if not any(first <= port < first + PORTS_MAX for first in given):
+                with suppress(OSError):
+                    return listen(self._config.bind, port)
+        return listen(self._config.bind, 0)
+
+    async def _wait_for_statuses(self) -> None:
+        with trio.move_on_after(START_SECONDS_MAX):
+            await self._workers_changed.wait_for(
+                lambda _: all(each.status or each.is_retired for each in self._workers)
+            )
+
+    def _watch(self, nursery: trio.Nursery, worker: WorkerProcess) -> None:
+        async def run() -> None:
+            ending = await worker.run(self._routes, self._receive)
+            self._workers.remove(worker)
+            if worker.status is None and worker.process is not None:
+                self._set_problem(f"a worker did not start: {ending}")
+            elif worker.status is not None and not worker.status.is_retiring:
+                log.warning("gateway.worker_ended", pid=worker.status.pid, reason=ending)
+            self._publish()
+
+        self._workers.append(worker)
+        nursery.start_soon(run)
+
+    def _receive(self, message: wire.WorkerStatus | wire.Notice) -> None:
+        if isinstance(message, wire.Notice):
+            log.warning(f"gateway.{message.event}", **message.details)
+            return
+        if message.loads and (leader := self._context.leader) is not None:
+            self._context.send(leader, LoadReported(worker=message.pid, loads=message.loads))
+        self._publish()
+
+    # --- this node's record ---
+
+    def _set_problem(self, problem: str) -> None:
+        if problem and problem != self._problem:
+            log.warning("gateway.not_started", reason=problem)
+        self._problem = problem
+
+    def _publish(self) -> None:
+        self._workers_changed.set(self._workers_changed.value + 1)
+        statuses = [worker.status for _, worker in sorted(self._current().items()) if worker.status is not None]
+        host, scheme = self._config.advertise, "http" if self._settings.certificate is None else "https"
+        facts = GatewayFacts(
+            url=f"{scheme}://{Address(host, statuses[0].port)}" if statuses else "",
+            domain=self._settings.domain,
+            chooser=next((Address(host, each.chooser_port) for each in statuses if each.chooser_port), None),
+            problems=tuple(dict.fromkeys(filter(None, (self._problem, *(p for s in statuses for p in s.problems))))),
+        )
+        if facts != self._facts and (facts.url or facts.problems or self._facts.url):
+            if facts.url and facts.url != self._facts.url:
+                log.info("gateway.ready", url=facts.url)
+            self._facts = facts
+            self._on_facts(facts)
+
+
+def _settings(config: Config) -> wire.WorkerSettings:
+    files, gateway = TrustFiles(config.data_dir), config.gateway
+    own = str(files.certificate_path), str(files.key_path)
+    is_plain = gateway.is_plain or ip_address(config.bind).is_loopback
+    return wire.WorkerSettings(
+        version=__version__,
+        bind=config.bind,
+        advertise=config.advertise,
+        port=gateway.port,
+        domain=gateway.domain,
+        certificate=gateway.certificate or (None if is_plain else own),
+        trust=(*own, str(files.ca_path)),
+    )
+
+
+def _is_complete(table: Table) -> bool:
+    """Return whether every node's record has arrived."""
+    return all(node.is_self or (node.epoch and not node.is_stale) for node in table.nodes.values())

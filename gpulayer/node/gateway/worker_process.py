@@ -1,0 +1,162 @@
+"""Start a gateway worker, or find one that an earlier daemon started, and exchange messages with it.
+
+Each worker listens on a control socket in `gateway/` in the data directory. Deleting that socket retires the worker.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+import trio
+
+from gpulayer.runtime.process.child_env import without_users_modules
+from gpulayer.runtime.watch import Watch
+from gpulayer.wire import gateway as wire
+
+DIRECTORY_NAME = "gateway"
+# A worker reports every second.
+HUNG_SECONDS = 30
+
+
+class WorkerProcess:
+    def __init__(self, path: Path, process: subprocess.Popen[bytes] | None = None) -> None:
+        self.path = path
+        self.status: wire.WorkerStatus | None = None
+        self.process = process
+        """None if an earlier daemon started it."""
+        self.is_retired = False
+        self._is_heard = False
+
+    @classmethod
+    def start(
+        cls, directory: Path, settings: wire.WorkerSettings, index: int, listeners: Sequence[socket.socket]
+    ) -> WorkerProcess:
+        """`listeners` are the HTTP socket and, for the first worker, the chooser's. Raises OSError."""
+        directory.mkdir(mode=0o700, exist_ok=True)
+        path = directory / f"{secrets.token_hex(8)}.sock"
+        # The daemon's variables may hold tokens.
+        env = {key: text for key, text in without_users_modules(os.environ).items() if not key.startswith("GPULAYER_")}
+        with socket.socket(socket.AF_UNIX) as control, open(_stderr_path(path), "wb") as stderr:
+            with _short(path) as address:
+                control.bind(address)
+            control.listen()
+            fds = [each.fileno() for each in (control, *listeners)]
+            arguments = [msgspec.json.encode(settings).decode(), str(index), *map(str, fds)]
+            try:
+                process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", "gpulayer.gateway", *arguments],
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.DEVNULL,
+                    stderr=stderr,
+                    cwd=directory,
+                    env=env,
+                    pass_fds=fds,
+                    start_new_session=True,
+                )
+            except OSError:
+                cls(path).remove_files()
+                raise
+        return cls(path, process)
+
+    def retire(self) -> None:
+        self.is_retired = True
+        with suppress(OSError):
+            self.path.unlink(missing_ok=True)
+
+    def remove_files(self) -> None:
+        for path in (self.path, _stderr_path(self.path)):
+            with suppress(OSError):
+                path.unlink(missing_ok=True)
+
+    async def run(
+        self, routes: Watch[wire.Routes | None], on_message: Callable[[wire.WorkerStatus | wire.Notice], None]
+    ) -> str:
+        """Exchange messages until the worker is gone, and return a description of its end."""
+        with trio.socket.socket(socket.AF_UNIX) as sock:
+            try:
+                with _short(self.path) as address:
+                    await sock.connect(address)
+            except OSError:
+                pass  # it has exited
+            else:
+                stream = trio.SocketStream(sock)
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._send_routes, stream, routes)
+                    nursery.start_soon(self._kill_if_hung)
+                    await self._receive(stream, on_message)
+                    nursery.cancel_scope.cancel()
+        ending = await trio.to_thread.run_sync(self._ending)
+        self.remove_files()  # if only the link has failed, this retires the worker
+        return ending
+
+    async def _send_routes(self, stream: trio.SocketStream, routes: Watch[wire.Routes | None]) -> None:
+        sent = None
+        with suppress(trio.BrokenResourceError):
+            while True:
+                sent = await routes.wait_for(lambda value, sent=sent: value is not sent)  # type: ignore[misc]
+                assert sent is not None
+                await stream.send_all(wire.frame(sent))
+
+    async def _receive(
+        self, stream: trio.SocketStream, on_message: Callable[[wire.WorkerStatus | wire.Notice], None]
+    ) -> None:
+        reader = wire.FrameReader(wire.WorkerStatus | wire.Notice)
+        with suppress(trio.BrokenResourceError, msgspec.DecodeError):
+            async for data in stream:
+                self._is_heard = True
+                for message in reader.feed(bytes(data)):
+                    if isinstance(message, wire.WorkerStatus):
+                        self.status = message
+                    on_message(message)
+
+    async def _kill_if_hung(self) -> None:
+        """Count seconds instead of reading the clock, so that a stall of the whole host kills no worker."""
+        silent = 0
+        while silent < HUNG_SECONDS:
+            await trio.sleep(1)
+            silent, self._is_heard = 0 if self._is_heard else silent + 1, False
+        if self.process is not None:
+            self.process.kill()
+        elif self.status is not None:
+            # Its connection is open, so the pid has not been reused.
+            with suppress(OSError):
+                os.kill(self.status.pid, signal.SIGKILL)
+
+    def _ending(self) -> str:
+        code = None
+        if self.process is not None:
+            with suppress(subprocess.TimeoutExpired):
+                code = self.process.wait(1)
+        text = "it exited" if code is None else f"it got signal {-code}" if code < 0 else f"it exited with {code}"
+        with suppress(OSError), open(_stderr_path(self.path), errors="replace") as file:
+            if lines := file.read(64 * 1024).strip().splitlines():
+                return f"{text}: {lines[-1]:.300}"
+        return text
+
+
+def found_in(directory: Path) -> list[WorkerProcess]:
+    """Return the workers that may be running."""
+    return [WorkerProcess(path) for path in sorted(directory.glob("*.sock"))]
+
+
+def _stderr_path(socket_path: Path) -> Path:
+    return socket_path.with_suffix(".stderr")
+
+
+@contextmanager
+def _short(path: Path) -> Iterator[str]:
+    """Provide an alias for a socket's path, which is limited to 107 bytes."""
+    directory = os.open(path.parent, os.O_PATH)
+    try:
+        yield f"/proc/self/fd/{directory}/{path.name}"
+    finally:
+        os.close(directory)

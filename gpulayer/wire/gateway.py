@@ -1,0 +1,147 @@
+"""The messages of a gateway worker: with its daemon, and with the gateway that chooses replicas.
+
+Each frame is a 4-byte length and MessagePack, which is cheap enough for a message per request. A daemon reads the
+`WorkerStatus` of an older version's worker before it replaces that worker, so that struct may only gain fields with
+defaults. A gateway that cannot decode a peer's message closes the link and chooses by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from gpulayer.core.gateway.balancer import Demand
+from gpulayer.model.gateway import GatewayKey, Route, ServiceLoad
+from gpulayer.model.ids import JobId
+
+ROUTES_BYTES_MAX = 32 * 2**20
+FRAME_BYTES_MAX = 2**20
+
+
+class WorkerSettings(Struct, frozen=True, kw_only=True):
+    """A worker's settings, which are fixed for its life. They are its command line, so they hold no secret."""
+
+    version: str
+    bind: str
+    advertise: str
+    port: int
+    """As configured; 0 for any free port."""
+    domain: str = ""
+    certificate: tuple[str, str] | None = None
+    """The paths of the certificate chain and the key for clients. None: plain HTTP."""
+    trust: tuple[str, str, str] | None = None
+    """The paths of the node's certificate, its key and the cluster's CA, for links between gateways."""
+
+
+# --- daemon and worker ---
+
+
+class Routes(Struct, frozen=True, kw_only=True):
+    """Everything that a worker needs to serve requests. It replaces the previous one."""
+
+    routes: tuple[Route, ...] = ()
+    keys: tuple[GatewayKey, ...] = ()
+    has_leader: bool = True
+
+
+class WorkerStatus(Struct, frozen=True, kw_only=True, tag=True):
+    """Sent when the daemon connects, every second, after new routes, and when a request is held."""
+
+    pid: int
+    index: int
+    settings: bytes
+    """Its WorkerSettings as JSON."""
+    port: int
+    updates: int = 0
+    """How many Routes it has applied. It accepts no client before the first."""
+    is_retiring: bool = False
+    chooser_port: int | None = None
+    problems: tuple[str, ...] = ()
+    loads: tuple[ServiceLoad, ...] = ()
+
+
+class Notice(Struct, frozen=True, kw_only=True, tag=True):
+    """A line for the daemon's log."""
+
+    event: str
+    details: dict[str, str] = {}
+
+
+# --- gateway and chooser ---
+
+
+class _LinkMessage(Struct, frozen=True, array_like=True):
+    """A link serves one service. A ticket names one request; all tickets end with the link."""
+
+
+class Open(_LinkMessage, frozen=True, tag=0):
+    job: JobId
+
+
+class Choose(_LinkMessage, frozen=True, tag=1):
+    ticket: int
+    demand: Demand
+    excluded: frozenset[str]
+
+
+class Chosen(_LinkMessage, frozen=True, tag=2):
+    ticket: int
+    key: str | None
+    pending: int
+
+
+class Placed(_LinkMessage, frozen=True, tag=3):
+    """The gateway has chosen by itself."""
+
+    ticket: int
+    key: str
+    pending: int
+
+
+class Responding(_LinkMessage, frozen=True, tag=4):
+    ticket: int
+
+
+class Released(_LinkMessage, frozen=True, tag=5):
+    ticket: int
+
+
+class Ping(_LinkMessage, frozen=True, tag=6):
+    """Sent by the gateway every second, and echoed."""
+
+
+ToChooser: TypeAlias = Open | Choose | Placed | Responding | Released | Ping
+FromChooser: TypeAlias = Chosen | Ping
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def frame(message: Struct) -> bytes:
+    data = _encode(message)
+    return len(data).to_bytes(4, "big") + data
+
+
+class FrameReader:
+    """Splits a byte stream into messages of one type."""
+
+    def __init__(self, kind: Any, bytes_max: int = FRAME_BYTES_MAX) -> None:
+        self._decode = msgspec.msgpack.Decoder(kind).decode
+        self._bytes_max = bytes_max
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[Any]:
+        """Yield the messages that are now complete. Raises msgspec.DecodeError."""
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= 4:
+            size = int.from_bytes(buffer[:4], "big")
+            if size > self._bytes_max:
+                raise msgspec.DecodeError(f"a frame has {size} bytes; the limit is {self._bytes_max}")
+            if len(buffer) < 4 + size:
+                return
+            content = buffer[4 : 4 + size]
+            del buffer[: 4 + size]
+            yield self._decode(content)

@@ -1,0 +1,128 @@
+"""Run a real gateway worker without a daemon: the test sends its routes and reads its reports."""
+
+import http.client
+import json
+import socket
+import threading
+from contextlib import closing, suppress
+from hashlib import sha256
+from pathlib import Path
+
+from gpulayer.core.orders.messages import BEFORE_ALL
+from gpulayer.gateway.listeners import listen
+from gpulayer.model.address import Address
+from gpulayer.model.gateway import ExposedService, GatewayKey, Route, Target
+from gpulayer.model.replica import Endpoint
+from gpulayer.node.gateway.worker_process import WorkerProcess
+from gpulayer.runtime.pki import x509
+from gpulayer.wire import gateway as wire
+from tests.integration.daemon import SECONDS_MAX, wait_for
+
+KEY = "gpl_for-every-service"
+AUTHORIZED = {"Authorization": f"Bearer {KEY}"}
+
+
+def key_of(secret, service=""):
+    return GatewayKey(digest=sha256(secret.encode()).hexdigest(), service=service)
+
+
+def route(name, *ports, chooser=None, is_starting=False, **options):
+    """Return a route to replicas on loopback. `options` are fields of ExposedService."""
+    targets = [Target(endpoint=Endpoint(address="127.0.0.1", port=port), replica=at) for at, port in enumerate(ports)]
+    service = ExposedService(job=f"j-{name}", name=name, **{"replica_end": len(ports)} | options)
+    return Route(service=service, targets=tuple(targets), chooser=chooser, is_starting=is_starting)
+
+
+def make_trust(directory: Path, names=("127.0.0.1",)):
+    """Create a CA and a node's certificate, and return their paths for WorkerSettings.trust."""
+    authority, keys = x509.new_authority("c-0123456789abcdef"), x509.new_key_pair()
+    pem = x509.issue(
+        authority, "n-0123456789abcdef", "c-0123456789abcdef", keys.public_pem, names, member_as_of=BEFORE_ALL
+    )
+    files = {"node.pem": pem, "node.key": keys.private_pem, "ca.pem": authority.certificate_pem}
+    for name, text in files.items():
+        (directory / name).write_text(text)
+    return tuple(str(directory / name) for name in files)
+
+
+class Response:
+    def __init__(self, response):
+        self.status, self.headers, self.body = response.status, response.headers, response.read()
+
+    @property
+    def json(self):
+        return json.loads(self.body)
+
+    @property
+    def code(self):
+        return self.json.get("error", self.json)["code"]
+
+    @property
+    def seen_headers(self):
+        """The headers that tests/gateway/replica.py received, by lowercase name."""
+        return {name.lower(): value for name, value in self.json["headers"]}
+
+
+def request(port, method, path, body=None, headers=AUTHORIZED):
+    """Send one request over a new connection. A dict is sent as JSON."""
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS_MAX)) as connection:
+        connection.request(method, path, json.dumps(body) if isinstance(body, dict) else body, headers)
+        return Response(connection.getresponse())
+
+
+class Gateway:
+    """`settings` are fields of WorkerSettings. Gateways with the same `trust` can choose for each other."""
+
+    def __init__(self, directory: Path, **settings):
+        self.notices, self.statuses = [], []
+        self._updates = 0
+        made = wire.WorkerSettings(version="test", bind="127.0.0.1", advertise="127.0.0.1", port=0, **settings)
+        with listen("127.0.0.1", 0) as http_socket, listen("127.0.0.1", 0) as chooser:
+            self.port, self.address = http_socket.getsockname()[1], Address(*chooser.getsockname())
+            """`address` is for `route(chooser=…)`."""
+            self.worker = WorkerProcess.start(directory, made, 0, [http_socket, chooser])
+        self.process = self.worker.process
+        self.control = socket.socket(socket.AF_UNIX)
+        self.control.connect(str(self.worker.path))
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def _read(self):
+        reader = wire.FrameReader(wire.WorkerStatus | wire.Notice)
+        with suppress(OSError):
+            while data := self.control.recv(65536):
+                for message in reader.feed(data):
+                    (self.notices if isinstance(message, wire.Notice) else self.statuses).append(message)
+
+    def set_routes(self, *routes, keys=(), has_leader=True):
+        """Replace the routes, and wait until the worker uses them. KEY is always valid."""
+        self._updates += 1
+        self.control.sendall(wire.frame(wire.Routes(routes=routes, keys=(key_of(KEY), *keys), has_leader=has_leader)))
+        wait_for(lambda: self.statuses and self.statuses[-1].updates == self._updates, what=self.stderr)
+
+    def request(self, method, path, body=None, headers=AUTHORIZED):
+        return request(self.port, method, path, body, headers)
+
+    def get(self, path, headers=AUTHORIZED):
+        return self.request("GET", path, None, headers)
+
+    def connect(self):
+        return socket.create_connection(("127.0.0.1", self.port), timeout=SECONDS_MAX)
+
+    def load(self, name):
+        """Return a new report about an autoscaled service."""
+        count = len(self.statuses)
+        wait_for(lambda: len(self.statuses) > count)
+        return next(load for load in self.statuses[-1].loads if load.job == f"j-{name}")
+
+    def stderr(self):
+        return self.worker.path.with_suffix(".stderr").read_text()
+
+    def bugs(self):
+        return [notice.details["traceback"] for notice in self.notices if notice.event == "internal_error"]
+
+    def end(self):
+        self.process.kill()
+        self.process.wait()
+        self.control.close()
+        assert not self.bugs(), self.bugs()[0]
+        assert not self.stderr()
