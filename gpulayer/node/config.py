@@ -320,7 +320,8 @@ def _unknown_environment(environ: Mapping[str, str]) -> Iterable[str]:
     inherited = re.compile(r"GPULAYER_(JOB_ID|JOB_NAME|REPLICA|REPLICAS|RUN_ID|NODE|SANDBOX|VOLUME_.*|TEST_.*|KILLS)")
     if "GPULAYER_RUN_ID" in environ:
         # Outside a replica, GPULAYER_PORT or GPULAYER_HOST is more likely a guess at a setting.
-        known |= {f"GPULAYER_{name}" for name in ("HOST", "PORT", "PORTS", "GPU_UUIDS", "GPU_INDICES", "GPU_SHARE")}
+        of_replica = ("HOST", "PORT", "PORTS", "URL_PREFIX", "GPU_UUIDS", "GPU_INDICES", "GPU_SHARE")
+        known |= {f"GPULAYER_{name}" for name in of_replica}
     for name in sorted(environ):
         if name.startswith("GPULAYER_") and name not in known and not inherited.fullmatch(name):
             yield f"the environment variable {name} is not a gpulayer setting: {_nearest(name, known)}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import sys
 from collections.abc import Iterator
@@ -61,6 +62,7 @@ def test_a_replaced_replica_streams_through_a_daemon_restart_until_its_client_le
         daemon.restart9()
         wait_for_one_connection(daemon, job)
         assert is_alive(pid)
+        daemon.wait_in_order()
     wait_for(lambda: not is_alive(pid))
 
     (endpoint,) = daemon.wait_ready(job)
@@ -69,6 +71,29 @@ def test_a_replaced_replica_streams_through_a_daemon_restart_until_its_client_le
         wait_for_one_connection(daemon, job)
         daemon.cancel(job)
         assert daemon.wait_ended(job)["state"] == "cancelled"
+
+
+def test_a_scaled_down_replica_is_stopped_at_the_timeout_that_began_under_the_previous_daemon(
+    make_daemon: DaemonMaker,
+) -> None:
+    daemon = make_daemon().start()
+    job = daemon.submit(COMMAND, drain_timeout_seconds=600)
+    (endpoint,) = daemon.wait_ready(job)
+    pid = daemon.replica(job)["pid"]
+    with stream_from(endpoint):
+        daemon.cli("job", "scale", job, "0", "--detach")
+        daemon.wait_replica(job, lambda replica: "1 conn" in (replica["reason"] or {}).get("text", ""))
+        daemon.restart9()
+        daemon.wait_replica(job, lambda replica: "1 conn" in (replica["reason"] or {}).get("text", ""))
+        daemon.wait_in_order()
+        daemon.kill9()
+        (saved,) = daemon.data_dir.glob("sandboxes/*/drain.json")
+        record = json.loads(saved.read_text())
+        # Backdate the drain, as if the daemon had been down for longer than its timeout.
+        saved.write_text(json.dumps(record | {"since_boottime": record["since_boottime"] - 600}))
+        daemon.start()
+        wait_for(lambda: not is_alive(pid))
+    daemon.wait_job(job, lambda status: not status["replicas"])
 
 
 def test_a_health_check_does_not_restart_a_replica_that_is_busy_streaming(make_daemon: DaemonMaker) -> None:

@@ -11,6 +11,7 @@ All functions block, so the supervisor calls them in threads. Directories with o
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import shutil
@@ -111,7 +112,7 @@ class Sandboxes:
         """Return the time since the live run's drain began, or 0 if none is recorded."""
         saved = _read_json(self.path(attempt) / "drain.json") or {}
         since, now = saved.get("since_boottime"), linux.boot_time()
-        return now - since if saved.get("run") == run and isinstance(since, float) and 0 <= since <= now else 0.0
+        return now - since if saved.get("run") == run and isinstance(since, float) and -math.inf < since <= now else 0.0
 
     def runs(self, attempt: AttemptId) -> list[notes.RunRecord]:
         """Return the recorded runs, oldest first."""

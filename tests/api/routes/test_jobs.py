@@ -117,6 +117,11 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "start_timeout_seconds": 10,
         "stop_signal": "INT",
         "stop_grace_seconds": 1,
+        **dict.fromkeys(("expose", "public", "keep_prefix"), False),
+        **dict.fromkeys(("expose_port", "balance", "drain_timeout_seconds", "min_replicas", "max_replicas")),
+        **dict.fromkeys(("target_concurrency", "scale_down_after_seconds")),
+        "model": [],
+        "hold_timeout_seconds": 600,
     }
     assert daemon.ask("POST", "/v1/jobs", given).status == 201
     assert daemon.ask("GET", "/v1/jobs/full/spec").json == given | {"revision": 1}
