@@ -159,7 +159,7 @@ def start_daemon(data_dir: Path) -> Daemon:
     log = (data_dir.parent / f"{data_dir.name}.log").open("ab")
     ready = data_dir / "api.json"
     ready.unlink(missing_ok=True)
-    environment = clean_environment()
+    environment = clean_environment() | {"GPULAYER_GATEWAY_PORT": "0"}
     command = [sys.executable, "-m", "gpulayer", "up", "--data-dir", str(data_dir)]
     process = subprocess.Popen(
         [*command, "--api-port", "0", "--peer-port", "0", "--config", str(config)],

@@ -1,4 +1,4 @@
-"""Report the gateway addresses of an exposed service. Any node responds."""
+"""Report the gateway addresses of an exposed service. Any node responds; without a leader, it uses its catalog."""
 
 from typing import Annotated, TypedDict
 
@@ -12,7 +12,7 @@ from gpulayer.api.http.request_context import ClusterView, views_of
 from gpulayer.api.routes.endpoints import ask_leader_about
 from gpulayer.core.views.addresses import gateway_of, http_url, serving_nodes, tcp_address
 from gpulayer.core.views.resolve import resolve_job
-from gpulayer.model.errors import InvalidRequest, NotFound, Refused
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.job import REPLICAS_MAX
 from gpulayer.model.node_view import NodeView
 from gpulayer.wire.api.jobs import Named, full_status
@@ -62,7 +62,10 @@ class _Service(Struct, frozen=True, kw_only=True):
 async def job_url(request: Request, query: _Query) -> UrlJson:
     """Show the lasting addresses of an exposed service, or of one of its replicas."""
     current, text = views_of(request).now(), request.path_params["job"]
-    service = await _from_leader(current, text, query.replica)
+    try:
+        service = await _from_leader(current, text, query.replica)
+    except Unreachable as error:
+        service = _from_catalog(current.node, text, error)
     if query.replica is not None and not service.is_http:
         raise InvalidRequest(
             f"{service.name} is exposed only over TCP, which cannot address one replica",
@@ -107,6 +110,24 @@ async def _from_leader(current: ClusterView, text: str, replica: int | None) -> 
         is_public=gateway["public"],
         models=gateway["models"],
         tcp_port=gateway["tcp_port"],
+    )
+
+
+def _from_catalog(node: NodeFacade, text: str, cause: Unreachable) -> _Service:
+    found = next((each for each in node.catalog.services if text in (each.name, each.job)), None)
+    if found is None:
+        raise Unreachable(
+            f"this node knows no exposed service {text!r}, and the leader is unreachable: {cause.message}",
+            hint="use the service's full name, and check gpulayer node list",
+            code="no_leader",
+        ) from cause
+    return _Service(
+        id=found.job,
+        name=found.name,
+        is_http=found.is_http,
+        is_public=found.is_public,
+        models=list(found.models),
+        tcp_port=found.tcp_port,
     )
 
 
