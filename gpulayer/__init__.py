@@ -17,6 +17,7 @@ __version__ = "0.2.0"
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from gpulayer import aio
+    from gpulayer.client.balancer import Balancer
     from gpulayer.client.check import Check
     from gpulayer.client.logs import LogLine
     from gpulayer.client.requests import JobRequest, Retry, batch, service
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     )
 
 _PUBLIC = {
+    "Balancer": "gpulayer.client.balancer",
     "Check": "gpulayer.client.check",
     "Client": "gpulayer.client.sync",
     "GpulayerError": "gpulayer.model.errors",
@@ -58,6 +60,7 @@ _PUBLIC = {
 }
 
 __all__ = [
+    "Balancer",
     "Check",
     "Client",
     "GpulayerError",

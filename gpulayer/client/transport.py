@@ -11,7 +11,7 @@ import socket
 import ssl
 import struct
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing
 from typing import Any, TypeVar, assert_never
 
@@ -73,13 +73,19 @@ class Transport:
         with expecting_api_response(self.address):
             return call.read(document)
 
-    def follow(self, feed: Feed[T], absence: OutageReporter | None) -> Generator[T, None, None]:
-        """Yield the documents of a stream. The connection is closed with the generator."""
+    def follow(
+        self, feed: Feed[T], absence: OutageReporter | None, on_open: Callable[[socket.socket], None] = lambda _: None
+    ) -> Generator[T, None, None]:
+        """Yield the documents of a stream. The connection is closed with the generator.
+
+        `on_open` gets each connection's socket, which another thread may shut down to interrupt the read.
+        """
         stream = StreamState(feed, feed.seconds, time.monotonic(), absence)
         while True:
             try:
                 opened = self.open(feed, stream.path(), stream.read_timeout(time.monotonic()))
                 stream.opened(time.monotonic())
+                on_open(opened.socket)
                 with closing(_documents(opened, stream)) as documents:
                     for document in documents:
                         stream.got(document)

@@ -26,6 +26,8 @@ BELOW: dict[str, frozenset[str]] = {
     "client": frozenset({"model", "files", "wire"}),
     "cli": frozenset({"model", "files", "core", "wire", "shim", "runtime", "api", "node", "client"}),
 }
+# The one exception: the client-side balancer uses the gateway's rules.
+ROUTING_RULES = "gpulayer.core.gateway."
 # Of core: these stand on top of the machines, which do not know one another; base is under all of them.
 ON_TOP_OF_THE_MACHINES = frozenset({"replicated_state", "leader", "agent", "orders", "views", "membership", "gateway"})
 UNDER_THE_MACHINES = frozenset({"base"})
@@ -91,6 +93,7 @@ def test_a_floor_stands_only_on_those_below_it(floor: str) -> None:
         for path in sorted((PACKAGE / floor).rglob("*.py"))
         for line, module, name in imports(path)
         if module.split(".")[0] == "gpulayer" and floor_of(module, name) not in BELOW[floor] | {floor, ""}
+        if not (floor == "client" and module.startswith(ROUTING_RULES))
     ]
     assert not wrong, "\n".join(wrong)
 
