@@ -33,7 +33,7 @@ WAITS = (1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 # The speed of one of a replica's slots.
 PROMPT_TOKENS_PER_SECOND = 500.0
 OUTPUT_TOKENS_PER_SECOND = 10.0
-GENERATED_SECONDS = 7200
+GENERATED_SECONDS = 3600
 GENERATED = ("steady", "diurnal", "bursts", "sparse")
 
 
@@ -53,7 +53,9 @@ def read_trace(path: Path) -> list[Request]:
 def generate(name: str, seed: int, seconds: int = GENERATED_SECONDS) -> list[Request]:
     """Return Poisson arrivals at a varying rate, with log-normal service times of 6.8 s on average."""
     random = Random(f"{name} {seed}")
-    bursts = [(random.uniform(0, seconds), random.uniform(30, 400), random.uniform(2, 8)) for _ in range(seconds // 900)]
+    bursts = [
+        (random.uniform(0, seconds), random.uniform(30, 400), random.uniform(2, 8)) for _ in range(seconds // 600)
+    ]
     rates: Mapping[str, Callable[[float], float]] = {
         "steady": lambda at: 3.0,
         "diurnal": lambda at: 0.2 + 3.0 * (1 - math.cos(2 * math.pi * at / seconds)),

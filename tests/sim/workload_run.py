@@ -23,6 +23,7 @@ from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
 from gpulayer.core.consensus.messages import ReadWanted
 from gpulayer.core.gossip.messages import MemberChanged, RecordChanged
+from gpulayer.core.leader.autoscaler import Autoscaler, LoadObserved
 from gpulayer.core.leader.core import Leader, PlaceableChanged, ProposalFailed, Propose, StateAdvanced, node_report
 from gpulayer.core.leader.node_loss import (
     FailoverPauseChanged,
@@ -87,7 +88,7 @@ from gpulayer.node.node_context import TRY_SECONDS
 from gpulayer.node.worker.node_record import PUBLISH_SECONDS
 from gpulayer.node.worker.orders import BEAT_SECONDS, LEASE_SECONDS, PERSIST_AGAIN_SECONDS
 from gpulayer.wire.codec import encode
-from gpulayer.wire.peer.messages import HostTryAnswered, HostTryWanted
+from gpulayer.wire.peer.messages import HostTryAnswered, HostTryWanted, LoadReported
 from gpulayer.wire.peer.record import ReadRecord, changes, entries_of, key_of, read
 from tests.core.cluster.states import capabilities, gpu
 from tests.sim.machines import Machine
@@ -394,7 +395,15 @@ class Obeying:
                     self.machine.renew_leases(since)
             case HostTryWanted(node=tried):
                 self.try_host(tried, lambda has: self.send(node, HostTryAnswered(node=tried, has_answered=has)))
-            case OrdersAsked() | OrdersHeard() | Reported() | Returned() | LeaseWanted() | HostTryAnswered():
+            case (
+                OrdersAsked()
+                | OrdersHeard()
+                | Reported()
+                | Returned()
+                | LeaseWanted()
+                | HostTryAnswered()
+                | LoadReported()
+            ):
                 if self.leading is not None:
                     self.leading.hear(node, frame)
                 elif isinstance(frame, OrdersAsked) and self._standing[0] != "leader":
@@ -550,6 +559,12 @@ class Leading:
         process, node = obeying.process, obeying.node
         self.leader = Driven(process, Leader(log_end=self.state.index), self._propose)
         self.losses = Driven(process, LossDetector(node, process.local_now), self._judge)
+        self.autoscaler = Driven(
+            process,
+            Autoscaler(process.local_now, self.working.now_utc),
+            lambda effect: self.propose(effect.command),
+            checks=False,
+        )
         # Across.follows compares the assignments with the committed state, which is cheaper.
         self.book = Driven(process, OrderPublisher(), self._tell, checks=False)
         self.is_over = False
@@ -576,7 +591,7 @@ class Leading:
     def end(self, leader: NodeId | None) -> None:
         for told in self.book.core.step(LeadershipLost(leader=leader), self.obeying.process.local_now):
             self._tell(told)
-        self.is_over = self.leader.is_over = self.losses.is_over = self.book.is_over = True
+        self.is_over = self.leader.is_over = self.losses.is_over = self.book.is_over = self.autoscaler.is_over = True
 
     def _each(self, seconds: float, call: Callable[[], None]) -> None:
         def again() -> None:
@@ -595,7 +610,7 @@ class Leading:
     def _follow(self) -> None:
         self._is_following = False
         if not self.is_over:
-            for core in (self.leader, self.losses, self.book):
+            for core in (self.leader, self.losses, self.book, self.autoscaler):
                 core.put(StateAdvanced(state=self.state))
 
     # --- inputs ---------------------------------------------------------------------------------------------------
@@ -623,7 +638,9 @@ class Leading:
     def _hear(
         self, node: NodeId, facts: NodeFacts | None, said: Mapping[AttemptId, ReplicaStatus], is_heard: bool
     ) -> None:
-        self.leader.put(node_report(node, facts, said, is_heard=is_heard))
+        report = node_report(node, facts, said, is_heard=is_heard)
+        self.leader.put(report)
+        self.autoscaler.put(report)
 
     def _look_at_places(self) -> None:
         """Update the placeable nodes, like node/leader/placeable.py."""
@@ -704,6 +721,8 @@ class Leading:
                 self._if_it_leads(partial(self._answer, node, frame))
             case LeaseWanted(serial=serial):
                 self._if_it_leads(partial(self.losses.put, LeaseAsked(node=node, serial=serial)))
+            case LoadReported(worker=worker, loads=loads):
+                self.autoscaler.put(LoadObserved(node=node, worker=worker, loads=loads))
             case OrdersHeard():
                 self.book.put(OrdersAcknowledged(node=node, message=frame))
             case Reported(report=report):

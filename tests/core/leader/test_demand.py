@@ -1,0 +1,51 @@
+"""Test the estimate of needed replicas with simulated servers, and the benchmark's arithmetic."""
+
+from __future__ import annotations
+
+import pytest
+
+from gpulayer.core.leader.demand import Demand, Sample
+from tests.bench.bench_autoscaling import cost_at, generate
+from tests.bench.scaling_sim import Gpulayer, Knative, Model, RayServe, Request, Result, simulate
+
+
+def fed(demand: Demand, seconds: int, *, ready: int, in_flight: int, rate: int) -> int:
+    for _ in range(seconds):
+        sample = Sample(seconds=1.0, arrived=rate, completed=rate, request_seconds=in_flight)
+        demand.add(sample, ready=ready, target=4, start_seconds=10.0)
+    return demand.needed(in_flight, ready=ready, target=4, start_seconds=10.0)
+
+
+def test_the_throughput_is_that_of_a_replica_at_its_target() -> None:
+    demand = Demand(None)
+    fed(demand, 30, ready=5, in_flight=6, rate=3)
+    assert demand.throughput == pytest.approx(2.0)
+
+
+def test_long_streams_count_although_the_service_used_to_answer_quickly() -> None:
+    assert fed(Demand(100.0), 5, ready=1, in_flight=12, rate=0) == 3
+
+
+def test_a_lasting_excess_over_the_target_is_worked_off_by_more_replicas() -> None:
+    demand, ready = Demand(None), 1
+    for _ in range(10):
+        ready = fed(demand, 30, ready=ready, in_flight=22, rate=2)
+    assert ready == 6
+
+
+def test_a_server_with_fewer_slots_than_the_target_keeps_up() -> None:
+    model = Model(start_seconds=15, slots=1)
+    result = simulate([Request(at / 2, 2.0) for at in range(1200)], model, Gpulayer(model, None, None))
+    assert result.p95_wait < 3 * model.start_seconds
+    assert result.gpu_seconds < 2 * 1200 * 2.0
+
+
+def test_a_slow_start_does_not_cause_the_overshoot_of_concurrency_formulas() -> None:
+    model, requests = Model(start_seconds=180), generate("steady", 1, seconds=600)
+    ours, *others = (simulate(requests, model, each(model, 8, None)) for each in (Gpulayer, Knative, RayServe))
+    assert all(ours.gpu_seconds < 0.7 * other.gpu_seconds for other in others)
+
+
+def test_the_frontier_ignores_dominated_runs_and_does_not_extrapolate() -> None:
+    runs = [Result(2.0, 100.0, 0), Result(3.0, 500.0, 0), Result(4.0, 50.0, 0)]
+    assert [cost_at(runs, wait) for wait in (1.0, 3.0, 9.0)] == [None, 75.0, 50.0]
