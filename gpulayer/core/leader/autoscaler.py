@@ -307,6 +307,9 @@ def _follow_job(service: _Service, old: Job | None, job: Job, now: Instant) -> N
 
 
 def _add_report(service: _Service, worker: tuple[NodeId, int], load: ServiceLoad, now: Instant) -> None:
+    for key, (at, _) in list(service.reports.items()):
+        if key[0] == worker[0] and now - at >= SETTLE_SECONDS:
+            del service.reports[key]  # its daemon forwards reports, so that worker has ended
     if load.in_flight > 0:
         service.reports[worker] = now, load
     else:
@@ -317,7 +320,7 @@ def _add_report(service: _Service, worker: tuple[NodeId, int], load: ServiceLoad
     service.sample.completed += round(share * load.completed)
     service.sample.request_seconds += share * load.request_seconds
     if load.idle_seconds is not None:  # also covers requests whose reports were lost
-        service.needs.add(now - load.idle_seconds, 1)
+        service.needs.add(now - max(0.0, load.idle_seconds), 1)
 
 
 def _update_load(service: _Service, replicas: _Replicas, now: Instant) -> None:

@@ -8,7 +8,7 @@ The estimate therefore rests on arrivals, in units of one replica's throughput:
     backlog   only the part that the running replicas will not have cleared after one start time
 
 The result never exceeds one replica per `target` requests in flight. That rule also applies alone while the throughput
-is unknown or nothing completes, as with WebSockets.
+is unknown or nothing completes, as with WebSockets, and to concurrency that lasts without shrinking.
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ STORED_REQUESTS = 50.0
 OVERLOAD_WEIGHT = 0.1
 # The throughput does not describe requests that take this many times longer than usual.
 STALL_FACTOR = 3.0
+# Concurrency is lasting if it spans two periods of this many start times.
+PERIOD_STARTS = 2.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -54,6 +56,24 @@ class _Window:
     seconds: float = 0.0
 
 
+class _Lasting:
+    """The concurrency that has lasted for two periods, less the amount by which it is falling."""
+
+    def __init__(self) -> None:
+        self._seconds = self._previous_low = self._lasting = 0.0
+        self._low = math.inf
+
+    @property
+    def concurrency(self) -> float:
+        return min(self._lasting, self._low)
+
+    def add(self, concurrency: float, seconds: float, period_seconds: float) -> None:
+        self._low, self._seconds = min(self._low, concurrency), self._seconds + seconds
+        if self._seconds >= period_seconds:
+            self._lasting = min(self._previous_low, 2 * self._low - self._previous_low)
+            self._previous_low, self._low, self._seconds = self._low, math.inf, 0.0
+
+
 class Demand:
     """The load history of one service."""
 
@@ -62,6 +82,7 @@ class Demand:
         """The requests per second of one replica at its target concurrency."""
         self._windows = {starts: _Window() for starts in WINDOWS}
         self._concurrency = 0.0
+        self._lasting = _Lasting()
         self._requests_seen = 0
         self._completed = STORED_REQUESTS if throughput else 0.0
         self._busy_seconds = STORED_REQUESTS / throughput if throughput else 0.0
@@ -75,11 +96,13 @@ class Demand:
 
     def add(self, sample: Sample, *, ready: int, target: int, start_seconds: float) -> None:
         """Add an interval in which `ready` replicas were serving."""
+        start_seconds = max(start_seconds, START_SECONDS_MIN)
         for starts, window in self._windows.items():
-            kept = math.exp(-sample.seconds / (starts * max(start_seconds, START_SECONDS_MIN)))
+            kept = math.exp(-sample.seconds / (starts * start_seconds))
             window.arrived = window.arrived * kept + sample.arrived
             window.seconds = window.seconds * kept + sample.seconds
         self._concurrency = sample.request_seconds / sample.seconds
+        self._lasting.add(self._concurrency if ready else 0.0, sample.seconds, PERIOD_STARTS * start_seconds)
         if not ready or not sample.request_seconds:
             return
         self._stalled_seconds = 0.0 if sample.completed else self._stalled_seconds + sample.seconds
@@ -106,4 +129,5 @@ class Demand:
             load = max(load, window.arrived / (throughput * window.seconds + absorbed))
         backlog_seconds = max(0, in_flight - target * ready) / throughput + (load - ready) * start_seconds
         need = load + HEADROOM * math.sqrt(load) + max(0.0, backlog_seconds) / (BACKLOG_STARTS * start_seconds)
-        return min(by_concurrency, max(1, math.ceil(need - TOLERANCE), 0 if has_history else ready))
+        need = max(need, self._lasting.concurrency / target, 1 if has_history else ready)
+        return min(by_concurrency, max(1, math.ceil(need - TOLERANCE)))

@@ -256,3 +256,10 @@ def test_a_lost_proposal_is_decided_again() -> None:
     world.run(1, 2)
     assert world.size == 1
     assert world.proposed[-1].measured == Measurements(start_seconds=10.0)
+
+
+def test_the_requests_of_a_replaced_worker_stop_counting() -> None:
+    world = World()
+    world.step(replace(report(in_flight=1), worker=7))
+    world.run(5)
+    assert world.load.in_flight == 0
