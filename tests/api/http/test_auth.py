@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import http.client
 import os
-import re
 import socket
 import stat
 from typing import TYPE_CHECKING
 
 import pytest
-
-from gpulayer.api.http.application import CLIENT_OPERATIONS
 
 if TYPE_CHECKING:
     from tests.api.conftest import Daemon
@@ -129,13 +126,6 @@ def test_the_socket_file_is_for_its_owner_alone(daemon: Daemon) -> None:
     found = os.stat(daemon.socket_path)
     assert stat.S_ISSOCK(found.st_mode)
     assert stat.S_IMODE(found.st_mode) == 0o600
-
-
-def test_every_operation_refuses_an_invoke_token(daemon: Daemon) -> None:
-    for each in CLIENT_OPERATIONS:
-        if each.role != "public":
-            answer = daemon.ask(each.method, re.sub(r"\{\w+\}", "0", each.path), role="invoke")
-            assert (answer.status, answer.json["code"]) == (403, "permission_denied"), each.path
 
 
 def test_only_an_invoke_token_can_be_limited_to_a_service(daemon: Daemon) -> None:

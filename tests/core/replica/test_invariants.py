@@ -564,9 +564,12 @@ class World(RuleBasedStateMachine):
             case "withdraw":
                 self.withdraw(number)
             case "replace":
-                self.all_is_quick(number, listens=flag)
+                self.all_is_quick(number, listens=True)
                 self.change(number, withdrawn=Reason(code="replaced"))
+                if is_heard:
+                    self.connections_are_counted(number, count=2 if flag else 0)
             case "connections":
+                self.time_passes(drain.SETTLE_SECONDS if is_heard else 0.0)
                 self.connections_are_counted(number, count=2 if flag else 0)
             case "restart":
                 self.request_restart(number)
