@@ -75,7 +75,7 @@ class Processes(ExitStack):
         while proxy.status(is_stream=self._is_stream) != 200:
             if process.poll() is not None or time.monotonic() > deadline:
                 raise SystemExit(f"{name} did not start:\n{log.read_text()[-2000:]}")
-            time.sleep(0.05)
+            time.sleep(0.01)
         return proxy
 
     def static_replicas(self, ports: Sequence[int]) -> Proxy:
