@@ -46,20 +46,19 @@ class Request(Protocol):
 class Clients:
     """The client connections of one worker."""
 
-    def __init__(
-        self, loop: Loop, router: Router, make_request: Callable[[Client, RequestHead], Request], connections_max: int
-    ) -> None:
+    def __init__(self, loop: Loop, router: Router, make_request: Callable[[Client, RequestHead], Request]) -> None:
         self.router, self.make_request = router, make_request
         self.tls: ssl.SSLContext | None = None
         self.open: set[Connection] = set()
         self.buffered_bytes = 0
         """The size of the request bodies in memory."""
         self.is_retiring = False
-        self._loop, self._connections_max = loop, connections_max
+        self.connections_max = CONNECTIONS_MAX
+        self._loop = loop
 
     @property
     def is_full(self) -> bool:
-        return len(self.open) >= self._connections_max
+        return len(self.open) >= self.connections_max
 
     def accept(self, sock: socket.socket, address: Any) -> None:
         with suppress(OSError):  # the peer has already disconnected
@@ -69,7 +68,7 @@ class Clients:
                 self.open.add(Client(self._loop, sock, self, address[0].removeprefix("::ffff:")))
                 return
             if self.tls is None:
-                text = f"this gateway worker has {self._connections_max} connections"
+                text = f"this gateway worker has {self.connections_max} connections"
                 sock.send(Refusal(503, "too_many_connections", text, "try again").reply(b"").encoded(_CLOSE))
                 sock.recv(HEAD_BYTES_MAX)
         sock.close()

@@ -65,9 +65,7 @@ class Worker:
             on_held=self._report_early,
         )
         self.router = Router(self._context, settings.domain)
-        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-        connections_max = min(CONNECTIONS_MAX, max(1, (descriptors - SPARE_DESCRIPTORS) // 2))
-        self.clients = Clients(loop, self.router, Exchange, connections_max)
+        self.clients = Clients(loop, self.router, Exchange)
         self._chooser = Chooser(loop, self.router.balancer_of)
         self._control = Listener(loop, control, self._daemon_connected)
         self._daemon: _DaemonLink | None = None
@@ -106,6 +104,8 @@ class Worker:
         elif self._context.leaderless_since is None:
             self._context.leaderless_since = self.loop.now
         self.router.update(routes)
+        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        self.clients.connections_max = min(CONNECTIONS_MAX, max(1, (descriptors - SPARE_DESCRIPTORS) // 2))
         if not self._updates and self._exit_at is None:
             # Clients have waited in the listen queue so far, instead of being told that their service is unknown.
             self._listeners.append(Listener(self.loop, self._http, self.clients.accept))

@@ -1,0 +1,168 @@
+"""Replicas that fail, hang, disappear or are not there yet: retries, ejection, holding and the counts."""
+
+import socket
+import struct
+from contextlib import ExitStack
+
+import pytest
+
+from gpulayer.core.gateway.ejection import FAILURES_MAX
+from gpulayer.gateway.service import HELD_MAX
+from tests.gateway.harness import route
+from tests.gateway.sockets import head, read_all, read_response, read_until, send
+from tests.integration.daemon import wait_for
+from tests.own_ports import free_port
+
+
+def served_by(gateway, count=6):
+    return {gateway.request("POST", "/s/web/", b"{}").json["replica"] for _ in range(count)}
+
+
+def test_a_refused_connection_is_retried_elsewhere_and_the_replica_is_restored(gateway, web, make_replica):
+    port = free_port()
+    gateway.set_routes(route("web", port, web.port))
+    assert served_by(gateway) == {"a"}
+    make_replica("b", port)
+    wait_for(lambda: served_by(gateway) == {"a", "b"})
+    wait_for(
+        lambda: (
+            [n.event for n in gateway.notices if n.details.get("endpoint") == f"127.0.0.1:{port}"]
+            == ["replica_ejected", "replica_restored"]
+        )
+    )
+
+
+def test_a_streamed_upload_is_retried_whole(gateway, web):
+    gateway.set_routes(route("web", free_port(), free_port(), web.port, policy="round-robin"))
+    assert [gateway.request("PUT", "/s/web/", bytes(3 * 2**20)).json["size"] for _ in range(3)] == [3 * 2**20] * 3
+
+
+def test_a_request_that_crosses_the_close_of_an_idle_connection_succeeds(gateway, web):
+    web.drops_reused = True
+    assert served_by(gateway) == {"a"}
+    assert len(web.paths) == 6
+
+
+def test_a_request_that_reached_a_replica_is_not_repeated(gateway, web, make_replica):
+    other = make_replica("b")
+    gateway.set_routes(route("web", web.port, other.port))
+    response = gateway.request("POST", "/s/web/drop", b"{}")
+    assert (response.status, response.code) == (502, "replica_failed")
+    assert web.paths + other.paths == ["/drop"]
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        b"not http",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nab",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
+        b"HTTP/1.1 101 Switching Protocols\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nX: " + b"x" * 70_000,
+    ],
+    ids=["garbage", "two lengths", "bad chunk", "unasked upgrade", "huge head"],
+)
+def test_an_invalid_response_becomes_an_error(gateway, web, raw):
+    assert gateway.request("POST", "/s/web/raw", raw).status == 502
+
+
+def test_a_stream_that_breaks_is_not_passed_off_as_complete(gateway, web):
+    with send(gateway, head("GET", "/s/web/gate")) as sock:
+        read_until(sock, b"data: a 0\n\n\r\n")
+        for connection in list(web.connections):
+            connection.shutdown(socket.SHUT_RDWR)
+        assert read_all(sock) == b""
+
+
+def test_a_replica_that_keeps_returning_errors_is_ejected(gateway, web, make_replica):
+    broken = make_replica("b")
+    broken.status = 500
+    gateway.set_routes(route("web", web.port, broken.port))
+    statuses = [gateway.get("/s/web/").status for _ in range(4 * FAILURES_MAX)]
+    # A stalled machine may let the pause run out, which costs one more error each time.
+    assert FAILURES_MAX <= statuses.count(500) < 2 * FAILURES_MAX
+
+
+def test_a_hanging_replica_does_not_hold_up_the_others(gateway, web, make_replica):
+    gateway.set_routes(route("web", web.port, make_replica("b").port))
+    with send(gateway, head("GET", "/s/web.0/hang")):
+        wait_for(lambda: web.paths)
+        assert served_by(gateway) == {"b"}
+
+
+def test_a_stream_counts_as_load_until_its_last_byte(gateway, web, make_replica):
+    gateway.set_routes(route("web", web.port, make_replica("b").port))
+    with send(gateway, head("GET", "/s/web.0/gate")) as sock:
+        read_until(sock, b"data: a 0")
+        assert served_by(gateway) == {"b"}
+        web.gate.set()
+        read_until(sock, b"0\r\n\r\n")
+        assert served_by(gateway) == {"a", "b"}
+
+
+def test_every_way_to_end_releases_the_count_once(gateway, web):
+    with send(gateway, head("GET", "/s/web/gate")) as lasting:
+        read_until(lasting, b"data: a 0")
+        for path, first in [
+            ("hang", b""),
+            ("gate", b"data"),
+            ("drop", b"502"),
+            ("echo", b"200"),
+            ("bytes?n=99999999", b"x"),
+        ]:
+            for is_reset in (False, True):
+                with send(gateway, head("GET", f"/s/web/{path}")) as sock:
+                    read_until(sock, first)
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_reset, 0))
+        send(gateway, head("POST", "/s/web/", "Content-Length: 9999999") + b"unfinished").close()
+        wait_for(lambda: len(web.connections) == 1)
+        wait_for(lambda: gateway.load("web").in_flight == 1)
+    wait_for(lambda: gateway.load("web").in_flight == 0)
+
+
+def test_an_unlisted_replica_finishes_its_streams_and_keeps_no_idle_connection(gateway, web, make_replica):
+    with send(gateway, head("GET", "/s/web/gate")) as sock:
+        read_until(sock, b"data: a 0")
+        assert served_by(gateway) == {"a"}
+        gateway.set_routes(route("web", make_replica("b").port))
+        assert served_by(gateway) == {"b"}
+        wait_for(lambda: len(web.connections) == 1, seconds=2.5)
+        web.gate.set()
+        read_until(sock, b"data: a 1")
+        wait_for(lambda: not web.connections, seconds=2.5)
+
+
+def test_a_request_is_held_reported_and_served_when_a_replica_is_ready(gateway, make_replica):
+    gateway.set_routes(route("web", is_autoscaled=True))
+    with send(gateway, head("POST", "/s/web/", "Content-Length: 2") + b"{}") as sock:
+        wait_for(lambda: any(load.held for status in gateway.statuses[-5:] for load in status.loads))
+        gateway.set_routes(route("web", make_replica("a").port, is_autoscaled=True))
+        assert read_response(sock).json["size"] == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "code"), [({"hold_seconds": 0.1}, "no_ready_replica"), ({"is_parked": True}, "service_parked")]
+)
+def test_a_request_that_cannot_be_held_is_told_when_to_retry(gateway, options, code):
+    gateway.set_routes(route("web", **options))
+    response = gateway.get("/s/web/")
+    assert (response.status, response.code, response.headers["Retry-After"]) == (503, code, "5")
+
+
+def test_a_full_queue_refuses_and_a_removed_service_empties_it(gateway):
+    gateway.set_routes(route("web", is_autoscaled=True))
+    with ExitStack() as stack:
+        held = [stack.enter_context(send(gateway, head("GET", "/s/web/"))) for _ in range(HELD_MAX)]
+        wait_for(lambda: gateway.load("web").held == HELD_MAX)
+        response = gateway.get("/s/web/")
+        assert (response.status, response.headers["Retry-After"]) == (429, "5")
+        gateway.set_routes()
+        assert {read_response(sock).code for sock in held} == {"service_stopped"}
+
+
+def test_a_new_gateway_without_replicas_and_leader_is_not_ready(make_gateway, make_replica):
+    gateway = make_gateway()
+    gateway.set_routes(route("web"), has_leader=False)
+    assert (gateway.get("/readyz", {}).status, gateway.get("/s/web/").code) == (503, "no_leader")
+    gateway.set_routes(route("web", make_replica("a").port), has_leader=False)
+    assert (gateway.get("/readyz", {}).status, gateway.get("/s/web/").status) == (200, 200)

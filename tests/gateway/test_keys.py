@@ -1,0 +1,96 @@
+"""The gateway checks keys, also a browser's, and never passes one to a replica."""
+
+from urllib.parse import urlencode
+
+import pytest
+
+from tests.gateway.harness import KEY, key_of, route
+
+SIGN_IN = "/.gpulayer/sign-in"
+
+
+@pytest.mark.parametrize(
+    ("headers", "status", "code"),
+    [
+        ({}, 401, "missing_api_key"),
+        ({"Authorization": "Bearer EMPTY"}, 401, "missing_api_key"),
+        ({"Authorization": "Bearer gpl_unknown"}, 401, "invalid_api_key"),
+        ({"Authorization": "Bearer gpl_other"}, 403, "permission_denied"),
+    ],
+)
+@pytest.mark.parametrize("path", ["/s/web/", "/s/web.0/", "/v1/completions"])
+def test_a_request_without_a_fitting_key_is_refused(gateway, web, path, headers, status, code):
+    gateway.set_routes(route("web", web.port, models=("m",)), keys=[key_of("gpl_other", "other")])
+    response = gateway.request("POST", path, {"model": "m"}, headers)
+    assert (response.status, response.code) == (status, code)
+    assert not web.paths
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Authorization": f"bearer  {KEY}"},
+        {"X-Api-Key": KEY},
+        {"X-Gpulayer-Key": KEY},
+        {"Cookie": f"gpulayer_key=gpl_old; gpulayer_key={KEY}"},
+    ],
+)
+def test_a_key_is_accepted_and_not_forwarded(gateway, web, headers):
+    response = gateway.get("/s/web/", headers)
+    assert response.status == 200
+    assert b"gpl_" not in response.body
+
+
+def test_an_applications_own_credentials_pass(gateway, web):
+    own = {"Authorization": "token abc", "Cookie": f"a=1; gpulayer_key={KEY}; b=2"}
+    seen = gateway.get("/s/web/", own).seen_headers
+    assert (seen["authorization"], seen["cookie"]) == ("token abc", "a=1; b=2")
+
+
+def test_a_public_service_needs_no_key_and_sees_none(gateway, web):
+    gateway.set_routes(route("web", web.port, is_public=True))
+    assert gateway.get("/s/web/", {}).status == 200
+    response = gateway.get("/s/web/", {"Authorization": "Bearer gpl_admin-token"})
+    assert response.status == 200
+    assert b"gpl_" not in response.body
+
+
+def test_a_revoked_key_stops_working(gateway, web):
+    headers = {"Authorization": "Bearer gpl_mine"}
+    gateway.set_routes(route("web", web.port), keys=[key_of("gpl_mine", "web")])
+    assert gateway.get("/s/web/", headers).status == 200
+    gateway.set_routes(route("web", web.port))
+    assert gateway.get("/s/web/", headers).status == 401
+
+
+def test_a_browser_signs_in_with_a_form_and_a_cookie(gateway, web):
+    page = gateway.get('/s/web/lab?a="><script>', {"Accept": "text/html"})
+    assert (page.status, page.headers.get_content_type()) == (401, "text/html")
+    assert b"<script>" not in page.body
+    assert gateway.request("POST", SIGN_IN, urlencode({"key": "gpl_wrong", "next": "/s/web/lab"}), {}).status == 401
+    done = gateway.request("POST", SIGN_IN, urlencode({"key": KEY, "next": "/s/web/lab"}), {})
+    assert (done.status, done.headers["Location"]) == (303, "/s/web/lab")
+    cookie, *attributes = done.headers["Set-Cookie"].split("; ")
+    assert {"Path=/s/web", "HttpOnly", "SameSite=Lax"} <= set(attributes)
+    assert gateway.get("/s/web/lab", {"Cookie": cookie, "Origin": f"http://127.0.0.1:{gateway.port}"}).status == 200
+    assert gateway.get("/s/web/lab", {"Cookie": cookie, "Origin": "http://127.0.0.1:1"}).status == 401
+
+
+@pytest.mark.parametrize("target", ["//other.test/", "/\\other.test", "http://other.test/", "/a\r\nX: y", ""])
+def test_signing_in_never_redirects_to_another_host(gateway, web, target):
+    form = urlencode({"key": KEY, "next": target})
+    assert gateway.request("POST", SIGN_IN, form, {"Host": "web.gpu.test"}).status == 400
+
+
+@pytest.mark.parametrize("path", ["/v1/completions", "/s/web/x"])
+def test_a_script_of_another_origin_can_use_a_key(gateway, web, path):
+    origin = {"Origin": "https://app.test"}
+    asked = origin | {"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": "authorization"}
+    allowed = gateway.request("OPTIONS", path, None, asked).headers
+    assert allowed.get_all("Access-Control-Allow-Origin") == ["*"]
+    assert (allowed["Access-Control-Allow-Headers"], allowed["Access-Control-Allow-Credentials"]) == (
+        "authorization",
+        None,
+    )
+    response = gateway.request("POST", path, {"model": "m"}, origin | {"Authorization": f"Bearer {KEY}"})
+    assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (200, "*")
