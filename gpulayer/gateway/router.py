@@ -73,7 +73,7 @@ class Router:
         if target.startswith(b"/v1/"):
             return self._openai(head, grant)
         if target in (b"/healthz", b"/readyz"):
-            if self._context.is_leaderless and not any(service.pools for service in self.services.values()):
+            if self._context.is_leaderless and not any(service.has_replica for service in self.services.values()):
                 raise Refusal(503, "not_ready", "this gateway knows no replica and no leader", "use another node")
             return json_reply({"ready": True})
         raise Refusal(

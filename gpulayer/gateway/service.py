@@ -27,6 +27,8 @@ from gpulayer.model.units import format_duration
 HELD_MAX = 1000
 # An election or a daemon restart takes far less. After this long, requests that need a leader are not held.
 LEADERLESS_SECONDS = 30.0
+# Without a leader, a request waits this long for an ejected replica, which is two probes.
+RESTORE_SECONDS = 8.0
 _LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
 
 
@@ -41,7 +43,8 @@ class Context:
     notify: Callable[..., None]
     """Logs an event with details."""
     on_held: Callable[[], None]
-    leaderless_since: float | None = field(default=-math.inf)
+    leaderless_since: float | None = -math.inf
+    has_daemon: bool = False
 
     @property
     def is_leaderless(self) -> bool:
@@ -89,6 +92,10 @@ class Service:
         self._link: ChooserLink | None = None
         self._is_removed = False
         self.update(route)
+
+    @property
+    def has_replica(self) -> bool:
+        return len(self._ejection.excluded) < len(self.pools)
 
     # --- routes ---
 
@@ -268,10 +275,13 @@ class Service:
             return Refusal(503, "service_stopped", f"{name} is no longer served by this gateway", status)
         if self.spec.is_parked:
             return Refusal(503, "service_parked", f"{name} is parked", f"resume it with gpulayer job scale {name} 1")
-        if self._context.is_leaderless and not self.route.is_starting and not self.pools:
+        waited = self._loop.now - call.arrived_at
+        # Without its daemon, a worker does not learn that a starting replica has become ready.
+        may_recover = (self.route.is_starting and self._context.has_daemon) or (self.pools and waited < RESTORE_SECONDS)
+        if self._context.is_leaderless and not may_recover:
             text = f"{name} has no ready replica, and this node has no leader that could start one"
             return Refusal(503, "no_leader", text, "see gpulayer status, or use another node")
-        if self._loop.now - call.arrived_at >= self.spec.hold_seconds:
+        if waited >= self.spec.hold_seconds:
             text = f"no replica of {name} became ready within {format_duration(self.spec.hold_seconds)}"
             return Refusal(503, "no_ready_replica", text, status)
         return None

@@ -91,10 +91,11 @@ class Worker:
         if self._daemon is not None:
             self._daemon.close()
         self._daemon = _DaemonLink(self.loop, sock, self._update, self._daemon_left)
+        self._context.has_daemon = True
         self._report()
 
     def _daemon_left(self) -> None:
-        self._daemon = None
+        self._daemon, self._context.has_daemon = None, False
         if self._context.leaderless_since is None:
             self._context.leaderless_since = self.loop.now
 

@@ -65,8 +65,8 @@ def test_the_chooser_does_not_talk_to_a_peer_without_a_certificate(three):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     answer = b""
-    with socket.create_connection(("127.0.0.1", three[0].address.port), timeout=60) as plain:
-        with suppress(ssl.SSLError, ConnectionError), context.wrap_socket(plain) as sock:
-            sock.sendall(wire.frame(wire.Open("j-web")) + wire.frame(wire.Ping()))
-            answer = sock.recv(99)
+    plain = socket.create_connection(("127.0.0.1", three[0].address.port), timeout=60)
+    with plain, suppress(ssl.SSLError, ConnectionError), context.wrap_socket(plain) as sock:
+        sock.sendall(wire.frame(wire.Open("j-web")) + wire.frame(wire.Ping()))
+        answer = sock.recv(99)
     assert answer == b""

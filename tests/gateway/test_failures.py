@@ -164,5 +164,9 @@ def test_a_new_gateway_without_replicas_and_leader_is_not_ready(make_gateway, ma
     gateway = make_gateway()
     gateway.set_routes(route("web"), has_leader=False)
     assert (gateway.get("/readyz", {}).status, gateway.get("/s/web/").code) == (503, "no_leader")
-    gateway.set_routes(route("web", make_replica("a").port), has_leader=False)
+    gateway.set_routes(route("web", is_starting=True), has_leader=False)
+    with send(gateway, head("GET", "/s/web/")) as held:
+        assert gateway.get("/readyz").status == 503
+        gateway.set_routes(route("web", make_replica("a").port), has_leader=False)
+        assert read_response(held).status == 200
     assert (gateway.get("/readyz", {}).status, gateway.get("/s/web/").status) == (200, 200)

@@ -1,21 +1,112 @@
-"""Real daemons serve exposed services: keys, every node, daemon restarts, and changes under load."""
+"""One daemon runs its gateway: start, keys, restarts, changed settings, a taken port, TLS and leaving."""
 
-from tests.gateway.harness import request
-from tests.integration.daemon import wait_for
-from tests.integration.traffic import SERVER, gateway_port
+import http.client
+import socket
+import ssl
+
+import pytest
+
+from tests.gateway.harness import make_trust, request
+from tests.gateway.sockets import read_until
+from tests.integration.daemon import end_process, wait_for
+from tests.integration.traffic import SERVER, Traffic, gateway_of, gateway_port
+from tests.own_ports import free_port
 
 
-def test_an_exposed_service_is_served_through_a_daemon_restart(make_daemon):
+def open_stream(port):
+    sock = socket.create_connection(("127.0.0.1", port), timeout=60)
+    sock.sendall(b"GET /s/web/stream?n=6000&pause=0.05 HTTP/1.1\r\nHost: x\r\n\r\n")
+    read_until(sock, b"data: ")
+    return sock
+
+
+def assert_is_flowing(stream):
+    stream.setblocking(False)
+    with pytest.raises(BlockingIOError):
+        read_until(stream, b"never sent")
+    stream.settimeout(60)
+    read_until(stream, b"data: ")
+
+
+def test_an_exposed_service_is_served_with_a_key_through_a_daemon_restart(make_daemon):
     daemon = make_daemon().start()
     assert not daemon.gateway_workers()
+    key = daemon.call("POST", "/v1/tokens", {"role": "invoke", "job": "web"})
+    headers = {"Authorization": f"Bearer {key['token']}"}
+    daemon.submit(SERVER, name="web", expose=True)
+    port = gateway_port(daemon)
+    assert request(port, "GET", "/s/web/x", None, {}).status == 401
+    assert request(port, "GET", "/s/web/x", None, headers).json["path"] == "/x"
+
+    workers = daemon.gateway_workers()
+    with Traffic([port], "/s/web/", headers, clients=1) as traffic:
+        daemon.kill9()
+        traffic.wait_for_more(2)
+        daemon.start()
+        assert gateway_port(daemon) == port
+        traffic.wait_for_more(2)
+    assert (traffic.failures, daemon.gateway_workers()) == ([], workers)
+
+    assert daemon.request("DELETE", f"/v1/tokens/{key['id']}")[0] == 204
+    wait_for(lambda: request(port, "GET", "/s/web/x", None, headers).status == 401)
+    daemon.call("POST", "/v1/leave", {"stop_all": True})
+    wait_for(lambda: not daemon.gateway_workers())
+    daemon.process.wait(60)
+    assert key["token"] not in daemon.log_path.read_text()
+
+
+@pytest.mark.full
+def test_new_settings_replace_the_workers_on_the_same_port_and_streams_go_on(make_daemon):
+    daemon = make_daemon(config="[gateway]\nworkers = 2\n").start()
     daemon.submit(SERVER, name="web", expose=True, public=True)
     port = gateway_port(daemon)
-    assert request(port, "GET", "/s/web/x").json["path"] == "/x"
-    workers = daemon.gateway_workers()
-    daemon.kill9()
-    assert request(port, "GET", "/s/web/x").status == 200
-    daemon.start()
+    old = wait_for(lambda: len(found := daemon.gateway_workers()) == 2 and found)
+    with open_stream(port) as stream:
+        daemon.stop()
+        daemon.config_path.write_text(daemon.config_path.read_text().replace("workers = 2", 'domain = "gpu.test"'))
+        daemon.start()
+        assert gateway_port(daemon) == port
+        wait_for(lambda: len(old & daemon.gateway_workers()) == 1)
+        assert_is_flowing(stream)
+        assert request(port, "GET", "/x", None, {"Host": "web.gpu.test"}).json["path"] == "/x"
+    wait_for(lambda: not old & daemon.gateway_workers())
+    assert len(daemon.gateway_workers()) == 1
+
+
+@pytest.mark.full
+def test_a_taken_port_is_reported_and_a_killed_worker_is_replaced(make_daemon):
+    with socket.create_server(("127.0.0.1", port := free_port()), reuse_port=True):
+        daemon = make_daemon().start("--gateway-port", str(port))
+        daemon.wait_ready(daemon.submit(SERVER, name="web", expose=True, public=True))
+        wait_for(lambda: gateway_of(daemon).get("problems"))
+        assert f"port {port}: Address already in use" in daemon.cli("status").stdout
     assert gateway_port(daemon) == port
-    assert daemon.gateway_workers() == workers
-    assert daemon.cli("leave", "--stop-all").returncode == 0
-    wait_for(lambda: not daemon.gateway_workers())
+    (worker,) = daemon.gateway_workers()
+    end_process(worker)
+    wait_for(lambda: daemon.gateway_workers() - {worker})
+    assert request(port, "GET", "/s/web/").status == 200
+    assert not gateway_of(daemon)["problems"]
+
+
+@pytest.mark.full
+def test_a_configured_certificate_is_used_once_it_exists(make_daemon, tmp_path):
+    config = f'[gateway]\ntls_cert = "{tmp_path}/node.pem"\ntls_key = "{tmp_path}/node.key"\n'
+    daemon = make_daemon(config=config).start()
+    daemon.submit(SERVER, name="web", expose=True, public=True)
+    assert "tls_cert" in wait_for(lambda: gateway_of(daemon).get("problems"))[0]
+
+    def is_served(authority):
+        context = ssl.create_default_context(cafile=authority)
+        connection = http.client.HTTPSConnection("127.0.0.1", gateway_port(daemon), context=context, timeout=60)
+        try:
+            connection.request("GET", "/s/web/")
+            return connection.getresponse().status == 200
+        except ssl.SSLCertVerificationError:
+            return False
+        finally:
+            connection.close()
+
+    for _ in ("first", "renewed"):
+        authority = make_trust(tmp_path)[2]
+        wait_for(lambda authority=authority: is_served(authority))
+    assert daemon.cli("job", "url", "web").stdout.startswith("https://")

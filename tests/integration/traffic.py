@@ -1,7 +1,6 @@
 """Find a daemon's gateway, and keep requests flowing through gateways while a test changes the cluster."""
 
 import http.client
-import re
 import sys
 import threading
 from collections import Counter
@@ -14,13 +13,13 @@ SERVER = [sys.executable, "-S", str(Path(__file__).parents[1] / "gateway" / "rep
 
 
 def gateway_port(daemon):
-    """Wait until this run of the daemon has a gateway, and return its port."""
+    """Wait until the daemon's gateway listens, and return its port."""
+    url = wait_for(lambda: gateway_of(daemon).get("url"), what=daemon.log_tail)
+    return int(url.rpartition(":")[2])
 
-    def logged():
-        last_run = daemon.log_path.read_text().rpartition("event=devices.detected")[2]
-        return re.findall(r"event=gateway.ready url=\S+:(\d+)", last_run)
 
-    return int(wait_for(logged, what=daemon.log_tail)[-1])
+def gateway_of(daemon):
+    return next(node for node in daemon.call("GET", "/v1/nodes") if node["name"] == daemon.name)["gateway"] or {}
 
 
 class Traffic:

@@ -1,7 +1,8 @@
 """gpulayer demo: run a three-node cluster on this host and show its recovery from three failures.
 
-The nodes join with a token and run an HTTP service under constant load. The demo kills a replica, then a node's daemon,
-then the leader. It leaves no process behind, even after Ctrl-C, and keeps the daemons' logs only after a failure.
+The nodes join with a token and run an HTTP service, which gets constant load through one URL. The demo kills a replica,
+then a node's daemon, then the leader. It leaves no process behind, even after Ctrl-C, and keeps the daemons' logs only
+after a failure.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
 from typing import TypeVar
+from urllib.parse import urlsplit
 
 from gpulayer.cli.render import say_now
 from gpulayer.client.calls import Document
@@ -86,8 +88,9 @@ def _show(cluster: _Cluster) -> None:
     tell(f"{names} form a cluster, with their data in {cluster.directory}")
     script = cluster.directory / "serve.py"
     script.write_text(_SERVER)
-    tell(f"on {cluster.nodes[-1].name}: gpulayer submit --service --name demo --replicas 2 -- python {script.name}")
-    job = client.submit(service([sys.executable, str(script)], name="demo", replicas=2))
+    options = "--service --name demo --replicas 2 --expose --public"
+    tell(f"on {cluster.nodes[-1].name}: gpulayer submit {options} -- python {script.name}")
+    job = client.submit(service([sys.executable, str(script)], name="demo", replicas=2, expose=True, public=True))
     job.endpoints(wait=READY_SECONDS_MAX)
     doomed, asked = _parts(cluster, job)
     job = asked.client.job(job.id)
@@ -96,17 +99,17 @@ def _show(cluster: _Cluster) -> None:
         tell(
             f"replica {replica['index']} is ready at {replica['endpoint']} on {replica['node']} (pid {replica['pid']})"
         )
-    with _Traffic(job) as traffic:
+    url = job.url()
+    tell(f"sending {REQUESTS_PER_SECOND} requests per second to {url}, the gateway of {asked.name}")
+    with _Traffic(url) as traffic:
         time.sleep(CALM_SECONDS)
         first = _kill_replica(cluster, job, before[0], traffic)
         time.sleep(CALM_SECONDS)
         _kill_daemon(cluster, job, doomed, asked, traffic)
         _kill_leader(cluster)
         time.sleep(CALM_SECONDS)
-    tell(
-        f"requests: {traffic.answered} succeeded, {traffic.failed} failed (sent to the killed replica before it "
-        "was unlisted)"
-    )
+    cause = " (the killed replica was serving them)" if traffic.failed else ""
+    tell(f"requests: {traffic.answered} succeeded, {traffic.failed} failed{cause}")
     after = _when_ready(job)
     if after[1]["pid"] != before[1]["pid"] or after[0]["pid"] != first["pid"]:
         raise GpulayerError("a healthy replica was replaced", hint="report this as a bug")
@@ -228,12 +231,12 @@ def _restarted(job: Job, victim: Document) -> Document:
 
 
 class _Traffic:
-    """Sends requests to the ready endpoints in turn, looking them up as any client would, and counts the results."""
+    """Sends requests to one URL without retrying, and counts the results."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, url: str) -> None:
         self.answered = 0
         self.failed = 0
-        self._job = job
+        self._url = url
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="traffic", daemon=True)
 
@@ -246,23 +249,18 @@ class _Traffic:
         self._thread.join(REQUEST_SECONDS_MAX * 2)
 
     def _run(self) -> None:
-        turn = 0
         while not self._is_over.wait(1 / REQUESTS_PER_SECOND):
-            try:
-                endpoints = self._job.endpoints()
-            except GpulayerError:
-                endpoints = []
-            if endpoints and _answers(endpoints[turn % len(endpoints)]):
+            if _answers(self._url):
                 self.answered += 1
             else:
                 self.failed += 1
-            turn += 1
 
 
-def _answers(endpoint: str) -> bool:
-    connection = http.client.HTTPConnection(endpoint, timeout=REQUEST_SECONDS_MAX)
+def _answers(url: str) -> bool:
+    parts = urlsplit(url)
+    connection = http.client.HTTPConnection(parts.netloc, timeout=REQUEST_SECONDS_MAX)
     try:
-        connection.request("GET", "/")
+        connection.request("GET", parts.path)
         return connection.getresponse().status == 200
     except (OSError, http.client.HTTPException):
         return False
@@ -317,7 +315,8 @@ class _Node:
         config = directory / "gpulayer.toml"
         config.touch()
         words = ("up", "--data-dir", str(self.data_dir), "--config", str(config), "--name", name)
-        self._command = [sys.executable, "-m", "gpulayer", *words, "--api-port", "0", "--peer-port", "0", *more]
+        ports = ("--api-port", "0", "--peer-port", "0", "--gateway-port", "0")
+        self._command = [sys.executable, "-m", "gpulayer", *words, *ports, *more]
         self._environment = {key: value for key, value in os.environ.items() if not key.startswith("GPULAYER_")}
         if token:
             self._environment["GPULAYER_JOIN_TOKEN"] = token

@@ -144,8 +144,9 @@ class WorkerProcess:
 
 
 def found_in(directory: Path) -> list[WorkerProcess]:
-    """Return the workers that may be running."""
-    return [WorkerProcess(path) for path in sorted(directory.glob("*.sock"))]
+    """Return the workers that have left files. `run` removes those of a worker that has exited or retired."""
+    names = {path.with_suffix(".sock") for pattern in ("*.sock", "*.stderr") for path in directory.glob(pattern)}
+    return [WorkerProcess(path) for path in sorted(names)]
 
 
 def _stderr_path(socket_path: Path) -> Path:

@@ -7,13 +7,10 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
-from gpulayer.cli.commands import demo
-from gpulayer.client.requests import service
 from tests.integration.daemon import living, read
 
 DEMO_SECONDS_MAX = 180.0
@@ -48,8 +45,8 @@ def test_the_demo_shows_a_restart_and_leaves_nothing(tmp_path: Path) -> None:
     assert "audit: 0 differences" in stdout
     answered, failed = map(int, re.findall(r"requests: (\d+) \w+, (\d+) failed", stdout)[0])
     assert answered > 20
-    # The killed replica stays listed only until its next check.
-    assert failed < answered
+    # Only the request that the killed replica was serving.
+    assert failed <= 1
     assert not list(tmp_path.iterdir())
     assert not demo_processes(tmp_path)
 
@@ -84,23 +81,3 @@ def test_a_demo_that_fails_keeps_the_logs_of_its_daemons_and_nothing_else(tmp_pa
     assert str(directory) in stdout
     assert sorted(entry.name for entry in directory.iterdir()) == ["n1.log", "n2.log", "n3.log"]
     assert not demo_processes(tmp_path)
-
-
-@pytest.mark.full
-def test_requests_continue_while_a_daemon_is_killed_wherever_the_replicas_are(tmp_path: Path) -> None:
-    """With replicas on n1 and n3, the demo must not ask the killed daemon for the endpoints."""
-    with demo._Cluster(tmp_path, time.monotonic()) as cluster:
-        script = tmp_path / "serve.py"
-        script.write_text(demo._SERVER)
-        client = cluster.nodes[-1].client
-        client.block("n2", lasts_seconds=600)
-        job = client.submit(service([sys.executable, str(script)], name="demo", replicas=2))
-        job.endpoints(wait=60)
-        assert {replica["node"] for replica in job.status()["replicas"]} == {"n1", "n3"}
-        doomed, asked = demo._parts(cluster, job)
-        job = asked.client.job(job.id)
-        with demo._Traffic(job) as traffic:
-            demo._kill_daemon(cluster, job, doomed, asked, traffic)
-        assert doomed.name == "n3"
-        assert traffic.answered > 20
-        assert traffic.failed < traffic.answered / 10

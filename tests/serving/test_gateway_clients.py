@@ -1,0 +1,75 @@
+"""Real clients reach real servers through the gateway of a node that runs none of them."""
+
+import json
+import sys
+
+import pytest
+
+from tests.gateway.harness import request
+from tests.integration.daemon import wait_for
+from tests.integration.traffic import gateway_port
+from tests.serving.models import llama_server
+
+pytestmark = pytest.mark.full
+HOW_TO_INSTALL = "install the dev-servers extra"
+
+
+def idle_node(hosts, job):
+    hosts[1].wait_ready(job)
+    busy = {replica["node"] for replica in hosts[1].job(job)["replicas"]}
+    return next(node for node in hosts.all if node.name not in busy)
+
+
+def test_the_openai_client_streams_from_two_llama_servers(cluster):
+    openai = pytest.importorskip("openai", reason=HOW_TO_INSTALL)
+    command, hosts = llama_server().command(), cluster(3)
+    key = hosts[1].call("POST", "/v1/tokens", {"role": "invoke", "job": "llm"})["token"]
+    node = idle_node(hosts, hosts[1].submit(command, name="llm", replicas=2, model="smol", check={"path": "/health"}))
+    wait_for(lambda: len(node.call("GET", "/v1/jobs/llm/endpoints")) == 2)
+    with openai.OpenAI(base_url=node.cli_json("job", "url", "llm")["base_url"], api_key=key, max_retries=0) as client:
+        assert client.base_url.port == gateway_port(node)
+        assert [model.id for model in client.models.list()] == ["smol"]
+
+        def ask(system, question):
+            messages = [{"role": "system", "content": system}, {"role": "user", "content": question}]
+            stream = client.chat.completions.create(model="smol", messages=messages, max_tokens=6, stream=True)
+            assert sum(bool(chunk.choices and chunk.choices[0].delta.content) for chunk in stream) > 1
+            return stream.response.headers["X-Gpulayer-Replica"]
+
+        systems = [f"You are assistant number {number}. " * 40 for number in range(4)]
+        homes = [ask(system, "Count to ten.") for system in systems]
+        assert set(homes) == {"llm.0", "llm.1"}
+        assert [ask(system, "Count to twenty.") for system in reversed(systems)] == homes[::-1]
+        with pytest.raises(openai.NotFoundError) as refused:
+            client.completions.create(model="other", prompt="a")
+        assert refused.value.code == "model_not_found"
+        with pytest.raises(openai.AuthenticationError):
+            client.with_options(api_key="gpl_wrong").models.list()
+
+
+def test_a_jupyter_kernel_works_over_a_websocket(cluster, tmp_path):
+    for module in ("jupyter_server", "ipykernel"):
+        pytest.importorskip(module, reason=HOW_TO_INSTALL)
+    websockets = pytest.importorskip("websockets.sync.client", reason=HOW_TO_INSTALL)
+    hosts = cluster(2)
+    key = hosts[1].call("POST", "/v1/tokens", {"role": "invoke"})["token"]
+    line = (
+        f"exec {sys.executable} -m jupyter_server --allow-root --ip=$HOST --port=$PORT"
+        " --ServerApp.base_url=$GPULAYER_URL_PREFIX --IdentityProvider.token=own"
+    )
+    env = {"HOME": str(tmp_path), "JUPYTER_PLATFORM_DIRS": "1"}
+    job = hosts[1].submit(["sh", "-c", line], name="lab", expose=True, keep_prefix=True, env=env)
+    port = gateway_port(idle_node(hosts, job))
+    headers = {"Cookie": f"gpulayer_key={key}", "Authorization": "token own"}
+    kernel = request(port, "POST", "/s/lab/api/kernels", {}, headers).json["id"]
+
+    url, origin = f"ws://127.0.0.1:{port}/s/lab/api/kernels/{kernel}/channels", f"http://127.0.0.1:{port}"
+    with websockets.connect(url, origin=origin, additional_headers=headers, open_timeout=60, proxy=None) as socket:
+        header = {"msg_id": "1", "msg_type": "execute_request", "session": "s", "username": "", "version": "5.3"}
+        content = {"code": "print(6 * 7)", "silent": False}
+        socket.send(
+            json.dumps({"header": header, "parent_header": {}, "metadata": {}, "content": content, "channel": "shell"})
+        )
+        while (message := json.loads(socket.recv(60)))["msg_type"] != "stream":
+            pass
+    assert message["content"]["text"] == "42\n"
