@@ -197,7 +197,8 @@ def wake_row(bench: Bench) -> None:
 
     def woken() -> float:
         wait_for(lambda: not job.status()["replicas"] and not daemon.runs_on_host(), what=job.status)
-        time.sleep(Random().random())  # so that requests arrive in any phase of the one-second ticks
+        # Let the scale-down settle, and arrive in any phase of the one-second ticks.
+        time.sleep(4 + Random().random())
         started = time.monotonic()
         if (status := proxy.status()) != 200:
             raise SystemExit(f"the first request got status {status}")
