@@ -318,7 +318,7 @@ def _add_report(service: _Service, worker: tuple[NodeId, int], load: ServiceLoad
     share = min(1.0, SETTLE_SECONDS / load.seconds) if load.seconds > 0 else 1.0
     service.sample.arrived += round(share * load.arrived)
     service.sample.completed += round(share * load.completed)
-    service.sample.request_seconds += share * load.request_seconds
+    service.sample.request_seconds += share * max(0.0, load.request_seconds)
     if load.idle_seconds is not None:  # also covers requests whose reports were lost
         service.needs.add(now - max(0.0, load.idle_seconds), 1)
 

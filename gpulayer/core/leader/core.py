@@ -210,6 +210,7 @@ class Leader:
                     self._rollouts.follow(before, state)
                     self._device_faults.follow(before, state, now)
                     self._notice_commits(now)
+                    self._notice_scaling(before)
             case PlaceableChanged(placeable=placeable):
                 self._placeable_told = dict(placeable)
             case NodeReported(node=node, facts=facts, attempts=attempts, ready=ready, is_heard=is_heard):
@@ -351,11 +352,20 @@ class Leader:
         if self._forget_at == NEVER and self._keeps_something():
             self._forget_at = now  # a new leader checks at once, then every FORGET_INTERVAL
 
+    def _notice_scaling(self, before: ClusterState) -> None:
+        """Forget recent plans when a job is scaled: its replicas may wait again without having been refused."""
+        jobs = self._state.jobs
+        if not self._tried or jobs is before.jobs:
+            return
+        if any(job.size != jobs.get(id, job).size for id, job in before.jobs.items() if jobs.get(id) is not job):
+            self._tried.clear()
+
     def _notice_failure(self, failed: ProposalFailed, now: Instant) -> None:
         command = failed.command
         if command == self._plan_in_flight:
             self._plan_in_flight = self._planned = None
-            self._tried.pop()
+            if self._tried:
+                self._tried.pop()
             if failed.unanswered:
                 self._unanswered.update(dict.fromkeys(failed.unanswered, Instant(now + UNANSWERED_SECONDS)))
             else:

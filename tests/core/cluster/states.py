@@ -233,6 +233,11 @@ def specs(draw: st.DrawFn) -> JobSpec:
         labels=draw(st.sampled_from([(), (), (), (("zone", "east"),)])),
     )
     kind = draw(st.sampled_from(["service", "batch"]))
+    scaling: dict[str, Any] = {}
+    if kind == "service" and draw(st.booleans()):
+        scaling = {"on_worker_loss": draw(st.sampled_from(["replica", "service"]))}
+    elif kind == "service":
+        scaling = {"expose": True, "min_replicas": draw(st.integers(0, 2)), "max_replicas": draw(st.integers(2, 3))}
     return JobSpec(
         kind=kind,  # type: ignore[arg-type]
         name=draw(_names),
@@ -244,7 +249,7 @@ def specs(draw: st.DrawFn) -> JobSpec:
         priority=draw(st.sampled_from([10, 50, 90])),
         on_replica_end=draw(st.sampled_from(["stop", "keep"])),
         retry_max_attempts=draw(st.sampled_from([0, 1, 10])),
-        on_worker_loss=draw(st.sampled_from(["replica", "service"])) if kind == "service" else "replica",
+        **scaling,
     )
 
 

@@ -10,7 +10,7 @@ from gpulayer.core.base import Tick
 from gpulayer.core.cluster.apply import Accepted
 from gpulayer.core.cluster.commands import Autoscale, Command, ParkJob, ReplicaReleased, ScaleJob, UpdateJob
 from gpulayer.core.leader.autoscaler import SILENT_GRACE_SECONDS, Autoscaler, AutoscalerEvent, LoadObserved
-from gpulayer.core.leader.core import StateAdvanced, node_report
+from gpulayer.core.leader.core import Leader, StateAdvanced, node_report
 from gpulayer.model.autoscaling import CurrentLoad, Measurements
 from gpulayer.model.gateway import ServiceLoad
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -263,3 +263,17 @@ def test_the_requests_of_a_replaced_worker_stop_counting() -> None:
     world.step(replace(report(in_flight=1), worker=7))
     world.run(5)
     assert world.load.in_flight == 0
+
+
+def test_a_replica_that_is_needed_again_is_placed_at_once() -> None:
+    """The leader took the repeated placement for one that a node had refused, and delayed it by up to 10 s."""
+    cluster, leader = Cluster(admit("n1"), submit(service())), Leader()
+
+    def advance(*commands: Command) -> list[Command]:
+        cluster.do(*commands)
+        return [proposal.command for proposal in leader.step(StateAdvanced(state=cluster.state), Instant(0.0))]
+
+    advance(*advance())
+    advance(ParkJob(job=WEB), ReplicaReleased(job=WEB, replica=0, attempt=1))
+    advance(*advance(ScaleJob(job=WEB, replicas=1)))
+    assert cluster.job().replicas[0].assignment is not None
