@@ -23,6 +23,7 @@ START_ORDER = (
     "tests/api/",
     "tests/runtime/",
     "tests/client/",
+    "tests/gateway/",
     "tests/shim/",
     "tests/node/",
 )

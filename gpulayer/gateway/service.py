@@ -9,7 +9,7 @@ import errno
 import math
 import socket
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 from gpulayer.core.gateway.balancer import NO_DEMAND, Balancer, Demand, Lease

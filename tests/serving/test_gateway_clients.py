@@ -41,7 +41,7 @@ def test_the_openai_client_streams_from_two_llama_servers(cluster):
         assert set(homes) == {"llm.0", "llm.1"}
         assert [ask(system, "Count to twenty.") for system in reversed(systems)] == homes[::-1]
         with pytest.raises(openai.NotFoundError) as refused:
-            client.completions.create(model="other", prompt="a")
+            client.embeddings.create(model="other", input="a")
         assert refused.value.code == "model_not_found"
         with pytest.raises(openai.AuthenticationError):
             client.with_options(api_key="gpl_wrong").models.list()

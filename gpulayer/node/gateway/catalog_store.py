@@ -30,7 +30,8 @@ class CatalogStore:
             pass
         except (OSError, DecodeError) as error:
             log.warning("gateway.catalog_unreadable", path=str(self._path), reason=str(error))
-        self.catalog: Watch[Catalog] = Watch(self._given.catalog)
+        self._loaded = self._given.catalog
+        self.catalog: Watch[Catalog] = Watch(self._loaded)
 
     def take(self, given: CatalogGiven) -> None:
         """Use a catalog, unless it comes from a leader that has been replaced."""
@@ -41,7 +42,7 @@ class CatalogStore:
 
     async def run(self) -> None:
         """Write each new catalog until cancelled."""
-        stored: Catalog | None = self.catalog.value
+        stored: Catalog | None = self._loaded
         while True:
             stored = await self.catalog.wait_for(lambda catalog, stored=stored: catalog is not stored)  # type: ignore[misc]
             try:

@@ -1,0 +1,77 @@
+"""The catalog follows the replicated state, and the routes follow the nodes' records."""
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.commands import StopJob
+from gpulayer.core.gateway.catalog import catalog_of, routes_of
+from gpulayer.core.orders.messages import OrderStamp
+from gpulayer.model import gateway
+from gpulayer.model.address import Address
+from gpulayer.model.gateway import Catalog, ExposedService, GatewayFacts, GatewayKey
+from gpulayer.model.record import NodeFacts
+from gpulayer.model.replica import Endpoint, Reason
+from gpulayer.wire.codec import encode
+from gpulayer.wire.peer.frames import FRAME_BYTES_MAX
+from gpulayer.wire.peer.messages import CatalogGiven
+from tests.core.cluster.states import capabilities
+from tests.core.cluster.test_exposure import WEB, running, update
+from tests.core.views.test_gossiped_jobs import said, seen, table
+
+
+def test_only_a_live_exposed_service_is_in_the_catalog():
+    cluster = running()
+    assert catalog_of(cluster.state) == Catalog()
+    cluster.do(update(cluster, models=("m",)))
+    (service,) = catalog_of(cluster.state).services
+    assert (service.name, service.is_http, service.policy, service.past_models) == ("web", True, "prefix", ())
+    cluster.do(StopJob(job=WEB, reason=Reason(code="cancelled")))
+    assert catalog_of(cluster.state) == Catalog()
+
+
+def test_a_model_stays_in_the_catalog_while_a_replica_of_its_revision_runs():
+    cluster = running(models=("v1",))
+    cluster.do(update(cluster, models=("v2",), argv=("serve", "v2")))
+    (service,) = catalog_of(cluster.state).services
+    assert (service.models, service.past_models) == (("v2",), ((1, ("v1",)),))
+
+
+def test_the_largest_catalog_fits_into_a_frame():
+    models = ("m" * gateway.MODEL_BYTES_MAX,) * gateway.MODELS_MAX
+    service = ExposedService(job=WEB, name="n" * 63, models=models, past_models=((9999, models),), policy="session")
+    key = GatewayKey(digest="0" * 64, service="n" * 63)
+    catalog = Catalog(services=(service,) * gateway.EXPOSED_MAX, keys=(key,) * gateway.KEYS_MAX)
+    assert len(encode(CatalogGiven(stamp=OrderStamp(1, 1, 1), catalog=catalog))) < 0.9 * FRAME_BYTES_MAX
+
+
+def node(name, index, state="alive", replica_state="ready"):
+    attempt, record = said("j-0", "web", index)
+    status = replace(record.status, state=replica_state, endpoint=Endpoint(address=name, port=1))
+    facts = NodeFacts(
+        name=name, advertise=name, capabilities=capabilities(), gateway=GatewayFacts(chooser=Address(name, 2))
+    )
+    return replace(seen(name, (attempt, replace(record, status=status)), state=state), facts=facts)
+
+
+def catalog(count):
+    return Catalog(services=tuple(ExposedService(job=f"j-{at}", name=f"s{at}") for at in range(count)))
+
+
+def test_ready_replicas_are_routed_unless_their_node_is_lost():
+    states = ["alive", "unsupervised", "silent", "left"]
+    nodes = [node(state, index, state) for index, state in enumerate(states)]
+    (route,) = routes_of(catalog(1), table(*nodes, node("stopping", 9, replica_state="stopping")))
+    assert {target.endpoint.address: target.is_suspect for target in route.targets} == {
+        "alive": False,
+        "unsupervised": False,
+        "silent": True,
+    }
+    assert not route.is_starting
+
+
+def test_nodes_agree_on_the_choosers_and_a_lost_node_moves_only_its_own():
+    a, b, c = node("a", 0), node("b", 1), node("c", 2)
+    before = [route.chooser.host for route in routes_of(catalog(30), table(a, b, c))]
+    assert before == [route.chooser.host for route in routes_of(catalog(30), table(c, b, a))]
+    assert set(before) == {"a", "b", "c"}
+    after = [route.chooser.host for route in routes_of(catalog(30), table(a, b, replace(c, state="unsupervised")))]
+    assert all(new == old if old != "c" else new != "c" for old, new in zip(before, after, strict=True))

@@ -1,0 +1,32 @@
+"""Gateways on separate hosts: TLS with the cluster's CA, host names, and a host that loses power."""
+
+import pytest
+
+from tests.integration.traffic import SERVER, gateway_port
+
+pytestmark = [pytest.mark.full, pytest.mark.production_timing]
+
+
+def test_a_service_is_served_over_tls_by_address_and_name_while_a_host_dies(make_cluster):
+    cluster = make_cluster(3)
+    for node in cluster.nodes:
+        node.config_path.write_text(node.config_path.read_text() + '\n[gateway]\ndomain = "gpu.test"\n')
+    cluster.start()
+    job = cluster[1].submit(SERVER, name="web", expose=True, public=True, replicas=2)
+    cluster[1].wait_ready(job)
+    busy = [replica["node"] for replica in cluster[1].job(job)["replicas"]]
+    entry = next(node for node in cluster.nodes if node.name not in busy)
+    doomed = next(node for node in cluster.nodes if node.name == busy[1])
+    port, authority = gateway_port(entry), str(entry.data_dir / "trust" / "ca.pem")
+    cluster.wait_for(lambda: len(entry.endpoints(job)) == 2)
+
+    def curl(*arguments):
+        return entry.host.run("curl", "-fsS", "--noproxy", "*", "-m", "30", "--cacert", authority, *arguments)
+
+    url = f"https://{entry.address}:{port}/s/web/"
+    assert entry.cli_json("job", "url", "web")["url"] == f"https://web.gpu.test:{port}/"
+    assert '"path": "/a"' in curl("--resolve", f"web.gpu.test:{port}:{entry.address}", f"https://web.gpu.test:{port}/a")
+
+    doomed.host.power_off()
+    cluster.wait_for(lambda: entry.states()[doomed.name] != "alive")
+    assert curl("-d", "{}", *[url] * 20).count('"replica"') == 20

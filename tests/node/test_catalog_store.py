@@ -1,0 +1,32 @@
+"""A node keeps the newest catalog through a restart."""
+
+import trio
+
+from gpulayer.core.orders.messages import OrderStamp
+from gpulayer.model.gateway import Catalog, GatewayKey
+from gpulayer.node.gateway.catalog_store import FILE_NAME, CatalogStore
+from gpulayer.wire.peer.messages import CatalogGiven
+
+
+def given(term, digest):
+    return CatalogGiven(stamp=OrderStamp(1, term, 9), catalog=Catalog(keys=(GatewayKey(digest=digest),)))
+
+
+async def test_a_deposed_leader_cannot_bring_back_a_revoked_key_also_after_a_restart(tmp_path, nursery):
+    store = CatalogStore(tmp_path)
+    store.take(given(2, "new"))
+    nursery.start_soon(store.run)
+    with trio.fail_after(60):
+        while not await trio.Path(tmp_path / FILE_NAME).exists():
+            await trio.lowlevel.checkpoint()
+    for each in (store, CatalogStore(tmp_path)):
+        each.take(given(1, "revoked"))
+        assert each.catalog.value == given(2, "new").catalog
+
+
+def test_a_damaged_file_allows_no_key_until_the_leader_sends_the_catalog(tmp_path):
+    (tmp_path / FILE_NAME).write_bytes(b"\xff damaged")
+    store = CatalogStore(tmp_path)
+    assert store.catalog.value == Catalog()
+    store.take(given(1, "key"))
+    assert store.catalog.value.keys
