@@ -69,7 +69,7 @@ class Clients:
                 return
             if self.tls is None:
                 text = f"this gateway worker has {self.connections_max} connections"
-                sock.send(Refusal(503, "too_many_connections", text, "try again").reply(b"").encoded(_CLOSE))
+                sock.send(Refusal(503, "too_many_connections", text, "try again").reply().encoded(_CLOSE))
                 sock.recv(HEAD_BYTES_MAX)
         sock.close()
 
@@ -137,17 +137,16 @@ class Client(Connection):
                 if is_new and self._has_served:
                     self.deadline = self.loop.now + HEAD_SECONDS
                 return
-            head.finish()
         except Malformed as error:
-            self._reject(Refusal(error.status, "invalid_request", str(error)), head.target)
+            self._reject(Refusal(error.status, "invalid_request", str(error)), head)
             return
         self._head = None
         self.deadline = self.loop.now + BODY_SECONDS
         exchange = self.exchange = self.clients.make_request(self, head)
         exchange.start(rest)
 
-    def _reject(self, refusal: Refusal, target: bytes) -> None:
-        self.write(refusal.reply(target).encoded(_CLOSE))
+    def _reject(self, refusal: Refusal, head: RequestHead) -> None:
+        self.write(refusal.reply(is_openai=head.is_openai).encoded(_CLOSE))
         self.finish()
 
     def rearm(self) -> None:
@@ -192,7 +191,7 @@ class Client(Connection):
         elif self.exchange is not None:
             self.exchange.refuse(refusal)
         elif self._head is not None:
-            self._reject(refusal, self._head.target)
+            self._reject(refusal, self._head)
         else:
             self.finish()
 
@@ -200,7 +199,7 @@ class Client(Connection):
         if isinstance(error, ssl.SSLError) and error.reason == "HTTP_REQUEST":
             refusal = Refusal(400, "tls_required", "this port speaks TLS", "use https:// instead of http://")
             with suppress(OSError):
-                os.write(self.sock.fileno(), refusal.reply(b"").encoded(_CLOSE))
+                os.write(self.sock.fileno(), refusal.reply().encoded(_CLOSE))
                 os.read(self.sock.fileno(), HEAD_BYTES_MAX)
         self.close()
 

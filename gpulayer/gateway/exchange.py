@@ -134,13 +134,17 @@ class Exchange(Call):
         self.replica, self.model = destination.replica, destination.model
         self._stripped = b"" if service.spec.keeps_prefix else destination.prefix
         body = b"" if self.awaits_body else self._joined()
-        self.demand = demand_of(service.spec.policy, body, request.fields.get(b"x-session-id"))
+        policy = service.spec.policy
+        self.demand = demand_of(policy, body, request.header(b"x-session-id") if policy == "session" else None)
         return service.begin(self)
 
     def _route_by_body(self) -> Destination | Reply | None:
         client, request = self._client, self._request
-        router, content_type = client.clients.router, request.fields.get(b"content-type", b"")
-        is_sign_in = request.target == SIGN_IN_PATH
+        router, is_sign_in = client.clients.router, request.target == SIGN_IN_PATH
+        is_small_and_whole = not self.awaits_body and self._buffered <= SMALL_BYTES
+        if is_small_and_whole and not is_sign_in and (model := model_of_json(self._joined())) is not None:
+            return router.by_model(model, request.target, self._grant)
+        content_type = request.header(b"content-type")
         is_form = not is_sign_in and content_type[:10].lower() == b"multipart/"
         limit = SMALL_BYTES if is_sign_in else MODEL_BYTES_MAX
         model = None
@@ -297,7 +301,8 @@ class Exchange(Call):
             rest = response.feed(data)
             if rest is None:
                 return None
-            response.finish(self._request.method)
+            if self._request.method == b"HEAD":
+                response.length = 0
             if response.status == 101 and not self._request.is_websocket:
                 raise Malformed("it switched protocols without being asked to")
             if response.status >= 200 or response.status == 101:
@@ -346,7 +351,7 @@ class Exchange(Call):
             self.end()
             self._client.exchange_ended(is_reusable=False)
         else:
-            self._reply(refusal.reply(self._request.target), is_error=True)
+            self._reply(refusal.reply(is_openai=self._request.target.startswith(b"/v1/")), is_error=True)
 
     def _reply(self, reply: Reply, *, is_error: bool = False) -> None:
         request, is_reusable = self._request, self._is_reusable and not self.awaits_body

@@ -47,10 +47,15 @@ class Grant:
 class Keys:
     def __init__(self, keys: Iterable[GatewayKey] = ()) -> None:
         self._services = {key.digest: key.service for key in keys}
+        self._verified: dict[bytes, str] = {}
+        """The valid keys that were presented, which saves hashing them again."""
 
     def service_of(self, key: bytes) -> str | None:
         """Return the service that a key may call, ALL_SERVICES, or None for an unknown key."""
-        return self._services.get(sha256(key).hexdigest())
+        service = self._verified.get(key)
+        if service is None and (service := self._services.get(sha256(key).hexdigest())) is not None:
+            self._verified[key] = service
+        return service
 
     def take(self, head: RequestHead) -> Grant:
         """Check a request's keys, and put its other credentials among the headers that are passed on."""
@@ -61,11 +66,11 @@ class Keys:
             if PREFIX in value and (key := value.split()[-1]).startswith(PREFIX):
                 grant.is_explicit |= self._check(key, grant)
             elif name != b"x-gpulayer-key" and not any(word.startswith(PREFIX) for word in value.split()):
-                head.lines.append(b"%b: %b\r\n" % (name.title(), value))
+                head.passed += b"%b: %b\r\n" % (name.title(), value)
         if (value := fields.get(b"cookie")) is not None:
             cookies = [cookie.strip() for cookie in value.split(b";")]
             if others := [cookie for cookie in cookies if not cookie.startswith(COOKIE + b"=")]:
-                head.lines.append(b"Cookie: %b\r\n" % b"; ".join(others))
+                head.passed += b"Cookie: %b\r\n" % b"; ".join(others)
             if is_same_origin(head):
                 for cookie in [cookie for cookie in cookies if cookie.startswith(COOKIE + b"=")][:COOKIES_MAX]:
                     self._check(cookie[len(COOKIE) + 1 :], grant)

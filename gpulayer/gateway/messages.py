@@ -6,7 +6,9 @@ a chunked body is encoded again, so a replica and a client see only framing that
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from typing import ClassVar
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser, HttpResponseParser
 
@@ -15,14 +17,11 @@ HEADERS_MAX = 200
 CHUNKED = -1
 UNTIL_CLOSE = -2
 
-_HOP_BY_HOP = b"connection keep-alive proxy-connection te trailer transfer-encoding upgrade content-length"
-_CREDENTIALS = b"authorization x-api-key x-gpulayer-key cookie"
-_FORWARDED = b"forwarded x-forwarded-for x-forwarded-host x-forwarded-proto x-forwarded-prefix"
-# Header -> whether it is passed on as it is.
-_OF_REQUESTS = dict.fromkeys(b" ".join((_HOP_BY_HOP, _CREDENTIALS, _FORWARDED, b"expect")).split(), False)
-_OF_REQUESTS |= dict.fromkeys(b"host content-type origin x-session-id".split(), True)
-_OF_RESPONSES = dict.fromkeys((*_HOP_BY_HOP.split(), b"location", b"x-gpulayer-replica"), False)
-_OF_RESPONSES |= {b"access-control-allow-origin": True, b"x-accel-buffering": True}
+_HOP_BY_HOP = b"connection|content-length|transfer-encoding|keep-alive|proxy-connection|te|trailer|upgrade"
+_CREDENTIALS = b"authorization|cookie|x-api-key|x-gpulayer-key"
+_FORWARDED = b"forwarded|x-forwarded-(?:for|host|proto|prefix)"
+_SEPARATORS = {b"cookie": b"; "}
+_FIELD = rb"(?i)\r\n(%b):[ \t]*([^\r]*)"
 
 
 class Malformed(Exception):
@@ -34,132 +33,142 @@ class Malformed(Exception):
 
 
 class _Head:
-    """`lines` are the headers to pass on. `fields` has those that the gateway reads or rewrites, by lowercase name."""
+    """`fields` has the headers that the gateway removes or rewrites, by lowercase name. `passed` has all other lines.
 
-    __slots__ = ("_parser", "_size", "_tail", "fields", "is_reusable", "length", "lines")
-    _known: dict[bytes, bool]
-    _parser: HttpRequestParser | HttpResponseParser
+    The parser only validates. One regular expression then splits the head, at half the cost of a callback per header.
+    """
+
+    __slots__ = ("_parser", "_received", "fields", "is_reusable", "length", "passed")
+    _parser_type: ClassVar[type[HttpRequestParser] | type[HttpResponseParser]]
+    _field: ClassVar[re.Pattern[bytes]]
+    fields: dict[bytes, bytes]
+    passed: bytes
+    length: int
+    """The body's length, CHUNKED or UNTIL_CLOSE."""
+    is_reusable: bool
+    """Whether the sender keeps the connection open."""
 
     def __init__(self) -> None:
-        self.lines: list[bytes] = []
-        self.fields: dict[bytes, bytes] = {}
-        self.length = 0
-        """The body's length, CHUNKED or UNTIL_CLOSE."""
-        self.is_reusable = False
-        """Whether the sender keeps the connection open."""
-        self._size, self._tail = 0, b""
+        self._parser = self._parser_type(None)
+        self._received: bytearray | None = None
 
-    def on_header(self, name: bytes, value: bytes) -> None:
-        lower = name.lower()
-        is_passed = self._known.get(lower)
-        if is_passed is not None:
-            fields = self.fields
-            if lower in fields:
-                fields[lower] += (b"; " if lower == b"cookie" else b", ") + value.rstrip()
-            else:
-                fields[lower] = value.rstrip()
-            if not is_passed:
-                return
-        self.lines.append(b"%b: %b\r\n" % (name, value))
+    @property
+    def is_openai(self) -> bool:
+        """Whether an incomplete or invalid request is for a /v1/ path."""
+        return self._received is not None and self._received[:16].partition(b" ")[2].startswith(b"/v1/")
 
     def feed(self, data: bytes) -> bytes | None:
         """Return the data after the head, or None if the head is incomplete. Raises Malformed."""
-        tail = self._tail
-        found = (tail + data).find(b"\r\n\r\n")
-        end = len(data) if found < 0 else found + 4 - len(tail)
-        self._size += end
-        if self._size > HEAD_BYTES_MAX:
-            raise Malformed(f"the head exceeds {HEAD_BYTES_MAX // 1024} KiB", 431)
+        start = 0
+        if self._received is not None:
+            start = len(self._received)
+            self._received += data
+            if start + len(data) <= HEAD_BYTES_MAX and self._received.find(b"\r\n\r\n", max(0, start - 3)) < 0:
+                self._validate(data)
+                return None
+            data = bytes(self._received)
+        head, end, rest = data.partition(b"\r\n\r\n")
         try:
-            self._parser.feed_data(data[:end])
+            if len(head) > HEAD_BYTES_MAX:
+                raise Malformed(f"the head exceeds {HEAD_BYTES_MAX // 1024} KiB", 431)
+            self._validate((head + end)[start:])
+            if end:
+                self._read(head)
+                return rest
+        except Malformed:
+            self._received = bytearray(head[:16])
+            raise
+        self._received = bytearray(data)
+        return None
+
+    def header(self, name: bytes) -> bytes:
+        """Return the first value of a header that is passed on, or b"". `name` is lowercase."""
+        start = (b"\n" + self.passed.lower()).find(b"\n%b:" % name)
+        return b"" if start < 0 else self.passed[start + len(name) + 1 : self.passed.index(b"\r", start)].strip()
+
+    def _validate(self, data: bytes) -> None:
+        try:
+            self._parser.feed_data(data)
         except HttpParserUpgrade:
             pass
         except HttpParserError as error:
             raise Malformed(f"invalid HTTP: {error}") from None
-        if len(self.lines) > HEADERS_MAX:
-            raise Malformed(f"the head has more than {HEADERS_MAX} fields", 431)
-        if found < 0:
-            self._tail = (tail + data)[-3:]
-            return None
-        return data[end:]
 
-    def _finish(self, without_framing: int) -> None:
-        fields = self.fields
-        coding, length = fields.get(b"transfer-encoding"), fields.get(b"content-length")
-        if coding is not None:
-            if coding.lower() != b"chunked" or length is not None:
-                raise Malformed("the only supported Transfer-Encoding is chunked, without a Content-Length")
+    def _read(self, head: bytes) -> None:
+        if len(head) > 4 * HEADERS_MAX and head.count(b"\n") > HEADERS_MAX:
+            raise Malformed(f"the head has more than {HEADERS_MAX} fields", 431)
+        parts = self._field.split(head)
+        fields = self.fields = {}
+        for at in range(1, len(parts), 3):
+            name, value = parts[at].lower(), parts[at + 1].rstrip()
+            fields[name] = value if name not in fields else fields[name] + _SEPARATORS.get(name, b", ") + value
+        first_line, _, self.passed = (b"".join(parts[::3]) + b"\r\n").partition(b"\r\n")
+        length = fields.get(b"content-length")
+        if b"transfer-encoding" not in fields:
+            self.length = UNTIL_CLOSE if length is None else int(length)
+        elif fields[b"transfer-encoding"].lower() == b"chunked" and length is None:
             self.length = CHUNKED
         else:
-            self.length = without_framing if length is None else int(length)
-        connection = fields.get(b"connection")
-        options = connection.lower().replace(b",", b" ").split() if connection else ()
-        is_persistent = self._parser.get_http_version() == "1.1" or b"keep-alive" in options
-        self.is_reusable = is_persistent and b"close" not in options
-        if named := tuple(option + b":" for option in options if option not in self._known):
-            self.lines = [line for line in self.lines if not line.lower().startswith(named)]
-        del self._parser  # it refers to this object, and a cycle would wait for the garbage collector
+            raise Malformed("the only supported Transfer-Encoding is chunked, without a Content-Length")
+        self._read_first_line(first_line)
+        if (connection := fields.get(b"connection")) is not None:
+            self._read_connection(connection.lower())
+
+    def _read_first_line(self, line: bytes) -> None:
+        """Read the request line or the status line, and set `is_reusable` for its HTTP version."""
+        raise NotImplementedError
+
+    def _read_connection(self, value: bytes) -> None:
+        if value == b"keep-alive":
+            self.is_reusable = True
+            return
+        options = value.replace(b",", b" ").split()
+        self.is_reusable = (self.is_reusable or b"keep-alive" in options) and b"close" not in options
+        lines = self.passed.splitlines(keepends=True)
+        self.passed = b"".join([line for line in lines if line.partition(b":")[0].lower() not in options])
 
 
 class RequestHead(_Head):
     __slots__ = ("is_modern", "is_websocket", "method", "target")
-    _known = _OF_REQUESTS
-    _parser: HttpRequestParser
+    _parser_type = HttpRequestParser
+    _field = re.compile(_FIELD % b"|".join((b"host|expect|origin", _HOP_BY_HOP, _CREDENTIALS, _FORWARDED)))
+    method: bytes
+    target: bytes
+    is_modern: bool
+    """Whether the client speaks HTTP/1.1."""
+    is_websocket: bool
 
-    def __init__(self) -> None:
-        _Head.__init__(self)
-        self.method = self.target = b""
-        self.is_modern = True
-        """Whether the client speaks HTTP/1.1."""
-        self.is_websocket = False
-        self._parser = HttpRequestParser(self)
-
-    def on_url(self, part: bytes) -> None:
-        self.target += part
-
-    def finish(self) -> None:
-        """Validate a complete head. Raises Malformed."""
-        self.method, version = self._parser.get_method(), self._parser.get_http_version()
-        self.is_modern = version == "1.1"
-        if not self.is_modern and version != "1.0":
+    def _read_first_line(self, line: bytes) -> None:
+        words, fields = line.split(), self.fields
+        self.is_modern = self.is_reusable = words[-1:] == [b"HTTP/1.1"]
+        if len(words) != 3 or not (self.is_modern or words[2] == b"HTTP/1.0"):
             raise Malformed("the gateway speaks HTTP/1.1; use --expose-port for gRPC and other protocols", 505)
-        self._finish(0)
+        self.method, self.target, _ = words
         if self.target[:1] != b"/":
             raise Malformed("the request target must be a path; the gateway is not a forward proxy")
-        host = self.fields.get(b"host")
-        if (host is None and self.is_modern) or (host is not None and b"," in host):
+        if b"," in fields.get(b"host", b"," if self.is_modern else b""):
             raise Malformed("the request needs exactly one Host header")
-        if self.length == CHUNKED and not self.is_modern:
+        if self.length == UNTIL_CLOSE:
+            self.length = 0
+        elif self.length == CHUNKED and not self.is_modern:
             raise Malformed("HTTP/1.0 has no Transfer-Encoding")
-        if upgrade := self.fields.get(b"upgrade"):
-            self.is_websocket = upgrade.lower() == b"websocket" and self.method == b"GET" and not self.length
-
-    def header(self, name: bytes) -> bytes:
-        """Return the first value of a header that is not among the `fields`, or b""."""
-        found = (line for line in self.lines if line.lower().startswith(name + b":"))
-        return next(found, b"").partition(b":")[2].strip()
+        self.is_websocket = (
+            not self.length and self.method == b"GET" and fields.get(b"upgrade", b"").lower() == b"websocket"
+        )
 
 
 class ResponseHead(_Head):
     __slots__ = ("reason", "status")
-    _known = _OF_RESPONSES
-    _parser: HttpResponseParser
+    _parser_type = HttpResponseParser
+    _field = re.compile(_FIELD % (_HOP_BY_HOP + b"|location|x-gpulayer-replica"))
+    status: int
+    reason: bytes
 
-    def __init__(self) -> None:
-        _Head.__init__(self)
-        self.status, self.reason = 0, b""
-        self._parser = HttpResponseParser(self)
-
-    def on_status(self, part: bytes) -> None:
-        self.reason += part
-
-    def finish(self, method: bytes) -> None:
-        """Validate a complete head. Raises Malformed."""
-        self.status = self._parser.get_status_code()
-        if self.status < 100:
+    def _read_first_line(self, line: bytes) -> None:
+        if not line.startswith((b"HTTP/1.1 ", b"HTTP/1.0 ")) or not b"100" <= line[9:12] <= b"999":
             raise Malformed("invalid HTTP: no status line")
-        self._finish(UNTIL_CLOSE)
-        if method == b"HEAD" or self.status < 200 or self.status in (204, 304):
+        self.status, self.reason, self.is_reusable = int(line[9:12]), line[13:], line[7:8] == b"1"
+        if self.status < 200 or self.status in (204, 304):
             self.length = 0
 
 

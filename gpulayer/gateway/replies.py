@@ -51,12 +51,12 @@ class Refusal(Exception):
         super().__init__(message)
         self.status, self.code, self.message, self.hint = status, code, message, hint
 
-    def reply(self, target: bytes) -> Reply:
+    def reply(self, *, is_openai: bool = False) -> Reply:
         """Return the error in OpenAI's shape for a /v1/ path, and otherwise in that of gpulayer's API."""
         headers = b"WWW-Authenticate: Bearer\r\n" if self.status == 401 else b""
         if self.status in (429, 503):
             headers = b"Retry-After: %d\r\n" % RETRY_AFTER_SECONDS
-        if not target.startswith(b"/v1/"):
+        if not is_openai:
             return json_reply({"code": self.code, "message": self.message, "hint": self.hint}, self.status, headers)
         error = {
             "message": f"{self.message}; {self.hint}" if self.hint else self.message,

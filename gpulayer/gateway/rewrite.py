@@ -7,43 +7,39 @@ from gpulayer.gateway.messages import RequestHead, ResponseHead
 ANY_ORIGIN = b"Access-Control-Allow-Origin: *\r\n"
 CHUNKED_HEADER = b"Transfer-Encoding: chunked\r\n"
 WEBSOCKET_HEADERS = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
+_REQUEST = b"%b %b HTTP/1.1\r\nHost: %b\r\n%bX-Forwarded-For: %b\r\nX-Forwarded-Host: %b\r\nX-Forwarded-Proto: %b\r\n"
 
 
 def request_head(head: RequestHead, target: bytes, stripped_prefix: bytes, peer: bytes, is_secure: bool) -> bytes:
     """Return the head for a replica, without its framing and its final empty line."""
-    fields, host = head.fields, head.fields.get(b"host")
-    scheme, lines = b"https" if is_secure else b"http", head.lines
-    if host is None:
-        host, lines = b"localhost", [b"Host: localhost\r\n", *lines]
+    fields, passed = head.fields, head.passed
+    host = original_host = fields.get(b"host", b"localhost")
+    scheme = b"https" if is_secure else b"http"
     # Only a proxy on this host is trusted to describe the original request.
     if peer.startswith(b"127.") or peer == b"::1":
-        scheme, host = fields.get(b"x-forwarded-proto", scheme), fields.get(b"x-forwarded-host", host)
-        if earlier := fields.get(b"x-forwarded-for"):
-            peer = b"%b, %b" % (earlier, peer)
-    return b"%b %b HTTP/1.1\r\n%bX-Forwarded-For: %b\r\nX-Forwarded-Host: %b\r\nX-Forwarded-Proto: %b\r\n%b" % (
-        head.method,
-        target,
-        b"".join(lines),
-        peer,
-        host,
-        scheme,
-        b"X-Forwarded-Prefix: %b\r\n" % stripped_prefix if stripped_prefix else b"",
-    )
+        scheme, original_host = fields.get(b"x-forwarded-proto", scheme), fields.get(b"x-forwarded-host", host)
+        if b"x-forwarded-for" in fields:
+            peer = b"%b, %b" % (fields[b"x-forwarded-for"], peer)
+    if b"origin" in fields:
+        passed += b"Origin: %b\r\n" % fields[b"origin"]
+    if stripped_prefix:
+        passed += b"X-Forwarded-Prefix: %b\r\n" % stripped_prefix
+    return _REQUEST % (head.method, target, host, passed, peer, original_host, scheme)
 
 
 def response_head(head: ResponseHead, stripped_prefix: bytes, more: bytes, *, allows_any_origin: bool) -> bytes:
     """Return the head for a client. `more` has further headers, including any framing but the length."""
-    fields, lines = head.fields, head.lines
+    fields = head.fields
     if (length := fields.get(b"content-length")) is not None and head.status not in (101, 204):
-        lines.append(b"Content-Length: %b\r\n" % length)
-    elif head.length and b"x-accel-buffering" not in fields:
-        lines.append(b"X-Accel-Buffering: no\r\n")  # or an nginx in front would hold back streamed events
+        more += b"Content-Length: %b\r\n" % length
+    elif head.length and not head.header(b"x-accel-buffering"):
+        more += b"X-Accel-Buffering: no\r\n"  # or an nginx in front would hold back streamed events
     if (location := fields.get(b"location")) is not None:
         is_local = location.startswith(b"/") and not location.startswith((b"//", stripped_prefix + b"/"))
-        lines.append(b"Location: %b%b\r\n" % (stripped_prefix if is_local else b"", location))
-    if allows_any_origin and b"access-control-allow-origin" not in fields:
-        lines.append(ANY_ORIGIN)
-    return b"HTTP/1.1 %d %b\r\n%b%b\r\n" % (head.status, head.reason, b"".join(lines), more)
+        more += b"Location: %b%b\r\n" % (stripped_prefix if is_local else b"", location)
+    if allows_any_origin and not head.header(b"access-control-allow-origin"):
+        more += ANY_ORIGIN
+    return b"HTTP/1.1 %d %b\r\n%b%b\r\n" % (head.status, head.reason, head.passed, more)
 
 
 def connection_header(request: RequestHead, is_reusable: bool) -> bytes:

@@ -51,6 +51,21 @@ def test_an_invalid_request_is_refused_and_reaches_no_replica(gateway, web, data
     assert not web.accepted
 
 
+def test_a_request_that_arrives_byte_by_byte_is_understood(gateway, web):
+    with gateway.connect() as sock:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for byte in head("POST", "/v1/x", CHUNKED, "X-A: b") + b'd\r\n{"model":"m"}\r\n0\r\n\r\n':
+            sock.send(bytes([byte]))
+            time.sleep(0.0005)
+        response = read_response(sock)
+    assert (response.json["size"], response.seen_headers["x-a"]) == (13, "b")
+
+
+def test_a_malformed_request_for_a_model_gets_an_error_in_openais_shape(gateway, web):
+    with send(gateway, head("POST", "/v1/completions", "Content-Length: x")) as sock:
+        assert read_response(sock).json["error"]["code"] == "invalid_request"
+
+
 def test_a_connection_header_cannot_remove_the_framing(gateway, web):
     smuggled = b"GET /smuggled HTTP/1.1\r\nHost: x\r\n\r\n"
     lines = ("Connection: content-length, x-private", "X-Private: 1", f"Content-Length: {len(smuggled)}")
