@@ -14,7 +14,7 @@ from gpulayer.model.gateway import MODEL_BYTES_MAX, MODELS_MAX
 from gpulayer.model.options import InvalidOption, Option, Setting
 
 # The default ports of the daemon and its gateway, and the default range of $PORT.
-DAEMON_PORTS = range(7450, 7454)
+DAEMON_PORTS = range(7450, 7453)
 SERVICE_PORTS = range(20000, 30000)
 GROUPS = ("gateway", "autoscaling")
 

@@ -4,7 +4,6 @@
     chunk     its CPU time per SSE event, with 500 streams of 20 events a second
     latency   the median latency that it adds on one connection, also when another gateway chooses the replica
     streams   lost streams and peak memory of one worker, with 1,500 streams of 5 events a second
-    wake      the first request to a service at zero replicas, beyond the server's own start
 
 The gateway checks a key, routes by model, and balances two replicas by prefix. Every prompt is different. The proxies
 run in a shuffled order in each round; a line has the median and the range of the rounds. A starved proxy merges events
@@ -29,13 +28,9 @@ from pathlib import Path
 from random import Random
 from typing import TypeVar
 
-import gpulayer as gl
 from gpulayer.model.address import Address
-from tests.bench.bench_services import running
 from tests.bench.proxies import PATH, TOKEN_STREAM, Processes, Proxy, program
 from tests.gateway.harness import KEY, Gateway, make_trust, route
-from tests.integration.daemon import wait_for
-from tests.integration.traffic import SERVER, gateway_port
 from tests.own_ports import free_port
 
 T = TypeVar("T")
@@ -183,38 +178,7 @@ def streams_row(bench: Bench) -> None:
     report("Peak RSS in MiB. Target: at most 80.", {name: [run[1] for run in runs] for name, runs in results.items()})
 
 
-def wake_row(bench: Bench) -> None:
-    """Time a server that takes over a second to start: alone, and as a service at zero replicas on a real daemon."""
-    command = ["/bin/sh", "-c", 'sleep 1; exec "$@"', "sh", *SERVER]
-
-    def alone() -> float:
-        port, started = free_port(), time.monotonic()
-        with Processes(bench.directory, is_stream=False) as processes:
-            processes.start(
-                "the server", ["env", "GPULAYER_REPLICA=0", "HOST=127.0.0.1", f"PORT={port}", *command], port
-            )
-            return time.monotonic() - started
-
-    def woken() -> float:
-        wait_for(lambda: not job.status()["replicas"] and not daemon.runs_on_host(), what=job.status)
-        # Let the scale-down settle, and arrive in any phase of the one-second ticks.
-        time.sleep(4 + Random().random())
-        started = time.monotonic()
-        if (status := proxy.status()) != 200:
-            raise SystemExit(f"the first request got status {status}")
-        return time.monotonic() - started
-
-    with running() as daemon:
-        client = daemon.client()
-        key = client.create_token("invoke")["token"]
-        job = client.submit(gl.service(command, model="m", min_replicas=0, max_replicas=1, scale_down_after_seconds=1))
-        proxy = Proxy("gpulayer", gateway_port(daemon), daemon.pid, key)
-        wait_for(lambda: proxy.status() == 200)
-        extra = [woken() - alone() for _ in range(bench.rounds)]
-    report("Seconds beyond the server's own start. Target: at most 1.5.", {"gpulayer": extra}, 2)
-
-
-ROWS = {"request": request_row, "chunk": chunk_row, "latency": latency_row, "streams": streams_row, "wake": wake_row}
+ROWS = {"request": request_row, "chunk": chunk_row, "latency": latency_row, "streams": streams_row}
 
 
 def main() -> None:
