@@ -5,12 +5,14 @@
 
 Invariants:
 - `end` runs once, whichever side fails, and closes the replica's connection unless its response was complete;
-- a request is sent twice only if a reused connection closes unanswered, as when a server closes an idle one.
+- a request that was written to a replica goes to no other: it may have crashed the first. It is sent to the same one
+  again, once, if a reused connection closes unanswered, as when a server closes an idle one.
 """
 
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 
 from gpulayer.core.gateway.demand import demand_of, model_of_json, model_of_multipart
 from gpulayer.gateway import rewrite
@@ -25,6 +27,7 @@ from gpulayer.gateway.upstream import Pool, Upstream
 SMALL_BYTES = 2**20
 # How much of a body is read to find its model.
 MODEL_BYTES_MAX = 64 * 2**20
+SIGN_IN_BYTES_MAX = 16 * 1024
 BUFFERED_BYTES_MAX = 512 * 2**20
 # A close that crossed the request arrives within a round trip. After this long, the replica has read the request.
 CROSSED_CLOSE_SECONDS = 1.0
@@ -35,7 +38,16 @@ SILENCE_SECONDS = 3600.0
 class Exchange(Call):
     __slots__ = (
         *("_body", "_buffered", "_chunks", "_client", "_destination", "_grant", "_has_content"),
-        *("_is_rechunked", "_is_responding", "_is_reusable", "_is_reused", "_is_tunnel", "_left", "_look_at"),
+        *(
+            "_is_rechunked",
+            "_is_responding",
+            "_is_reusable",
+            "_is_reused",
+            "_was_sent",
+            "_is_tunnel",
+            "_left",
+            "_look_at",
+        ),
         *("_request", "_response", "_response_chunks", "_response_left", "_stripped", "_upstream", "awaits_body"),
     )
 
@@ -46,7 +58,7 @@ class Exchange(Call):
         self._destination: Destination | None = None
         self._stripped = b""
         self._is_reusable = request.is_reusable
-        self._is_reused = self._is_tunnel = False
+        self._is_reused = self._is_tunnel = self._was_sent = False
         # The request's body.
         self.awaits_body = request.length != 0
         self._left = request.length
@@ -140,28 +152,26 @@ class Exchange(Call):
 
     def _route_by_body(self) -> Destination | Reply | None:
         client, request = self._client, self._request
-        router, is_sign_in = client.clients.router, request.target == SIGN_IN_PATH
-        is_small_and_whole = not self.awaits_body and self._buffered <= SMALL_BYTES
-        if is_small_and_whole and not is_sign_in and (model := model_of_json(self._joined())) is not None:
-            return router.by_model(model, request.target, self._grant)
-        content_type = request.header(b"content-type")
-        is_form = not is_sign_in and content_type[:10].lower() == b"multipart/"
-        limit = SMALL_BYTES if is_sign_in else MODEL_BYTES_MAX
-        model = None
-        # A form's model may come before a huge file. Looking at doubling sizes keeps the search linear.
-        if is_form and (not self.awaits_body or self._buffered >= self._look_at):
-            self._look_at = min(2 * self._buffered, limit)
-            model = model_of_multipart(self._joined(), content_type)
+        router, size = client.clients.router, max(self._buffered, request.length)
+        if request.target == SIGN_IN_PATH:
+            if size > SIGN_IN_BYTES_MAX:
+                raise Refusal(413, "too_large", f"the sign-in form exceeds {SIGN_IN_BYTES_MAX // 1024} KiB")
+            return None if self.awaits_body else router.sign_in(request, self._joined(), is_secure=client.is_secure)
+        model = None if self.awaits_body else model_of_json(self._joined())
+        if model is None and (content_type := request.header(b"content-type"))[:10].lower() == b"multipart/":
+            # A form's model may come before a huge file. Looking at doubling sizes keeps the search linear.
+            size = self._buffered
+            if not self.awaits_body or size >= self._look_at:
+                self._look_at = min(2 * size, MODEL_BYTES_MAX)
+                model = model_of_multipart(self._joined(), content_type)
         if model is None:
-            if (self._buffered if is_form else max(self._buffered, request.length)) > limit:
-                text = f"the gateway reads at most {limit // 2**20} MiB of a body to find its model"
+            if size > MODEL_BYTES_MAX:
+                text = f"the gateway reads at most {MODEL_BYTES_MAX // 2**20} MiB of a body to find its model"
                 raise Refusal(413, "too_large", text, "send it to /s/NAME/v1/, which has no limit")
             if self.awaits_body:
                 return None
-            if is_sign_in:
-                return router.sign_in(request, self._joined(), is_secure=client.is_secure)
-            model = model_of_json(self._joined())
-        return router.by_model(model_in_query(request.target) if model is None else model, request.target, self._grant)
+            model = model_in_query(request.target)
+        return router.by_model(model, request.target, self._grant)
 
     def _joined(self) -> bytes:
         if len(self._body) != 1:
@@ -197,9 +207,6 @@ class Exchange(Call):
     def connected(self, upstream: Upstream) -> None:
         client, request, body = self._client, self._request, self._joined()
         assert self._destination is not None
-        if self.awaits_body:
-            # Resume first: the write below pauses the client again if the replica does not take everything.
-            self.replica_drained()
         if not self.awaits_body:
             has_length = request.length or b"content-length" in request.fields
             framing = b"Content-Length: %d\r\n" % len(body) if has_length else b""
@@ -210,10 +217,15 @@ class Exchange(Call):
             framing, body = rewrite.CHUNKED_HEADER, chunk(body, False)
         head = rewrite.request_head(request, self._destination.target, self._stripped, client.address, client.is_secure)
         self._forward(b"%b%b\r\n%b" % (head, framing, body))
+        self._was_sent = True
         if not self._is_reused:
-            self._drop_body()
+            self._body = []  # it stays counted while the connection's buffer holds it
+            if not upstream.unsent:
+                self.replica_drained()
 
     def replica_drained(self) -> None:
+        if not self._is_reused:
+            self._drop_body()
         if self.wants_input:
             self._client.resume()
             self._client.rearm()
@@ -231,18 +243,18 @@ class Exchange(Call):
         service, pool, waited = self.service, upstream.pool, upstream.loop.now - self.sent_at
         assert service is not None
         self._upstream = None
-        if not upstream.is_open:
-            service.retry(self, pool)
-        elif self._is_reused and self._response is None and waited < CROSSED_CLOSE_SECONDS:
+        if not self._was_sent:
+            return service.retry(self, pool)
+        if self._is_reused and self._response is None and waited < CROSSED_CLOSE_SECONDS:
             self._is_reused = False
-            try:
+            with suppress(OSError):
                 self._upstream = pool.connect(self)
-            except OSError as error:
-                service.retry(self, pool, error)
+                return None
+        if not upstream.is_open:
+            service.failed(pool, is_unreachable=True)
         elif upstream.has_expired:
-            self._fail(pool, 504, "sent nothing for an hour")
-        else:
-            self._fail(pool, 502, "closed the connection without a response")
+            return self._fail(pool, 504, "sent nothing for an hour")
+        return self._fail(pool, 502, "closed the connection without a response")
 
     def _fail(self, pool: Pool, status: int, what: str) -> None:
         assert self.service is not None
@@ -314,7 +326,7 @@ class Exchange(Call):
         assert response is not None
         assert service is not None
         self._is_responding = True
-        if self._buffered:
+        if self._buffered and not upstream.unsent:
             self._drop_body()
         service.failed(upstream.pool) if response.status >= 500 else service.succeeded(upstream.pool)
         self._response_left, more = response.length, upstream.pool.header
@@ -332,7 +344,7 @@ class Exchange(Call):
             self._is_reusable &= not self.awaits_body and not self._client.clients.is_retiring
             more += rewrite.connection_header(request, self._is_reusable)
         allows_any_origin = self._grant.is_explicit and b"origin" in request.fields
-        return rewrite.response_head(response, self._stripped, more, allows_any_origin=allows_any_origin)
+        return rewrite.response_head(request, response, self._stripped, more, allows_any_origin=allows_any_origin)
 
     # --- the end ---
 

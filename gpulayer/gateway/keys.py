@@ -5,6 +5,7 @@ A key is recognized by its prefix, so an application's own Authorization header 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from hashlib import sha256
 
@@ -18,6 +19,7 @@ COOKIE_SECONDS = 30 * 86400
 # A browser sends one cookie for each path that matches.
 COOKIES_MAX = 4
 ALL_SERVICES = ""
+_KEY = re.compile(PREFIX + rb"[\w-]{16}")
 
 
 class Grant:
@@ -38,7 +40,7 @@ class Grant:
     def refusal(self, name: str = "") -> Refusal:
         create = f"create one with gpulayer token create --role invoke{f' --job {name}' if name else ''}"
         if self.services:
-            return Refusal(403, "permission_denied", f"this key is for another service than {name}", create)
+            return Refusal(403, "permission_denied", f"this key is not valid for {name}", create)
         if self.is_presented:
             return Refusal(401, "invalid_api_key", "this key is unknown, revoked or not of the invoke role", create)
         return Refusal(401, "missing_api_key", "this request needs a key in Authorization: Bearer KEY", create)
@@ -65,7 +67,7 @@ class Keys:
                 continue
             if PREFIX in value and (key := value.split()[-1]).startswith(PREFIX):
                 grant.is_explicit |= self._check(key, grant)
-            elif name != b"x-gpulayer-key" and not any(word.startswith(PREFIX) for word in value.split()):
+            elif name != b"x-gpulayer-key":
                 head.passed += b"%b: %b\r\n" % (name.title(), value)
         if (value := fields.get(b"cookie")) is not None:
             cookies = [cookie.strip() for cookie in value.split(b";")]
@@ -74,6 +76,8 @@ class Keys:
             if is_same_origin(head):
                 for cookie in [cookie for cookie in cookies if cookie.startswith(COOKIE + b"=")][:COOKIES_MAX]:
                     self._check(cookie[len(COOKIE) + 1 :], grant)
+        if PREFIX in head.passed:
+            head.passed = b"".join(line for line in head.passed.splitlines(keepends=True) if not _KEY.search(line))
         return grant
 
     def _check(self, key: bytes, grant: Grant) -> bool:
@@ -87,7 +91,12 @@ class Keys:
 def is_same_origin(head: RequestHead) -> bool:
     """Return false if a page of another origin made the request. Such a page must not use a visitor's cookie."""
     origin = head.fields.get(b"origin")
-    return origin is None or origin.partition(b"://")[2].lower() == head.fields.get(b"host", b"").lower()
+    site = head.header(b"sec-fetch-site")
+    if site == b"same-origin":  # also right behind a proxy that has changed the Host header
+        return True
+    if origin is None:  # browsers omit it for a GET that loads an image or a script
+        return site not in (b"same-site", b"cross-site") or head.header(b"sec-fetch-mode") == b"navigate"
+    return origin.partition(b"://")[2].lower() == head.fields.get(b"host", b"").lower()
 
 
 def cookie_header(key: bytes, path: bytes, *, is_secure: bool) -> bytes:

@@ -27,7 +27,9 @@ def request_head(head: RequestHead, target: bytes, stripped_prefix: bytes, peer:
     return _REQUEST % (head.method, target, host, passed, peer, original_host, scheme)
 
 
-def response_head(head: ResponseHead, stripped_prefix: bytes, more: bytes, *, allows_any_origin: bool) -> bytes:
+def response_head(
+    request: RequestHead, head: ResponseHead, stripped_prefix: bytes, more: bytes, *, allows_any_origin: bool
+) -> bytes:
     """Return the head for a client. `more` has further headers, including any framing but the length."""
     fields = head.fields
     if (length := fields.get(b"content-length")) is not None and head.status not in (101, 204):
@@ -35,11 +37,18 @@ def response_head(head: ResponseHead, stripped_prefix: bytes, more: bytes, *, al
     elif head.length and not head.header(b"x-accel-buffering"):
         more += b"X-Accel-Buffering: no\r\n"  # or an nginx in front would hold back streamed events
     if (location := fields.get(b"location")) is not None:
-        is_local = location.startswith(b"/") and not location.startswith((b"//", stripped_prefix + b"/"))
-        more += b"Location: %b%b\r\n" % (stripped_prefix if is_local else b"", location)
+        more += b"Location: %b\r\n" % _relocated(location, request.fields.get(b"host", b""), stripped_prefix)
     if allows_any_origin and not head.header(b"access-control-allow-origin"):
         more += ANY_ORIGIN
     return b"HTTP/1.1 %d %b\r\n%b%b\r\n" % (head.status, head.reason, head.passed, more)
+
+
+def _relocated(location: bytes, host: bytes, stripped_prefix: bytes) -> bytes:
+    """Correct a redirect to the replica itself, which knows neither the prefix nor that the client uses TLS."""
+    path = location.removeprefix(b"http://" + host).removeprefix(b"https://" + host) if host else location
+    if not path.startswith(b"/") or path.startswith((b"//", b"/\\")):
+        return location
+    return path if path.startswith(stripped_prefix + b"/") else stripped_prefix + path
 
 
 def connection_header(request: RequestHead, is_reusable: bool) -> bytes:

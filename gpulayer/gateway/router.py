@@ -73,6 +73,8 @@ class Router:
         if target.startswith(b"/v1/"):
             return self._openai(head, grant)
         if target in (b"/healthz", b"/readyz"):
+            if self._context.is_leaderless and not self._context.has_daemon:
+                raise Refusal(503, "not_ready", "this node's daemon is down", "use another node")
             if self._context.is_leaderless and not any(service.has_replica for service in self.services.values()):
                 raise Refusal(503, "not_ready", "this gateway knows no replica and no leader", "use another node")
             return json_reply({"ready": True})
@@ -84,7 +86,7 @@ class Router:
         """Route a /v1/ request. Raises Refusal."""
         if model is None:
             hint = "send a JSON object or a form with a model field, or use /s/NAME/v1/ for one service"
-            raise Refusal(400, "model_required", "the request names no model", hint)
+            raise Refusal(400, "model_required", "the request names no model, or its body is not valid JSON", hint)
         service = self._by_model.get(model)
         if service is None:
             raise Refusal(404, "model_not_found", f"the model {shown(model)} is not served", "see /v1/models")
@@ -94,10 +96,13 @@ class Router:
 
     def sign_in(self, head: RequestHead, body: bytes, *, is_secure: bool) -> Reply:
         """Store the key from the sign-in form in a cookie. Raises Refusal."""
-        form = parse_qs(body[:16384].decode("ascii", "replace"))
+        form = parse_qs(body.decode("ascii", "replace"))
         key, target = form.get("key", [""])[0].strip().encode(), form.get("next", [""])[0]
         destination = self._named(head, target.encode()) if _LOCAL_PATH.fullmatch(target) else None
-        if destination is None or not is_same_origin(head):
+        if not is_same_origin(head):
+            hint = "a proxy in front of the gateway must pass on the Host header, including its port"
+            raise Refusal(400, "invalid_request", "the form's Origin header does not match its Host header", hint)
+        if destination is None:
             raise Refusal(400, "invalid_request", "this is not the gateway's sign-in form", "open the service's URL")
         name = destination.service.spec.name
         if self.keys.service_of(key) not in (ALL_SERVICES, name):
@@ -113,7 +118,9 @@ class Router:
                 name = host.removesuffix(self._suffix)
                 # The nodes' own names may be in the same domain.
                 if name in self._by_name or not target.startswith((b"/s/", b"/v1/", b"/healthz", b"/readyz")):
-                    return Destination(self._service(name), target)
+                    service, prefix = self._service(name), b"/s/%b/" % name
+                    lacks_prefix = service.spec.keeps_prefix and not target.startswith(prefix)
+                    return Destination(service, prefix + target[1:] if lacks_prefix else target)
         found = _SERVICE_PATH.match(target)
         if found is None:
             return None

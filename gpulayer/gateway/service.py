@@ -7,24 +7,29 @@ from __future__ import annotations
 
 import errno
 import math
-import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
+
+from msgspec.structs import replace
 
 from gpulayer.core.gateway.balancer import NO_DEMAND, Balancer, Demand, Lease
 from gpulayer.core.gateway.ejection import Ejection
 from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.gateway.chooser_link import ChooserLink, Dialer
-from gpulayer.gateway.connection import Connection, dial
 from gpulayer.gateway.loop import Loop
 from gpulayer.gateway.replies import Refusal
-from gpulayer.gateway.upstream import Pool
+from gpulayer.gateway.upstream import Pool, probe
 from gpulayer.model.address import Address
 from gpulayer.model.gateway import Route
 from gpulayer.model.units import format_duration
 
 HELD_MAX = 1000
+# A burst of connections would overflow a short listen queue, such as the 5 of Python's http.server.
+WAKE_BATCH = 4
+WAKE_PAUSE_SECONDS = 0.01
+VERIFY_SECONDS = 2.0
 # An election or a daemon restart takes far less. After this long, requests that need a leader are not held.
 LEADERLESS_SECONDS = 30.0
 # Without a leader, a request waits this long for an ejected replica, which is two probes.
@@ -90,7 +95,8 @@ class Service:
         self._chooser: Address | None = None
         """None if this worker chooses."""
         self._link: ChooserLink | None = None
-        self._is_removed = False
+        self._is_removed = self._is_waking = False
+        self._verified_at = -math.inf
         self.update(route)
 
     @property
@@ -132,20 +138,28 @@ class Service:
 
     def tick(self) -> None:
         """Probe ejected replicas, and refuse the calls that cannot be held any longer."""
-        for key in self._ejection.due(self._loop.now):
-            endpoint = self.pools[key].target.endpoint
-            try:
-                _Probe(self._loop, dial(endpoint.address, endpoint.port), partial(self._probed, key))
-            except OSError:
-                self._probed(key, False)
+        now = self._loop.now
+        for key in self._ejection.due(now):
+            probe(self._loop, self.pools[key].target.endpoint, partial(self._probed, key))
+        if not self._context.has_daemon and now - self._verified_at >= VERIFY_SECONDS:
+            self._verified_at = now
+            for key, pool in self.pools.items():
+                probe(self._loop, pool.target.endpoint, partial(self._verified, key))
         for call in list(self.held):
-            if (refusal := self._why_not_hold(call)) is not None:
+            is_next = self._is_waking and len(self._excluded(call)) < len(self.pools)
+            if not is_next and (refusal := self._why_not_hold(call)) is not None:
                 call.refuse(refusal)
 
-    def _probed(self, key: str, is_reachable: bool) -> None:
-        if self._ejection.probed(key, self._loop.now, is_reachable=is_reachable):
+    def _probed(self, key: str, error: OSError | None) -> None:
+        if self._ejection.probed(key, self._loop.now, is_reachable=error is None):
             self._context.notify("replica_restored", service=self.spec.name, endpoint=key)
             self._wake()
+
+    def _verified(self, key: str, error: OSError | None) -> None:
+        """Without its daemon, a worker must unlist an ended replica itself: another service may get that port."""
+        if isinstance(error, ConnectionRefusedError) and key in self.pools and not self._context.has_daemon:
+            self._context.notify("replica_forgotten", service=self.spec.name, endpoint=key)
+            self.update(replace(self.route, targets=tuple(each for each in self.route.targets if each.key != key)))
 
     # --- calls ---
 
@@ -216,7 +230,8 @@ class Service:
     def _excluded(self, call: Call) -> frozenset[str]:
         excluded = self._ejection.excluded
         if call.replica is not None:
-            excluded |= {key for key, pool in self.pools.items() if pool.target.replica != call.replica}
+            others = {key for key, pool in self.pools.items() if pool.target.replica != call.replica}
+            excluded = self._ejection.unreachable | others
         if call.model is not None and self.spec.past_models:
             past, current = dict(self.spec.past_models), self.spec.models
             pools = self.pools.items()
@@ -279,7 +294,8 @@ class Service:
         # Without its daemon, a worker does not learn that a starting replica has become ready.
         may_recover = (self.route.is_starting and self._context.has_daemon) or (self.pools and waited < RESTORE_SECONDS)
         if self._context.is_leaderless and not may_recover:
-            text = f"{name} has no ready replica, and this node has no leader that could start one"
+            cause = "has no leader" if self._context.has_daemon else "has no running daemon"
+            text = f"{name} has no ready replica, and this node {cause}"
             return Refusal(503, "no_leader", text, "see gpulayer status, or use another node")
         if waited >= self.spec.hold_seconds:
             text = f"no replica of {name} became ready within {format_duration(self.spec.hold_seconds)}"
@@ -287,23 +303,17 @@ class Service:
         return None
 
     def _wake(self) -> None:
-        for call in list(self.held):
-            if call in self.held and len(self._excluded(call)) < len(self.pools):
-                del self.held[call]
-                self._dispatch(call)
+        """Dispatch the held calls that have a replica, a few at a time."""
+        if not self._is_waking:
+            self._is_waking = True
+            self._wake_some()
 
-
-class _Probe(Connection):
-    """Tests whether a replica accepts a connection."""
-
-    __slots__ = ("_report",)
-
-    def __init__(self, loop: Loop, sock: socket.socket, report: Callable[[bool], None]) -> None:
-        super().__init__(loop, sock, is_connecting=True)
-        self._report = report
-
-    def opened(self) -> None:
-        self.close()
-
-    def closed(self) -> None:
-        self._report(self.is_open)
+    def _wake_some(self) -> None:
+        servable = (call for call in self.held if len(self._excluded(call)) < len(self.pools))
+        calls = list(islice(servable, WAKE_BATCH))
+        self._is_waking = bool(calls)
+        if calls:
+            self._loop.later(WAKE_PAUSE_SECONDS, self._wake_some)
+        for call in calls:
+            del self.held[call]
+            self._dispatch(call)

@@ -66,8 +66,9 @@ class Relay(Call):
     def client_ended(self) -> None:
         upstream = self._upstream
         is_connected = upstream is not None and upstream.is_open
-        # A client that closes without a byte before it is connected has left, as a port scanner does.
-        if self._replica_has_ended or self._client_has_ended or not (is_connected or self._early):
+        # A held client that closes without a byte has left, as a port scanner does.
+        has_left = self.service is not None and self in self.service.held and not self._early
+        if self._replica_has_ended or self._client_has_ended or has_left:
             return self.end()
         self._client_has_ended = True
         self._client.pause()
@@ -88,7 +89,7 @@ class Relay(Call):
     def replica_closed(self, upstream: Upstream) -> None:
         assert self.service is not None
         self._upstream = None
-        self.end() if upstream.is_open else self.service.retry(self, upstream.pool)
+        self._client.reset() if upstream.is_open else self.service.retry(self, upstream.pool)
 
     def end(self) -> None:
         """Close both sides once they have received what is queued for them."""

@@ -1,14 +1,17 @@
-"""Connections to replicas, and the pool of idle ones."""
+"""Connections to replicas: for requests, idle in a pool, and as probes."""
 
 from __future__ import annotations
 
 import math
 import socket
+from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from gpulayer.gateway.connection import Connection, dial
 from gpulayer.gateway.loop import Loop
 from gpulayer.model.gateway import Target
+from gpulayer.model.replica import Endpoint
 
 # Below the 5 s after which uvicorn and llama.cpp close an idle connection.
 IDLE_SECONDS = 3.0
@@ -105,3 +108,31 @@ class Upstream(Connection):
             user.replica_closed(self)
         elif self in self.pool.idle:
             self.pool.idle.remove(self)
+
+
+def probe(loop: Loop, endpoint: Endpoint, report: Callable[[OSError | None], None]) -> None:
+    """Test whether a replica accepts a connection. `report` is called later, with the error if it does not."""
+    try:
+        _Probe(loop, dial(endpoint.address, endpoint.port), report)
+    except OSError as error:
+        loop.deferred.append(partial(report, error))
+
+
+class _Probe(Connection):
+    __slots__ = ("_error", "_report")
+
+    def __init__(self, loop: Loop, sock: socket.socket, report: Callable[[OSError | None], None]) -> None:
+        super().__init__(loop, sock, is_connecting=True)
+        self._report = report
+        self._error: OSError | None = TimeoutError()
+
+    def opened(self) -> None:
+        self._error = None
+        self.close()
+
+    def failed_to_open(self, error: OSError) -> None:
+        self._error = error
+        self.close()
+
+    def closed(self) -> None:
+        self._report(self._error)

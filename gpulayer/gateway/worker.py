@@ -7,6 +7,7 @@ replicas for other gateways and relays the plain TCP ports.
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import resource
@@ -90,20 +91,23 @@ class Worker:
     def _daemon_connected(self, sock: socket.socket, _address: Any) -> None:
         if self._daemon is not None:
             self._daemon.close()
-        self._daemon = _DaemonLink(self.loop, sock, self._update, self._daemon_left)
-        self._context.has_daemon = True
+        on_silent = partial(self._set_contact, has_daemon=False, has_leader=False)
+        self._daemon = _DaemonLink(self.loop, sock, self._update, on_silent, self._daemon_left)
         self._report()
 
     def _daemon_left(self) -> None:
-        self._daemon, self._context.has_daemon = None, False
-        if self._context.leaderless_since is None:
-            self._context.leaderless_since = self.loop.now
+        self._daemon = None
+        self._set_contact(has_daemon=False, has_leader=False)
 
-    def _update(self, routes: wire.Routes) -> None:
-        if routes.has_leader:
+    def _set_contact(self, *, has_daemon: bool, has_leader: bool) -> None:
+        self._context.has_daemon = has_daemon
+        if has_leader:
             self._context.leaderless_since = None
         elif self._context.leaderless_since is None:
             self._context.leaderless_since = self.loop.now
+
+    def _update(self, routes: wire.Routes) -> None:
+        self._set_contact(has_daemon=True, has_leader=routes.has_leader)
         self.router.update(routes)
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self.clients.connections_max = min(CONNECTIONS_MAX, max(1, (descriptors - SPARE_DESCRIPTORS) // 2))
@@ -189,6 +193,8 @@ class Worker:
         self._relay_problems = []
         for port in sorted(wanted.keys() - self._relays.keys()):
             try:
+                if any(low <= port <= high for low, high in self._settings.reserved_ports):
+                    raise OSError(errno.EADDRINUSE, "this node reserves it")
                 self._relays[port] = Listener(self.loop, listen(self._settings.bind, port), partial(self._relay, port))
             except OSError as error:
                 self._relay_problems.append(f"cannot listen on port {port} for {wanted[port]}: {error.strerror}")
@@ -202,18 +208,34 @@ class Worker:
 
 
 class _DaemonLink(BatchingConnection):
-    __slots__ = ("_on_closed", "_on_routes", "_reader")
+    __slots__ = ("_is_silent", "_on_closed", "_on_routes", "_on_silent", "_reader", "_routes")
 
     def __init__(
-        self, loop: Loop, sock: socket.socket, on_routes: Callable[[wire.Routes], None], on_closed: Callable[[], None]
+        self,
+        loop: Loop,
+        sock: socket.socket,
+        on_routes: Callable[[wire.Routes], None],
+        on_silent: Callable[[], None],
+        on_closed: Callable[[], None],
     ) -> None:
+        """`on_routes` is also called when a silent daemon resumes."""
         super().__init__(loop, sock)
-        self._on_routes, self._on_closed = on_routes, on_closed
-        self._reader = wire.FrameReader(wire.Routes, wire.ROUTES_BYTES_MAX)
+        self._on_routes, self._on_silent, self._on_closed = on_routes, on_silent, on_closed
+        self._reader = wire.FrameReader(wire.Routes | None, wire.ROUTES_BYTES_MAX)
+        self._routes: wire.Routes | None = None
+        self._is_silent = False
 
     def received(self, data: bytes) -> None:
+        self.deadline = self.loop.now + 3 * wire.HEARTBEAT_SECONDS
         for routes in self._reader.feed(data):
-            self._on_routes(routes)
+            self._routes = routes or self._routes
+            if self._routes is not None and (routes is not None or self._is_silent):
+                self._is_silent = False
+                self._on_routes(self._routes)
+
+    def expire(self) -> None:
+        self._is_silent = True
+        self._on_silent()
 
     def closed(self) -> None:
         self._on_closed()

@@ -19,6 +19,7 @@ from gpulayer.model.ids import JobId
 
 ROUTES_BYTES_MAX = 32 * 2**20
 FRAME_BYTES_MAX = 2**20
+HEARTBEAT_SECONDS = 2.0
 
 
 class WorkerSettings(Struct, frozen=True, kw_only=True):
@@ -30,6 +31,8 @@ class WorkerSettings(Struct, frozen=True, kw_only=True):
     port: int
     """As configured; 0 for any free port."""
     domain: str = ""
+    reserved_ports: tuple[tuple[int, int], ...] = ()
+    """The inclusive ranges of the daemon's and the replicas' ports, which no TCP relay may take."""
     certificate: tuple[str, str] | None = None
     """The paths of the certificate chain and the key for clients. None: plain HTTP."""
     trust: tuple[str, str, str] | None = None
@@ -40,7 +43,10 @@ class WorkerSettings(Struct, frozen=True, kw_only=True):
 
 
 class Routes(Struct, frozen=True, kw_only=True):
-    """Everything that a worker needs to serve requests. It replaces the previous one."""
+    """Everything that a worker needs to serve requests. It replaces the previous one.
+
+    While nothing changes, the daemon sends None as a heartbeat.
+    """
 
     routes: tuple[Route, ...] = ()
     keys: tuple[GatewayKey, ...] = ()
@@ -119,7 +125,7 @@ FromChooser: TypeAlias = Chosen | Ping
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def frame(message: Struct) -> bytes:
+def frame(message: Struct | None) -> bytes:
     data = _encode(message)
     return len(data).to_bytes(4, "big") + data
 

@@ -40,29 +40,27 @@ def own_start_seconds() -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--samples", type=int, default=10)
-    parser.add_argument("--load-seconds", default="2", help="how long the server waits before it listens")
     options = parser.parse_args()
-    os.environ["LOAD_SECONDS"] = options.load_seconds
-    own, woken = [], []
+    extra = []
     with tempfile.TemporaryDirectory() as directory:
         hosts = Hosts(Path(directory), 3)
         try:
             leader = hosts.start().leader()
             entry = next(each for each in hosts.all if each is not leader)
             scaling = {"min_replicas": 0, "max_replicas": 1, "scale_down_after_seconds": 1}
-            env = {"LOAD_SECONDS": options.load_seconds}
-            entry.submit(SERVER, name="web", expose=True, public=True, env=env, **scaling)
+            entry.submit(SERVER, name="web", expose=True, public=True, **scaling)
             port = gateway_port(entry)
-            for _ in range(options.samples):
-                own.append(own_start_seconds())
+            for sample in range(options.samples):
                 entry.wait_job("web", lambda status: status["state"] == "idle" and not status["replicas"])
-                began = time.perf_counter()
+                # Different start times meet the periodic checks in different phases.
+                os.environ["LOAD_SECONDS"] = seconds = str(2 + sample / options.samples)
+                entry.call("POST", "/v1/jobs/web/update", {"changes": {"env": {"LOAD_SECONDS": seconds}}})
+                own, began = own_start_seconds(), time.perf_counter()
                 assert request(port, "GET", "/s/web/").status == 200
-                woken.append(time.perf_counter() - began)
+                extra.append(time.perf_counter() - began - own)
         finally:
             hosts.end()
-    for name, seconds in (("the server's own start", own), ("the first request at zero", woken)):
-        print(f"{name}: median {statistics.median(seconds):.2f} s, maximum {max(seconds):.2f} s")
+    print(f"beyond the server's own start: median {statistics.median(extra):.2f} s, maximum {max(extra):.2f} s")
 
 
 if __name__ == "__main__":

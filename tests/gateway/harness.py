@@ -75,7 +75,9 @@ class Gateway:
 
     def __init__(self, directory: Path, **settings):
         self.notices, self.statuses = [], []
-        self._updates = 0
+        self.is_frozen = False
+        """Sends no heartbeats, like a daemon that hangs."""
+        self._sending = threading.Lock()
         made = wire.WorkerSettings(version="test", bind="127.0.0.1", advertise="127.0.0.1", port=0, **settings)
         with listen("127.0.0.1", 0) as http_socket, listen("127.0.0.1", 0) as chooser:
             self.port, self.address = http_socket.getsockname()[1], Address(*chooser.getsockname())
@@ -92,12 +94,18 @@ class Gateway:
             while data := self.control.recv(65536):
                 for message in reader.feed(data):
                     (self.notices if isinstance(message, wire.Notice) else self.statuses).append(message)
+                if not self.is_frozen:
+                    self._send(None)
+
+    def _send(self, message):
+        with self._sending:
+            self.control.sendall(wire.frame(message))
 
     def set_routes(self, *routes, keys=(), has_leader=True):
         """Replace the routes, and wait until the worker uses them. KEY is always valid."""
-        self._updates += 1
-        self.control.sendall(wire.frame(wire.Routes(routes=routes, keys=(key_of(KEY), *keys), has_leader=has_leader)))
-        wait_for(lambda: self.statuses and self.statuses[-1].updates == self._updates, what=self.stderr)
+        before = self.statuses[-1].updates if self.statuses else 0
+        self._send(wire.Routes(routes=routes, keys=(key_of(KEY), *keys), has_leader=has_leader))
+        wait_for(lambda: self.statuses and self.statuses[-1].updates > before, what=self.stderr)
 
     def request(self, method, path, body=None, headers=AUTHORIZED):
         return request(self.port, method, path, body, headers)

@@ -4,6 +4,7 @@
 …/bytes?n=100            a body of that length      …/hang     no response until the client leaves
 …/status?n=500           that status                …/drop     closes without a response
 …/raw                    sends the request's body   …/ws       accepts an upgrade and echoes
+…/crash                  ends the server            …/upload   reads the body once `gate` is set
 anything else            the request, as JSON
 """
 
@@ -76,6 +77,11 @@ class Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             return
         server.paths.append(self.path)
+        if action == "crash":
+            self.read_body()
+            self.close_connection = True
+            server.kill()
+            return
         if action == "upload":
             server.gate.wait()
         body = self.read_body() if action != "early" else b""

@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from gpulayer.gateway import client
+from gpulayer.gateway.exchange import BUFFERED_BYTES_MAX
 from gpulayer.gateway.worker import SPARE_DESCRIPTORS
 from tests import suite
 from tests.gateway.harness import KEY, route
@@ -150,3 +151,14 @@ def test_mutated_requests_cause_no_internal_error_and_leave_nothing_behind(gatew
     assert web.paths
     wait_for(lambda: gateway.load("web").in_flight == 0)
     assert gateway.get("/s/web/").status == 200
+
+
+@pytest.mark.full
+def test_bodies_that_a_replica_does_not_read_count_against_the_memory_limit(gateway, web):
+    body = b'{"model": "m", "input": "%b"}' % (b"x" * 60 * 2**20)
+    with ExitStack() as stack:
+        for count in range(BUFFERED_BYTES_MAX // len(body)):
+            stack.enter_context(send(gateway, head("POST", "/v1/upload", f"Content-Length: {len(body)}") + body))
+            wait_for(lambda count=count: len(web.paths) > count)
+        assert gateway.request("POST", "/v1/embeddings", body).code == "gateway_overloaded"
+    wait_for(lambda: gateway.request("POST", "/v1/embeddings", body).status == 200 or web.gate.set())

@@ -170,3 +170,40 @@ def test_a_new_gateway_without_replicas_and_leader_is_not_ready(make_gateway, ma
         gateway.set_routes(route("web", make_replica("a").port), has_leader=False)
         assert read_response(held).status == 200
     assert (gateway.get("/readyz", {}).status, gateway.get("/s/web/").status) == (200, 200)
+
+
+def test_a_request_that_crashes_its_replica_is_not_passed_to_the_next(gateway, web, make_replica):
+    other = make_replica("b")
+    gateway.set_routes(route("web", web.port, other.port))
+    assert served_by(gateway) == {"a", "b"}
+    assert gateway.request("POST", "/s/web/crash", b"{}").status == 502
+    assert (web.paths + other.paths).count("/crash") == 1
+
+
+def test_a_replica_that_is_ejected_for_errors_can_still_be_addressed(gateway, web, make_replica):
+    gateway.set_routes(route("web", web.port, make_replica("b").port, hold_seconds=0))
+    assert {gateway.get("/s/web.1/status?n=500").status for _ in range(2 * FAILURES_MAX)} == {500}
+
+
+@pytest.mark.full
+def test_held_requests_do_not_overflow_a_short_listen_queue(gateway, make_replica):
+    replica = make_replica("a")
+    replica.socket.listen(5)
+    gateway.set_routes(route("web", is_autoscaled=True))
+    with ExitStack() as stack:
+        post = head("POST", "/s/web/", "Content-Length: 2", "Connection: close") + b"{}"
+        held = [stack.enter_context(send(gateway, post)) for _ in range(300)]
+        wait_for(lambda: gateway.load("web").held == len(held))
+        gateway.set_routes(route("web", replica.port, is_autoscaled=True))
+        assert {read_response(sock).status for sock in held} == {200}
+
+
+@pytest.mark.full
+def test_without_its_daemon_a_worker_forgets_a_replica_whose_port_may_be_reused(make_gateway, make_replica):
+    gateway, first = make_gateway(), make_replica("public", port := free_port())
+    gateway.set_routes(route("web", port, is_public=True, hold_seconds=1))
+    gateway.is_frozen = True
+    first.kill()
+    wait_for(lambda: any(notice.event == "replica_forgotten" for notice in gateway.notices))
+    make_replica("private", port)
+    assert gateway.get("/s/web/", {}).status == 503

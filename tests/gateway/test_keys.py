@@ -94,3 +94,20 @@ def test_a_script_of_another_origin_can_use_a_key(gateway, web, path):
     )
     response = gateway.request("POST", path, {"model": "m"}, origin | {"Authorization": f"Bearer {KEY}"})
     assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (200, "*")
+
+
+def test_a_second_copy_of_a_key_is_not_forwarded_either(gateway, web):
+    copies = {"Api-Key": KEY, "Proxy-Authorization": f'Bearer "{KEY}"', "Cookie": f"a=1, gpulayer_key={KEY}"}
+    response = gateway.get("/s/web/", {"X-Gpulayer-Key": KEY, "X-Licence": "gpl_3"} | copies)
+    assert KEY.encode() not in response.body
+    assert response.seen_headers["x-licence"] == "gpl_3"
+
+
+@pytest.mark.parametrize(("mode", "status"), [("no-cors", 401), ("navigate", 200)])
+def test_a_page_of_a_sibling_host_can_use_the_cookie_only_for_a_link(gateway, web, mode, status):
+    headers = {"Cookie": f"gpulayer_key={KEY}", "Sec-Fetch-Site": "same-site", "Sec-Fetch-Mode": mode}
+    assert gateway.get("/s/web/", headers).status == status
+
+
+def test_a_client_without_a_key_cannot_fill_the_memory_through_the_form(gateway, web):
+    assert gateway.request("POST", SIGN_IN, bytes(20_000), {}).status == 413

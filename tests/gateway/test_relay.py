@@ -5,6 +5,7 @@ import http.client
 import os
 import socket
 import ssl
+import struct
 import time
 
 import pytest
@@ -31,15 +32,28 @@ def test_the_prefix_can_be_kept(gateway, web):
     response = gateway.get("/s/web/lab")
     assert response.json["path"] == "/s/web/lab"
     assert "x-forwarded-prefix" not in response.seen_headers
+    by_name = AUTHORIZED | {"Host": "web.gpu.test"}
+    assert [gateway.get(path, by_name).json["path"] for path in ("/lab", "/s/web/lab")] == ["/s/web/lab"] * 2
 
 
 @pytest.mark.parametrize(
     ("location", "rewritten"),
-    [("/login", "/s/web/login"), ("/s/web/x", "/s/web/x"), ("//other/", "//other/"), ("next", "next")],
+    [
+        ("/login", "/s/web/login"),
+        ("/s/web/x", "/s/web/x"),
+        ("//other/", "//other/"),
+        ("next", "next"),
+        ("http://gateway/items/?a", "/s/web/items/?a"),
+        ("http://gateway//other/", "http://gateway//other/"),
+        ("http://other/", "http://other/"),
+    ],
 )
 def test_a_redirect_stays_below_the_prefix(gateway, web, location, rewritten):
     raw = f"HTTP/1.1 302 Found\r\nLocation: {location}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
-    assert gateway.request("POST", "/s/web/raw", raw.encode()).headers["Location"] == rewritten
+    assert (
+        gateway.request("POST", "/s/web/raw", raw.encode(), AUTHORIZED | {"Host": "gateway"}).headers["Location"]
+        == rewritten
+    )
 
 
 def test_a_missing_slash_is_added_by_a_redirect(gateway, web):
@@ -172,6 +186,28 @@ def test_plain_tcp_is_relayed_and_each_side_closes_independently(gateway):
             accepted.sendall(b"answer")
         assert read_all(client) == b"greeting answer"
     assert gateway.get("/s/grpc/").status == 404
+
+
+def test_a_relay_serves_a_client_that_only_listens_and_passes_on_a_reset(gateway):
+    port = free_port()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(10)
+        gateway.set_routes(route("feed", server.getsockname()[1], tcp_port=port))
+        for _ in range(5):
+            client = socket.create_connection(("127.0.0.1", port), timeout=60)
+            client.shutdown(socket.SHUT_WR)
+            with server.accept()[0] as accepted:
+                accepted.sendall(b"part")
+                assert read_until(client, b"part") == b"part"
+                accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            with pytest.raises(ConnectionResetError):
+                read_all(client)
+
+
+def test_a_relay_never_takes_a_port_of_its_daemon(make_gateway):
+    gateway = make_gateway(reserved_ports=((port := free_port(), port),))
+    gateway.set_routes(route("web", tcp_port=port))
+    assert gateway.statuses[-1].problems == (f"cannot listen on port {port} for web: this node reserves it",)
 
 
 def test_a_taken_tcp_port_is_reported_and_http_goes_on(gateway, web):

@@ -89,6 +89,17 @@ def test_a_taken_port_is_reported_and_a_killed_worker_is_replaced(make_daemon):
 
 
 @pytest.mark.full
+def test_commands_describe_an_exposed_service_in_their_own_terms(make_daemon):
+    daemon = make_daemon().start()
+    daemon.wait_ready(daemon.submit(SERVER, name="web"))
+    assert "add --expose" in daemon.cli("job", "update", "web", "--public").stderr
+    daemon.call("POST", "/v1/jobs/web/scale", {"replicas": 0})
+    assert "web is parked\n" in daemon.cli("status").stdout
+    key = daemon.call("POST", "/v1/tokens", {"role": "invoke"})
+    assert "gateway" in daemon.cli("token", "revoke", key["id"]).stderr
+
+
+@pytest.mark.full
 def test_a_configured_certificate_is_used_once_it_exists(make_daemon, tmp_path):
     config = f'[gateway]\ntls_cert = "{tmp_path}/node.pem"\ntls_key = "{tmp_path}/node.key"\n'
     daemon = make_daemon(config=config).start()

@@ -12,21 +12,21 @@ def given(term, digest):
     return CatalogGiven(stamp=OrderStamp(1, term, 9), catalog=Catalog(keys=(GatewayKey(digest=digest),)))
 
 
-async def test_a_deposed_leader_cannot_bring_back_a_revoked_key_also_after_a_restart(tmp_path, nursery):
+async def test_the_newest_catalog_is_kept_whatever_a_deposed_leader_sends(tmp_path, nursery):
     store = CatalogStore(tmp_path)
     store.take(given(2, "new"))
+    store.take(given(1, "revoked"))
     nursery.start_soon(store.run)
     with trio.fail_after(60):
         while not await trio.Path(tmp_path / FILE_NAME).exists():
             await trio.lowlevel.checkpoint()
     for each in (store, CatalogStore(tmp_path)):
-        each.take(given(1, "revoked"))
         assert each.catalog.value == given(2, "new").catalog
 
 
 def test_a_damaged_file_allows_no_key_until_the_leader_sends_the_catalog(tmp_path):
     (tmp_path / FILE_NAME).write_bytes(b"\xff damaged")
     store = CatalogStore(tmp_path)
-    assert store.catalog.value == Catalog()
+    assert (store.catalog.value, store.is_known) == (Catalog(), False)
     store.take(given(1, "key"))
     assert store.catalog.value.keys

@@ -226,7 +226,7 @@ def _say_replica(replica: Mapping[str, Any], told: Mapping[str, Any] | None, *, 
     if replica["next"]:
         say(f"  next: {clean(replica['next'])}")
     for old in replica.get("draining", ()):
-        say(f"  attempt {old['attempt']} on {old['node']}: {reason_sentence(old['reason'])}")
+        say(f"  attempt {old['attempt']} on {old['node']}: {reason_text(old['reason'])}")
     if (check := replica.get("check")) and check["last"]:
         say(f"  check: {_check_text(check)}")
     if replica["last_exit"]:

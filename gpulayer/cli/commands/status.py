@@ -81,7 +81,8 @@ def say_cluster(found: Mapping[str, Any]) -> None:
     say(f"jobs: {by_state or 'none'}")
     services = found.get("services", [])  # a 0.1.0 daemon reports none
     for job in services[:SERVICES_SHOWN_MAX]:
-        _say_job(f"{job['name']} is running, {job['ready']} of {job['replicas']} ready: {location(job)}")
+        where = f", {job['ready']} of {job['replicas']} ready: {location(job)}" if job["replicas"] else ""
+        _say_job(f"{job['name']} is {job['state']}{where}")
     if len(services) > SERVICES_SHOWN_MAX:
         _say_job("more services are running: gpulayer job list")
     queued = {job["id"] for job in found["queued"]}

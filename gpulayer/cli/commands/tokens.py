@@ -147,7 +147,12 @@ def token_revoke(token_id: str, /, *, connection: Connection = LOCAL) -> None:
     token_id
         The id from `gpulayer token list`.
     """
-    connection.client().revoke_token(token_id)
+    client = connection.client()
+    is_key = any(token["id"] == token_id and token.get("role") == "invoke" for token in client.tokens())
+    client.revoke_token(token_id)
+    if is_key:
+        note(f"revoked key {token_id}; a gateway that is cut off accepts it until its daemon reaches a leader")
+        return
     alone = format_duration(APPROVED_SECONDS_ALONE)
     note(
         f"revoked token {token_id}: it can no longer join or change anything, and stops working for reads within "

@@ -17,6 +17,7 @@ from gpulayer.client.calls import Document
 from gpulayer.client.requests import changes_of
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.options import InvalidOption
 from gpulayer.model.units import parse_duration
 
 _OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable and key != "env_file")
@@ -86,8 +87,23 @@ def job_update(
     before = handle.status()
     if changes.get("check"):
         validate_change(changes["check"], handle.spec().get("check"))
-    answer = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)
+    try:
+        answer = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)
+    except InvalidRequest as error:
+        raise (request is None and error.field and _as_typed(handle, changes)) or error from None
     _followed(handle, before, answer, wait_seconds, detach=detach, json=json)
+
+
+def _as_typed(job: Job, changes: dict[str, Any]) -> InvalidOption | None:
+    """Repeat the daemon's validation of the combined options, so that the error names flags instead of JSON keys."""
+    from gpulayer.wire.api.fields import merged
+    from gpulayer.wire.api.job_spec import SPEC_KEYS, read_submit
+
+    try:
+        read_submit(merged({key: value for key, value in job.spec().items() if key in SPEC_KEYS}, changes_of(changes)))
+    except InvalidRequest as error:
+        return error if isinstance(error, InvalidOption) else None
+    return None
 
 
 def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:

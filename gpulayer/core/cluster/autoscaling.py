@@ -38,7 +38,7 @@ def autoscale(state: ClusterState, command: Autoscale) -> Applied:
         "target_concurrency": str(target_concurrency(job.spec)),
     }
     if measured.start_seconds is not None:
-        text += f"; a replica starts in {format_duration(round(measured.start_seconds, 1))}"
+        text += f"; measured start time {format_duration(round(measured.start_seconds, 1))}"
         data["start_seconds"] = f"{measured.start_seconds:.1f}"
     if measured.throughput is not None:
         text += f"; a replica completes {measured.throughput:.3g} requests/s"

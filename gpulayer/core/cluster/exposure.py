@@ -50,7 +50,7 @@ def _taken(problem: str, option: str, owner: Job, claim: JobSpec) -> Rejected:
     elif claim is not owner.spec:
         remedy = f"wait until the update of {owner.name} has finished"
     else:
-        remedy = f"remove it there with gpulayer job update {owner.name}"
+        remedy = f"remove it there with gpulayer job update {owner.name} --unset {option.removeprefix('--')}"
     return Rejected(
         code="refused", message=f"{problem} service {owner.name}", hint=f"choose another {option}, or {remedy}"
     )

@@ -201,12 +201,13 @@ def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]
     if job.autoscaling is not None:  # the scale-down delay was for the previous count
         job = replace(job, autoscaling=replace(job.autoscaling, surplus=None))
     indexes = tuple(sorted(changed))
-    listed = ", ".join(map(str, indexes[:5])) + (f" and {len(indexes) - 5} more" if len(indexes) > 5 else "")
-    what = "new" if job.size > before.size else "stopped"
+    listed = ", ".join(f"{job.name}.{index}" for index in indexes[:5])
+    listed += f" and {len(indexes) - 5} more" if len(indexes) > 5 else ""
+    what = "added" if job.size > before.size else "removed"
     event = event_of(
         state,
         "job.scaled",
-        f"{job.name} scaled from {before.size} to {counted(job.size, 'replica')}; {what}: {listed}",
+        f"{job.name} scaled from {before.size} to {counted(job.size, 'replica')} ({what} {listed})",
         job=job.id,
         data=(("replicas", str(job.size)), ("was", str(before.size))),
     )

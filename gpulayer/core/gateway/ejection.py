@@ -37,6 +37,8 @@ class Ejection:
     def __init__(self) -> None:
         self.excluded: frozenset[str] = frozenset()
         """The keys of the replicas that get no requests."""
+        self.unreachable: frozenset[str] = frozenset()
+        """Those of them that do not even get the requests that are addressed to them."""
         self._suspect: dict[str, bool] = {}
         self._troubles: dict[str, _Trouble] = {}
 
@@ -96,5 +98,5 @@ class Ejection:
 
     def _update(self) -> None:
         ejected = {key: trouble for key, trouble in self._troubles.items() if trouble.probe_at is not None}
-        is_all = len(ejected) == len(self._suspect)
-        self.excluded = frozenset(key for key, trouble in ejected.items() if trouble.is_unreachable or not is_all)
+        self.unreachable = frozenset(key for key, trouble in ejected.items() if trouble.is_unreachable)
+        self.excluded = self.unreachable if len(ejected) == len(self._suspect) else frozenset(ejected)

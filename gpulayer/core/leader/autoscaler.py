@@ -247,7 +247,7 @@ class Autoscaler:
         if service.job.size or now < service.retry_at:
             return None
         in_flight = sum(load.in_flight for at, load in service.reports.values() if now - at < SETTLE_SECONDS)
-        if not in_flight:
+        if not in_flight and not service.sample.arrived:  # with a hold timeout of 0, a request is refused at once
             return None
         service.load = replace(service.load, in_flight=in_flight)
         return _scale(service, within_range(service.job.spec, 1), "request", now)
@@ -262,7 +262,8 @@ class Autoscaler:
         if not job.size:
             return self._wake(service, now)
         need = service.load.needed
-        if replicas.starting or job.rollout is not None:
+        has_run = replicas.ready or service.start_seconds is not None or service.record.decision is not None
+        if replicas.starting or job.rollout is not None or not has_run:
             need = max(need, 1)  # finish the start or the update, which shows whether the revision works
         need = within_range(job.spec, need + replicas.ended if need else 0)
         service.needs.add(now, min(need, job.size))

@@ -37,8 +37,8 @@ class Drain(Struct, frozen=True, kw_only=True):
 
     def reason(self, withdrawn: Reason) -> Reason:
         """Describe what the run is waiting for, and why it was withdrawn."""
-        waits_for = f"{counted(self.connections, 'connection')} open" if self.connections else "unlisted"
-        return Reason(code="draining", text=f"draining: {waits_for} ({withdrawn.text or withdrawn.code})")
+        waits_for = f"{counted(self.connections, 'connection')} open" if self.connections else "gets no new requests"
+        return Reason(code="draining", text=f"{waits_for} ({withdrawn.text or withdrawn.code})")
 
 
 def begin(timeout_seconds: float, now: Instant, *, elapsed_seconds: float = 0.0) -> Drain:

@@ -23,20 +23,21 @@ RETRY_SECONDS = 10.0
 class CatalogStore:
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / FILE_NAME
-        self._given = CatalogGiven(stamp=BEFORE_ALL, catalog=Catalog())
+        # The stamp is not stored: a damaged one could shut out every later catalog.
+        self._stamp = BEFORE_ALL
+        self._loaded, self.is_known = Catalog(), False
         try:
-            self._given = decode(CatalogGiven, self._path.read_bytes())
+            self._loaded, self.is_known = decode(Catalog, self._path.read_bytes()), True
         except FileNotFoundError:
             pass
         except (OSError, DecodeError) as error:
             log.warning("gateway.catalog_unreadable", path=str(self._path), reason=str(error))
-        self._loaded = self._given.catalog
         self.catalog: Watch[Catalog] = Watch(self._loaded)
 
     def take(self, given: CatalogGiven) -> None:
         """Use a catalog, unless it comes from a leader that has been replaced."""
-        if given.stamp >= self._given.stamp:
-            self._given = given
+        if given.stamp >= self._stamp:
+            self._stamp, self.is_known = given.stamp, True
             if given.catalog != self.catalog.value:
                 self.catalog.set(given.catalog)
 
@@ -46,15 +47,15 @@ class CatalogStore:
         while True:
             stored = await self.catalog.wait_for(lambda catalog, stored=stored: catalog is not stored)  # type: ignore[misc]
             try:
-                await trio.to_thread.run_sync(self._write, self._given)
+                await trio.to_thread.run_sync(self._write, stored)
             except OSError as error:
                 log.warning("gateway.catalog_not_stored", path=str(self._path), reason=error.strerror)
                 stored = None
                 await trio.sleep(RETRY_SECONDS)
 
-    def _write(self, given: CatalogGiven) -> None:
+    def _write(self, catalog: Catalog) -> None:
         try:
-            atomic_write(self._path, encode(given))
+            atomic_write(self._path, encode(catalog))
         except OSError:
             self._path.unlink(missing_ok=True)  # it may hold a key that has been revoked
             raise

@@ -90,6 +90,7 @@ class Gateway:
     # --- routes ---
 
     async def _follow_routes(self) -> None:
+        await self._view.wait_for(lambda _: self._store.is_known)  # until then, surviving workers know better
         with trio.move_on_after(SETTLE_SECONDS_MAX):
             await self._view.wait_for(lambda _: self._context.session.is_current and _is_complete(self._table()))
         while True:
@@ -222,6 +223,7 @@ def _settings(config: Config) -> wire.WorkerSettings:
         advertise=config.advertise,
         port=gateway.port,
         domain=gateway.domain,
+        reserved_ports=(config.service_ports, *((port, port) for port in (config.api_port, config.peer_port) if port)),
         certificate=gateway.certificate or (None if is_plain else own),
         trust=(*own, str(files.ca_path)),
     )

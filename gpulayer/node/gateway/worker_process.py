@@ -102,9 +102,10 @@ class WorkerProcess:
         sent = None
         with suppress(trio.BrokenResourceError):
             while True:
-                sent = await routes.wait_for(lambda value, sent=sent: value is not sent)  # type: ignore[misc]
-                assert sent is not None
-                await stream.send_all(wire.frame(sent))
+                with trio.move_on_after(wire.HEARTBEAT_SECONDS):
+                    await routes.wait_for(lambda value, sent=sent: value is not sent)  # type: ignore[misc]
+                message, sent = None if routes.value is sent else routes.value, routes.value
+                await stream.send_all(wire.frame(message))
 
     async def _receive(
         self, stream: trio.SocketStream, on_message: Callable[[wire.WorkerStatus | wire.Notice], None]

@@ -14,8 +14,9 @@ from gpulayer.runtime.checks import sock_diag
 log = structlog.get_logger()
 
 POLL_SECONDS = 0.5
-# A connection in the accept queue is established. One in its handshake will be soon.
-_OPEN = (sock_diag.ESTABLISHED, sock_diag.SYN_RECV)
+# A connection in the accept queue is established. One in its handshake will be soon. A client that has closed only its
+# sending side is still waiting for the response.
+_OPEN = (sock_diag.ESTABLISHED, sock_diag.SYN_RECV, sock_diag.CLOSE_WAIT)
 _INET_DIAG_INFO = 2
 # From struct tcp_info: tcpi_retransmits, tcpi_last_data_sent and tcpi_last_data_recv. Times are milliseconds ago.
 _TCP_INFO = struct.Struct("=2xB41xI4xI")

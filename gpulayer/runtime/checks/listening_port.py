@@ -27,6 +27,7 @@ from gpulayer.model.replica import Endpoint, Reason
 from gpulayer.runtime.checks import sock_diag
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.process.orphans import variable
+from gpulayer.runtime.ticks import next_tick_at
 from gpulayer.shim import tree
 from gpulayer.shim.tree import ProcessStat
 
@@ -36,6 +37,8 @@ log = structlog.get_logger()
 CHECK_INTERVAL_SECONDS = 1.0
 # Extra checks after a start, so that a service that listens after 40 ms is detected after 50 ms.
 FIRST_CHECKS_SECONDS = (0.02, 0.05, 0.1, 0.2, 0.4, 0.7)
+# Until it listens, a run that requests may be waiting for is checked this often.
+AWAITED_INTERVAL_SECONDS = 0.2
 # A full listen queue delays a connect until the retransmission, one second later.
 CONNECT_SECONDS_MAX = 1.0
 # Look a new socket up this many times before treating it as foreign, because the tree may fork during a lookup.
@@ -240,6 +243,7 @@ class _Watched:
     tree: Callable[[], Iterable[int]]
     first_checks: list[float]
     """The trio times of the extra checks after a start, soonest last."""
+    is_awaited: bool = False
     found_inode: int = 0
     reported: object = None
     """The last reported outcome: True if listening, a Reason if not, or None before the first report."""
@@ -270,14 +274,23 @@ class ListenerChecks:
         return trio.current_time() - self._last_round if self._watched else 0.0
 
     def watch(
-        self, attempt: AttemptId, *, run: int, port: int, pids: Callable[[], Iterable[int]], fresh: bool = True
+        self,
+        attempt: AttemptId,
+        *,
+        run: int,
+        port: int,
+        pids: Callable[[], Iterable[int]],
+        fresh: bool = True,
+        is_awaited: bool = False,
     ) -> None:
         """Check the run until `forget`. `pids` lists its processes, and is called only when a new socket appears."""
         now = trio.current_time()
         if not self._watched:
             self._last_round = now
         checks = [now + seconds for seconds in reversed(FIRST_CHECKS_SECONDS)] if fresh else [now]
-        self._watched[attempt] = _Watched(attempt=attempt, run=run, port=port, tree=pids, first_checks=checks)
+        self._watched[attempt] = _Watched(
+            attempt=attempt, run=run, port=port, tree=pids, first_checks=checks, is_awaited=is_awaited
+        )
         self._changed.set()
 
     def forget(self, attempt: AttemptId, run: int | None = None) -> None:
@@ -321,6 +334,8 @@ class ListenerChecks:
         for watched in due:
             while watched.first_checks and watched.first_checks[-1] <= now:
                 watched.first_checks.pop()
+            if watched.is_awaited and watched.listener is None and not watched.first_checks:
+                watched.first_checks.append(next_tick_at(AWAITED_INTERVAL_SECONDS))
         try:
             failpoint("listeners.before_look")
             table = listening()

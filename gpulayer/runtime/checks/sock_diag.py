@@ -8,7 +8,7 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator
 
-ESTABLISHED, SYN_RECV, LISTEN = 1, 3, 10
+ESTABLISHED, SYN_RECV, CLOSE_WAIT, LISTEN = 1, 3, 8, 10
 
 _SOCK_DIAG_BY_FAMILY = 20
 _NETLINK_SOCK_DIAG = 4

@@ -38,6 +38,7 @@ class Services:
     devices: Devices
     gpu_ids: GpuIds
     is_withdrawn: Callable[[AttemptId], bool]
+    is_exposed: Callable[[AttemptId], bool]
     log: Json
     nofile: tuple[int, int] | None
     boot_id: str

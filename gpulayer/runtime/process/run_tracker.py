@@ -130,7 +130,11 @@ class RunTracker:
 
     def watch_port(self, run: Run, *, fresh: bool) -> None:
         if run.port is not None and not run.is_stopping and not run.has_exited:
-            self._services.checks.watch(self._context.id, run=run.number, port=run.port, pids=self._pids, fresh=fresh)
+            attempt = self._context.id
+            is_awaited = self._services.is_exposed(attempt)
+            self._services.checks.watch(
+                attempt, run=run.number, port=run.port, pids=self._pids, fresh=fresh, is_awaited=is_awaited
+            )
 
     def _pids(self) -> list[int]:
         shim, cgroup = self.connection.shim, self._context.cgroup

@@ -45,6 +45,14 @@ def spec_from_json(document: object) -> JobSpec:
 
 
 def submit_from_json(document: object) -> SubmitRequest:
+    try:
+        return read_submit(document)
+    except InvalidOption as error:
+        raise error.shown_on("json") from None
+
+
+def read_submit(document: object) -> SubmitRequest:
+    """Like `submit_from_json`, but raise InvalidOption where possible, which any surface can spell."""
     fields = Fields(document, SPEC_KEYS)
     kind = cast(JobKind, fields.one_of("kind", ("service", "batch")) if fields.has("kind") else "batch")
     values = {}
@@ -55,10 +63,7 @@ def submit_from_json(document: object) -> SubmitRequest:
     is_derived = "name" not in values
     if is_derived:
         values["name"] = name_from_command(values["argv"])
-    try:
-        return SubmitRequest(spec=build_spec(kind, values), name_is_derived=is_derived)
-    except InvalidOption as error:
-        raise error.shown_on("json") from None
+    return SubmitRequest(spec=build_spec(kind, values), name_is_derived=is_derived)
 
 
 def _read(fields: Fields, option: Option) -> Any:

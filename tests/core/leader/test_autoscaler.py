@@ -101,6 +101,19 @@ def test_a_request_wakes_an_idle_service_without_a_tick() -> None:
     assert world.sizes == [0, 1]
 
 
+def test_a_service_that_has_never_run_does_not_become_idle() -> None:
+    world = World(gpus=0)
+    world.run(3 * DELAY)
+    assert world.sizes == []
+
+
+def test_a_request_that_was_not_held_wakes_an_idle_service_too() -> None:
+    world = World()
+    world.run(DELAY + 1)
+    world.step(report(arrived=1, idle_seconds=0.0))
+    assert world.sizes == [0, 1]
+
+
 def test_a_request_that_arrives_before_the_scale_down_commits_starts_a_replica_again() -> None:
     world = World(scale_down_after_seconds=5.0)
     proposals = []

@@ -22,8 +22,11 @@ def test_accepted_and_queued_connections_count_until_they_close(monkeypatch, has
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
         assert count_connections(address[1]) == 0
-        with socket.create_connection(address), socket.create_connection(address), server.accept()[0]:
+        with socket.create_connection(address) as first, socket.create_connection(address), server.accept()[0] as end:
+            first.shutdown(socket.SHUT_WR)
+            assert end.recv(1) == b""
             wait_for(lambda: count_connections(address[1]) == 2)
+        server.accept()[0].close()
         wait_for(lambda: count_connections(address[1]) == 0)
 
 
