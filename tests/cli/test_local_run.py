@@ -676,6 +676,7 @@ def test_sigterm_to_the_private_node_stops_its_job(host: Host) -> None:
 # --- devices ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_a_gpu_that_a_daemon_has_given_away_is_waited_for(tmp_path: Path, host_with_gpu: Host) -> None:
     host = host_with_gpu
     daemon = Daemon(tmp_path, config=NAMED_GPU).start()

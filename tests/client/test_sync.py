@@ -170,6 +170,7 @@ def test_what_is_followed_goes_on_through_a_kill_of_the_daemon(tmp_path: Path) -
         daemon.end()
 
 
+@pytest.mark.full
 def test_a_watch_goes_on_through_a_kill_of_the_daemon(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path).start()
     try:

@@ -106,6 +106,7 @@ def test_an_old_data_directory_and_its_running_shims_work(
     daemon.wait_nothing_left()
 
 
+@pytest.mark.full
 def test_an_old_backup_restores_and_the_release_refuses_what_comes_after(
     release: Release, make_daemon: DaemonMaker, tmp_path: Path
 ) -> None:

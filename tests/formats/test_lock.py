@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+import pytest
+
 import gpulayer
 from tests.formats import lock
 from tests.formats.describe import describe
@@ -99,6 +101,7 @@ def test_breaking_changes_are_reported_and_not_recorded(tmp_path: Path) -> None:
     assert lock_files(tmp_path) == lock_files(lock.DIRECTORY)
 
 
+@pytest.mark.full
 def test_renames_with_wire_names_and_new_wording_change_nothing_and_additions_are_recorded(tmp_path: Path) -> None:
     edits = [
         (r"\bCordonNode\b", "Cordon"),

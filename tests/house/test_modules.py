@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+from functools import cache
 from pathlib import Path
 
 import gpulayer
@@ -17,11 +18,16 @@ def python_files(*folders: str) -> list[Path]:
     return [path for folder in folders for path in sorted((ROOT / folder).rglob("*.py"))]
 
 
+@cache
+def parsed(path: Path) -> ast.Module:
+    return ast.parse(path.read_text())
+
+
 def test_every_module_says_what_it_is_for() -> None:
     silent = [
         str(path.relative_to(ROOT))
         for path in python_files("gpulayer", "tests", "executable", "fuzz", "examples")
-        if path.read_text().strip() and not ast.get_docstring(ast.parse(path.read_text()))
+        if path.read_text().strip() and not ast.get_docstring(parsed(path))
     ]
     assert not silent
 
@@ -32,7 +38,7 @@ def test_a_package_file_holds_public_names_and_no_code() -> None:
     for path in PACKAGE.rglob("__init__.py"):
         if path.parent == PACKAGE:
             continue
-        for node in ast.parse(path.read_text()).body:
+        for node in parsed(path).body:
             is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
             is_all = isinstance(node, ast.Assign) and [ast.unparse(target) for target in node.targets] == ["__all__"]
             if not (is_docstring or is_all or isinstance(node, ast.Import | ast.ImportFrom)):
@@ -82,7 +88,7 @@ def test_nothing_is_caught_in_silence() -> None:
     silent = [
         f"{path.relative_to(ROOT)}:{handler.lineno}"
         for path in python_files("gpulayer")
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in ast.walk(parsed(path))
         if isinstance(node, ast.Try)
         for handler in node.handlers
         if catches_everything(handler) and not is_honest(node, handler)
@@ -94,7 +100,7 @@ def test_tests_use_the_real_thing() -> None:
     wrong = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
         for path in python_files("tests")
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in ast.walk(parsed(path))
         if (isinstance(node, ast.ImportFrom) and (node.module or "").startswith("unittest"))
         or (isinstance(node, ast.Import) and any(alias.name.startswith("unittest") for alias in node.names))
     ]
@@ -106,7 +112,7 @@ def test_every_reader_of_a_test_folder_finds_named_behaviour() -> None:
     terse = [
         f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
         for path in python_files("tests")
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in ast.walk(parsed(path))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and node.name.startswith("test_")
         and len(node.name.split("_")) < 4

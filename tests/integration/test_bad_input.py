@@ -339,6 +339,7 @@ def test_an_address_that_no_other_host_can_reach_is_not_advertised(make_daemon: 
     assert not daemon.data_dir.exists()
 
 
+@pytest.mark.full
 def test_a_data_directory_that_was_open_to_others_is_closed_and_that_is_said(make_daemon: DaemonMaker) -> None:
     daemon = make_daemon()
     daemon.data_dir.mkdir(parents=True, mode=0o755)

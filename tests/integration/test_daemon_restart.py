@@ -173,6 +173,7 @@ def test_a_pid_that_belongs_to_another_program_by_now_is_never_signalled(make_da
         stranger.wait(60)
 
 
+@pytest.mark.full
 def test_the_event_feed_goes_on_where_a_reader_left_off_across_a_crash(daemon: Daemon) -> None:
     job = daemon.submit(serve())
     daemon.wait_ready(job)

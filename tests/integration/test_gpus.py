@@ -81,6 +81,7 @@ def test_a_replica_without_gpus_sees_none(host: Daemon) -> None:
     assert b"ROCR_VISIBLE_DEVICES=" in mine
 
 
+@pytest.mark.full
 def test_shares_of_one_gpu_add_up_to_one(make_daemon: DaemonMaker, tmp_path: Path) -> None:
     nvml = FakeNvml(tmp_path, gpus=1)
     host = make_daemon(env=nvml.env()).start()

@@ -125,6 +125,7 @@ def test_a_gpu_is_free_only_when_no_process_of_its_replica_is_left(make_daemon: 
     assert daemon.wait_ended(following)["state"] == "succeeded"
 
 
+@pytest.mark.full
 def test_replicas_go_to_different_nodes_unless_told_that_any_will_do(daemon: Daemon) -> None:
     job = hold(daemon, replicas=2, name="apart")
     status = daemon.wait_job(job, lambda status: status["replicas"][0]["state"] == "ready")
@@ -146,6 +147,7 @@ def test_a_dry_run_says_where_it_would_go_and_changes_nothing(daemon: Daemon) ->
     assert daemon.cli("submit", "--dry-run", "--gpus", "1", "--", "true").returncode == 0
 
 
+@pytest.mark.full
 def test_a_higher_priority_is_placed_first(make_daemon: DaemonMaker) -> None:
     daemon = make_daemon(config=ONE_GPU).start()
     holder = hold(daemon, gpus=1)

@@ -19,6 +19,7 @@ def port_of(endpoint: str) -> int:
 
 
 @pytest.mark.shared_daemon
+@pytest.mark.full
 def test_a_new_run_never_gets_the_port_that_the_old_one_still_holds(daemon: Daemon) -> None:
     """The new run could not bind while the old one is still shutting down."""
     slow_to_stop = """

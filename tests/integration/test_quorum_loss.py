@@ -19,6 +19,7 @@ from tests.wording import pin
 
 
 @pytest.mark.production_timing
+@pytest.mark.full
 def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
     cluster: Callable[[int], Hosts],
 ) -> None:

@@ -77,6 +77,7 @@ def test_a_service_that_ended_says_how(daemon: Daemon, code: str, script: str, s
     assert status["replicas"][0]["reason"]["code"] == code
 
 
+@pytest.mark.full
 def test_a_replica_that_backs_off_says_what_happened_and_when_it_goes_on(daemon: Daemon) -> None:
     job = daemon.submit(sh("echo about to fail; exit 9"), port=False, name="loop")
     replica = daemon.wait_replica(job, lambda replica: replica["restarts"] >= 2 and replica["state"] == "backing_off")

@@ -178,6 +178,7 @@ def test_a_replica_that_was_removed_by_hand_is_noticed_and_replaced(daemon: Daem
     daemon.wait_nothing_left()
 
 
+@pytest.mark.full
 def test_a_restart_keeps_its_own_gpu_and_nobody_gets_in_between(make_daemon: DaemonMaker) -> None:
     """The restart must not find its own GPU in use, and a waiting job must not take the GPU between two runs."""
     daemon = make_daemon(config=ONE_GPU).start()

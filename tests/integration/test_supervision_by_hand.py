@@ -190,6 +190,7 @@ def test_audit_can_look_at_a_tree_of_any_depth(daemon: Daemon, tmp_path: Path) -
     daemon.wait_nothing_left()
 
 
+@pytest.mark.full
 def test_audit_finds_what_a_stopped_daemon_cannot_mend(daemon: Daemon) -> None:
     """The audit inspects the host independently, before the daemon can notice that the shim was killed."""
     job = daemon.submit(serve(), name="web")

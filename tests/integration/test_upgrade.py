@@ -146,6 +146,7 @@ def test_another_version_adopts_what_this_one_started(
     assert daemon.wait_ended(web)["state"] == "cancelled"
 
 
+@pytest.mark.full
 def test_a_log_of_a_format_that_this_version_does_not_know_is_refused(daemon: Daemon) -> None:
     assert daemon.stop() == 0
     replace(daemon.data_dir / "node.json", (r'"format": \d+', '"format": 99'))

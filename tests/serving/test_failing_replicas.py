@@ -26,6 +26,7 @@ def event_kinds(node, job):
     return [json.loads(line)["kind"] for line in node.cli("job", "events", job, "--json").stdout.splitlines()]
 
 
+@pytest.mark.full
 def test_a_service_that_fails_on_one_node_moves_after_three_starts(hosts, tmp_path):
     # It fails on whichever node it is placed first.
     script = 'test -e bad || echo $GPULAYER_NODE > bad; test $GPULAYER_NODE = $(cat bad) && exit 1; exec "$@"'

@@ -60,6 +60,7 @@ def test_programs_that_need_indices_get_them_while_they_are_provable(
     wait_for(lambda: any("GPU 1 is lost" in line["text"] for line in daemon.log_lines("llm")))
 
 
+@pytest.mark.full
 def test_the_node_default_applies_to_jobs_without_gpu_ids(make_daemon: DaemonMaker, tmp_path: Path) -> None:
     nvml = FakeNvml(tmp_path, gpus=1)
     daemon = make_daemon(env=nvml.env(), config='[devices]\ngpu_ids = "index"\n').start()
@@ -78,6 +79,7 @@ def test_an_unknown_node_default_is_refused(tmp_path: Path) -> None:
     pin(f"{raised.value.message}\nhint: {raised.value.hint}")
 
 
+@pytest.mark.full
 def test_a_process_on_a_gpu_that_its_replica_does_not_hold_is_reported(
     make_daemon: DaemonMaker, tmp_path: Path
 ) -> None:

@@ -73,6 +73,7 @@ def test_an_update_under_load_fails_no_request_and_followers_switch_with_the_lea
 
 
 @pytest.mark.parametrize("fault", ["never loads", "crashes while loading"])
+@pytest.mark.full
 def test_an_update_to_a_broken_model_is_rolled_back_without_a_failed_request(
     submitted, follower, server, is_real, fault, tmp_path
 ):
@@ -119,6 +120,7 @@ def test_a_stopped_server_is_unlisted_and_then_restarted(submitted, hosts, follo
     assert "GET /health failed 3 times in a row" in events
 
 
+@pytest.mark.full
 def test_a_daemon_restart_never_unlists_a_healthy_replica(submitted, hosts):
     job, endpoint = submitted
     before = hosts[1].replica(job)

@@ -8,6 +8,8 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from tests.wording import pin
 
 if TYPE_CHECKING:
@@ -252,6 +254,7 @@ def test_a_batch_is_not_restarted_and_is_said_not_to_be(daemon: Daemon) -> None:
     assert daemon.ask("POST", f"/v1/jobs/{job}/cancel").status == 202
 
 
+@pytest.mark.full
 def test_a_name_whose_job_is_stopping_is_refused_with_how_to_wait_for_it(daemon: Daemon) -> None:
     script = "trap '' TERM; echo armed; while :; do sleep 0.05; done"
     body = {"command": ["sh", "-c", script], "name": "leaving", "stop_grace_seconds": 6}
@@ -341,6 +344,7 @@ def test_a_kept_connection_serves_one_request_after_another(daemon: Daemon) -> N
     connection.close()
 
 
+@pytest.mark.full
 def test_leaving_with_stop_all_ends_everything_and_then_the_daemon(own_daemon: Daemon) -> None:
     job = own_daemon.submit("sh", "-c", "trap 'sleep 3; exit' TERM; echo up; while :; do sleep 0.05; done")
     own_daemon.wait_for_output(job, "up")

@@ -104,6 +104,7 @@ def test_a_join_token_is_no_token_of_the_api(daemon: Daemon) -> None:
     assert daemon.ask("GET", "/v1/status", role="", headers=headers).status == 401
 
 
+@pytest.mark.full
 def test_a_rotation_tells_ids_only_and_the_next_one_need_not_wait_for_a_day(own_daemon: Daemon) -> None:
     (old,) = own_daemon.ask("GET", "/v1/cluster").json["keys"]["ring"]
     answer = own_daemon.ask("POST", "/v1/cluster/rotate-keys", {})

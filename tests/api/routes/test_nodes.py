@@ -205,6 +205,7 @@ def test_a_replica_on_a_node_without_its_daemon_is_listed_until_it_refuses(web: 
     assert lost["state"] == "waiting"
 
 
+@pytest.mark.full
 def test_without_the_leader_any_node_tells_what_it_sees(web: Pair) -> None:
     (place,) = [each["replica"] for each in web.other.ask("GET", "/v1/nodes/n1").json["replicas"]]
     web.leader.process.kill()

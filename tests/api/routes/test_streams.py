@@ -210,6 +210,7 @@ def test_who_does_not_read_holds_nobody_else_up(daemon: Daemon, connections: int
     assert len(lines) == 1000
 
 
+@pytest.mark.full
 def test_streams_are_cut_and_not_ended_when_the_daemon_stops(own_daemon: Daemon) -> None:
     """A client must see that there is more to come, or it would take the job for ended."""
     daemon = own_daemon
@@ -308,6 +309,7 @@ def test_the_tail_of_a_log_that_grows_fast_is_followed(daemon: Daemon, chatty: s
     response.close()
 
 
+@pytest.mark.full
 def test_readers_that_vanish_leave_no_file_open(daemon: Daemon, chatty: str) -> None:
     for _ in range(100):
         response = open_stream(daemon, f"/v1/jobs/{chatty}/logs?follow=1")

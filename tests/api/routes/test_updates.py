@@ -52,6 +52,7 @@ def test_a_merge_patch_changes_what_it_names_and_nothing_else(daemon: Daemon) ->
     assert daemon.ask("POST", "/v1/jobs/web/update", {"changes": {"priority": 1}}).status == 409
 
 
+@pytest.mark.full
 def test_a_change_that_only_the_leader_reads_interrupts_nobody(daemon: Daemon) -> None:
     daemon.ask("POST", "/v1/jobs", service(name="calm"))
     before = daemon.wait_for("calm", lambda status: status["ready"] == 1)["replicas"][0]
@@ -68,6 +69,7 @@ def test_a_change_that_only_the_leader_reads_interrupts_nobody(daemon: Daemon) -
     daemon.ask("POST", "/v1/jobs/calm/cancel")
 
 
+@pytest.mark.full
 def test_back_means_before_the_update_and_never_to_what_was_given_up(daemon: Daemon) -> None:
     """Who took back a --renew got an older revision. Who went back twice was at the one that they had fled from."""
     asked = {"name": "web2", "env": {"V": "1"}}
@@ -93,6 +95,7 @@ def test_back_means_before_the_update_and_never_to_what_was_given_up(daemon: Dae
     daemon.ask("POST", "/v1/jobs/web2/cancel")
 
 
+@pytest.mark.full
 def test_who_goes_back_after_it_went_back_by_itself_is_told_so_and_is_not_taken_further(daemon: Daemon) -> None:
     daemon.ask("POST", "/v1/jobs", service(name="web3", env={"V": "1"}))
     daemon.wait_for("web3", lambda status: status["ready"] == 1)

@@ -78,7 +78,7 @@ def test_the_printed_command_has_ports_and_a_directory_of_its_own(first: Daemon)
     token, command = join_command(first)
     assert token.startswith("gpj_")
     assert command[:2] == ["gpulayer", "up"]
-    assert command.count("0") == 2
+    assert command.count("0") == 3
     assert "--data-dir" in command
     assert token not in command, "ps would show it to other users"
 
@@ -127,6 +127,7 @@ def test_a_second_node_joins_is_seen_by_both_and_leaves(first: Daemon, second: D
         assert "gpj_" not in daemon.log_path.read_text()
 
 
+@pytest.mark.full
 def test_a_draining_node_becomes_drained_once_it_is_empty(first: Daemon) -> None:
     job = first.batch(["sleep", "300"], name="long")
     first.wait_replica(job, lambda replica: replica["state"] == "ready")

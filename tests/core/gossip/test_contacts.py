@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from gpulayer.core.base import Tick
 from gpulayer.core.gossip.contacts import CALLS_MAX, LINKS_MAX
 from gpulayer.core.gossip.messages import (
@@ -66,6 +68,7 @@ def test_of_many_addresses_only_so_many_are_called_at_once() -> None:
     assert len(called) == CALLS_MAX
 
 
+@pytest.mark.full
 def test_parts_of_a_cluster_that_have_buried_each_other_become_one_again_by_themselves() -> None:
     net = Net(5)
     hosts = net.start(8)
@@ -171,6 +174,7 @@ def test_a_link_to_who_leads_is_kept_and_opened_again() -> None:
     assert net.run_until(lambda: leader.id in other.links, 10) < 2.0
 
 
+@pytest.mark.full
 def test_other_links_are_closed_when_they_are_idle() -> None:
     net = Net(10)
     hosts = net.start(6)

@@ -208,6 +208,7 @@ def test_lost_packets_bury_nobody(loss: float) -> None:
     assert not deaths(net)
 
 
+@pytest.mark.full
 def test_processes_that_stand_still_for_a_while_are_not_buried_and_bury_nobody() -> None:
     net = Net(9, loss=0.03)
     hosts = net.start(10)

@@ -54,6 +54,7 @@ def test_a_change_gets_to_everybody_soon(count: int, loss: float, size: int) -> 
         net.run(1.0)
 
 
+@pytest.mark.full
 def test_a_change_is_carried_to_each_about_once_and_told_of_in_few_bytes() -> None:
     net = Net(7)
     hosts = net.start(32, settle=30.0)

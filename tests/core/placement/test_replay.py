@@ -43,6 +43,7 @@ def usual_work_is_looked_at_often() -> Iterator[None]:
 
 @settings(max_examples=80, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories(), st.lists(st.sets(st.sampled_from(["n-1", "n-2", "n-3"])), min_size=1, max_size=4))
+@pytest.mark.full
 def test_a_planner_that_followed_the_log_says_what_one_says_that_sees_it_for_the_first_time(
     history: list[Act], closed: list[set[str]]
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 import trio
 
 from gpulayer.model.ids import NodeId
@@ -33,6 +34,7 @@ async def test_a_node_whose_host_is_up_without_its_daemon_is_not_removed(tmp_pat
         assert b.node_id not in a.state.nodes
 
 
+@pytest.mark.full
 async def test_a_node_that_is_none_any_more_ends_what_it_runs_and_leaves_without_asking_anybody(tmp_path: Path) -> None:
     async with running(tmp_path, "ab") as (_a, b), b.http() as client:
         b.disowned, b.running_here = REMOVED, 2

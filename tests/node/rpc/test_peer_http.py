@@ -358,6 +358,7 @@ async def test_without_a_leader_it_is_said_which_node_and_since_when(tmp_path: P
         assert (await client.get("/v1/audit")).is_success
 
 
+@pytest.mark.full
 async def test_a_leader_that_cannot_be_reached_is_none(tmp_path: Path) -> None:
     async with running(tmp_path, "ab") as (a, b), b.http() as client:
         assert a.end is not None

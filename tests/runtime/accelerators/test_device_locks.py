@@ -978,6 +978,7 @@ say(op="done")
 
 
 @pytest.mark.randomized
+@pytest.mark.full
 def test_many_processes_never_hold_the_same_part_of_a_device_at_once(place: Path, tmp_path: Path) -> None:
     """Each holder also tries to take its own share again, and some are killed. The recorded history is checked."""
     log = tmp_path / "log"

@@ -86,7 +86,7 @@ def test_secrets_are_in_no_representation() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["", "10.0.0.5:7451", "[::1]", "a b", "-x.org", "x" * 64, "x/../y", "*.example.org", "a\0b", "é.org"]
+    "name", ["", "10.0.0.5:7451", "[::1]", "a b", "-x.org", "x" * 64, "x/../y", "*", "*.*.org", "a\0b", "é.org"]
 )
 def test_what_is_no_name_is_not_certified(name: str) -> None:
     with pytest.raises(InvalidRequest, match="neither an IP address nor a DNS name"):
