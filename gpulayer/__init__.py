@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from gpulayer import aio
     from gpulayer.client.balancer import Balancer
     from gpulayer.client.check import Check
+    from gpulayer.client.exec_result import ExecResult
     from gpulayer.client.logs import LogLine
     from gpulayer.client.requests import JobRequest, Retry, batch, service
     from gpulayer.client.sync import Client, Job, connect
@@ -39,6 +40,7 @@ _PUBLIC = {
     "Balancer": "gpulayer.client.balancer",
     "Check": "gpulayer.client.check",
     "Client": "gpulayer.client.sync",
+    "ExecResult": "gpulayer.client.exec_result",
     "GpulayerError": "gpulayer.model.errors",
     "InvalidRequest": "gpulayer.model.errors",
     "Job": "gpulayer.client.sync",
@@ -63,6 +65,7 @@ __all__ = [
     "Balancer",
     "Check",
     "Client",
+    "ExecResult",
     "GpulayerError",
     "InvalidRequest",
     "Job",

@@ -69,13 +69,13 @@ def command_place(words: Sequence[str]) -> int:
 
 
 def is_attached_batch(words: Sequence[str]) -> bool:
-    """Return whether the arguments submit a batch and stay attached, so that exit codes below 125 are the job's.
+    """Return whether exit codes below 125 are another program's: for an attached batch, `job exec` and `job shell`.
 
     A job file is not considered, although it may describe a service.
     """
     options = with_globals_last(words)
     if not options or options[0] != "submit":
-        return False
+        return options[:2] in (["job", "exec"], ["job", "shell"])
     own = options[1 : command_place(options)]
     return not {"--service", "--detach", "--dry-run", "--help", "-h", "--version"} & {
         word.partition("=")[0] for word in own

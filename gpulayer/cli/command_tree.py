@@ -30,6 +30,10 @@ GROUPS = {
             "url": ("jobs:job_url", "Print the gateway URL of an exposed service."),
             "events": ("jobs:job_events", "Show a job's events."),
             "explain": ("jobs:job_explain", "Explain a job's placement, node by node."),
+            "exec": ("job_exec:job_exec", "Run a command in a replica."),
+            "shell": ("job_exec:job_shell", "Open a shell in a replica."),
+            "cp": ("job_copy:job_cp", "Copy files from or to a replica."),
+            "port-forward": ("job_forward:job_port_forward", "Make a replica's port reachable on this machine."),
             "wait": ("job_control:job_wait", "Wait for one or more jobs to end."),
             "restart": ("job_control:job_restart", "Restart a service or one replica."),
             "scale": ("job_control:job_scale", "Change a service's number of replicas."),
@@ -85,7 +89,7 @@ _ELSEWHERE = {"stop": "cancel", "kill": "cancel", "delete": "cancel", "rm": "can
 _NOT_A_COMMAND = {
     "run": "use gpulayer submit -- CMD ARG…",
     **dict.fromkeys(
-        ("exec", "attach", "ssh"), "a replica is an ordinary process; gpulayer job status JOB shows its node and pid"
+        ("attach", "ssh"), "use gpulayer job shell JOB, or follow its output with gpulayer job logs -f JOB"
     ),
     **dict.fromkeys(
         ("apply", "edit", "rollout", "deploy", "upgrade"),

@@ -13,7 +13,8 @@ client is closed (`async with`), or it is garbage-collected.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncGenerator, Callable, Coroutine
+import threading
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
 from contextlib import aclosing
 from functools import wraps
 from types import AsyncGeneratorType
@@ -21,12 +22,15 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar,
 from weakref import WeakSet
 
 import anyio
+import anyio.to_thread
 
-from gpulayer.client import calls, cluster_calls, job_calls
+from gpulayer.client import calls, cluster_calls, hands_on, job_calls
 from gpulayer.client.aio_transport import AsyncTransport
-from gpulayer.client.calls import Call, Document, Feed
+from gpulayer.client.calls import Call, Document, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import READY_SECONDS_MAX
+from gpulayer.client.exec_result import ExecResult
+from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Unreachable, WaitTimeout
@@ -243,6 +247,54 @@ class Job:
         seconds = seconds_to_wait(wait)
         response = await self._call(job_calls.cancel(self))
         return response if seconds is None else await self.wait(seconds)
+
+    async def exec(
+        self,
+        command: Sequence[str | os.PathLike[str]],
+        *,
+        replica: int | None = None,
+        input: bytes | str = b"",
+        timeout: float | None = None,  # noqa: ASYNC109  (as in the blocking client)
+    ) -> ExecResult:
+        """Run a command in a replica's directory, environment and cgroup, and return its exit code and output.
+
+        `replica` defaults to the lowest index. Raises Refused if the command cannot be executed or the replica ends
+        first, and WaitTimeout after `timeout` seconds, which also stops the command.
+        """
+        return await self._in_thread(lambda opener: hands_on.execute(opener, command, replica, input, timeout))
+
+    async def copy_from(
+        self, path: str | os.PathLike[str], destination: str | os.PathLike[str] = ".", *, replica: int | None = None
+    ) -> dict[str, int]:
+        """Copy a file or directory from a replica's working directory, also after the job has ended.
+
+        If `destination` is a directory, the copy goes into it. Returns the number of `files` and `bytes`.
+        """
+        return await self._in_thread(lambda opener: hands_on.copy_from(opener, path, destination, replica))
+
+    async def copy_to(
+        self, source: str | os.PathLike[str], path: str | os.PathLike[str] = ".", *, replica: int | None = None
+    ) -> dict[str, int]:
+        """Copy a local file or directory to a replica's working directory. Returns the `files` and `bytes`."""
+        return await self._in_thread(lambda opener: hands_on.copy_to(opener, source, path, replica))
+
+    async def _in_thread(self, work: Callable[[hands_on.Opener], T]) -> T:
+        """Run a blocking session in a thread. Cancelling the task closes the session, which ends the thread."""
+        transport, opened = self._client._transport.blocking(), list[Session]()
+        cancelled = threading.Event()
+
+        def open_session(kind: str, body: Mapping[str, object]) -> Session:
+            opened.append(session := Session(transport, f"{job_path(self.id)}/{kind}", body))
+            if cancelled.is_set():
+                session.interrupt()
+            return session
+
+        try:
+            return await anyio.to_thread.run_sync(work, open_session, abandon_on_cancel=True)
+        finally:
+            cancelled.set()
+            for session in opened:
+                session.interrupt()
 
     async def _watch_until(
         self, until: UntilReady | UntilEnded, result_of: Callable[[Document], T | None], seconds: float | None

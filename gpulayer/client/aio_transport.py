@@ -33,7 +33,7 @@ from gpulayer.client.exchange import (
     not_connected,
 )
 from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamState
-from gpulayer.client.transport import pid_behind
+from gpulayer.client.transport import Transport, pid_behind
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")
@@ -48,7 +48,11 @@ class AsyncTransport:
 
     def __init__(self, address: Address, token: str | None) -> None:
         self.address = address
-        self._routes = Routes(address, token)
+        self._token, self._routes = token, Routes(address, token)
+
+    def blocking(self) -> Transport:
+        """Return a blocking transport to the same daemon."""
+        return Transport(self.address, self._token)
 
     async def call(self, call: Call[T]) -> T:
         """Send a request and return its result. Raises the error that the response describes."""

@@ -12,15 +12,16 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar
 
 from gpulayer.client import calls, cluster_calls, job_calls
-from gpulayer.client.calls import Call, Document, Feed
+from gpulayer.client.calls import Call, Document, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exchange import READY_SECONDS_MAX
+from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.transport import Transport
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     from gpulayer.client.requests import JobRequest
 
 __all__ = ["Client", "Job", "connect"]
+
+if TYPE_CHECKING:
+    from gpulayer.client.session import Session
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -231,6 +235,42 @@ class Job:
         response = self._call(job_calls.cancel(self))
         return response if seconds is None else self.wait(seconds)
 
+    def exec(
+        self,
+        command: Sequence[str | os.PathLike[str]],
+        *,
+        replica: int | None = None,
+        input: bytes | str = b"",
+        timeout: float | None = None,
+    ) -> ExecResult:
+        """Run a command in a replica's directory, environment and cgroup, and return its exit code and output.
+
+        `replica` defaults to the lowest index. Raises Refused if the command cannot be executed or the replica ends
+        first, and WaitTimeout after `timeout` seconds, which also stops the command.
+        """
+        from gpulayer.client.hands_on import execute
+
+        return execute(partial(open_session, self._client, self.id), command, replica, input, timeout)
+
+    def copy_from(
+        self, path: str | os.PathLike[str], destination: str | os.PathLike[str] = ".", *, replica: int | None = None
+    ) -> dict[str, int]:
+        """Copy a file or directory from a replica's working directory, also after the job has ended.
+
+        If `destination` is a directory, the copy goes into it. Returns the number of `files` and `bytes`.
+        """
+        from gpulayer.client.hands_on import copy_from
+
+        return copy_from(partial(open_session, self._client, self.id), path, destination, replica)
+
+    def copy_to(
+        self, source: str | os.PathLike[str], path: str | os.PathLike[str] = ".", *, replica: int | None = None
+    ) -> dict[str, int]:
+        """Copy a local file or directory to a replica's working directory. Returns the `files` and `bytes`."""
+        from gpulayer.client.hands_on import copy_to
+
+        return copy_to(partial(open_session, self._client, self.id), source, path, replica)
+
     def _watch_until(
         self, until: UntilReady | UntilEnded, result_of: Callable[[Document], T | None], seconds: float | None
     ) -> T:
@@ -248,3 +288,10 @@ class Job:
 
     def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
         return self._client._follow(feed)
+
+
+def open_session(client: Client, job: str, kind: str, body: Mapping[str, object]) -> Session:
+    """Open a session with a replica of a job, given by its name or id."""
+    from gpulayer.client.session import Session  # its HTTP library is slow to import
+
+    return Session(client._transport, f"{job_path(job)}/{kind}", body)

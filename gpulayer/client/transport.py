@@ -11,7 +11,7 @@ import socket
 import ssl
 import struct
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
 from typing import Any, TypeVar, assert_never
 
@@ -123,6 +123,11 @@ class Transport:
             raise
         connection.close()
         raise error_in(content, response.status)
+
+    def connect(self) -> tuple[socket.socket, Mapping[str, str]]:
+        """Return a new connection to the daemon, and the headers that a request on it needs."""
+        connection, route = self._connected()
+        return connection.sock, route.headers
 
     def peer_pid(self) -> int | None:
         """Return the pid of the daemon behind a Unix socket, or None for other addresses."""

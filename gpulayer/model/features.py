@@ -72,6 +72,7 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=1, name="parking a service", formats=("ParkJob",)),
+    Feature(level=1, name="sessions", formats=("RequestPart",)),
     # Add new features above this line.
 )
 

@@ -39,10 +39,12 @@ from gpulayer.node.membership.wipe import note_left
 from gpulayer.node.node_context import NodeContext
 from gpulayer.node.raft.proposals import error_of
 from gpulayer.node.worker.host_audit import audit_host
+from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.observe.lag import LagMonitor
+from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.data_dir import DataDir
 from gpulayer.runtime.storage.event_store import EventStore
@@ -74,6 +76,7 @@ class Facade:
         supervisor: Supervisor,
         devices: Devices,
         events: EventStore,
+        own_events: NodeEvents,
         view: Watch[int],
         lag: LagMonitor,
     ) -> None:
@@ -81,7 +84,8 @@ class Facade:
         self.node_id: NodeId = data.node_id
         self.node_name = config.name
         self.started_at_utc = time.time()
-        self.events = events
+        self.events, self._own_events = events, own_events
+        self.advertise = config.advertise
         self.bind_address = config.bind
         self.service_ports = range(config.service_ports[0], config.service_ports[1] + 1)
         self.stop_requested = trio.Event()
@@ -294,6 +298,12 @@ class Facade:
 
     def verified_seconds_ago(self) -> float:
         return self._supervisor.listeners_checked_seconds_ago()
+
+    def surroundings(self, attempt: AttemptId) -> Surroundings | None:
+        return self._supervisor.surroundings(attempt)
+
+    def announce(self, attempt: AttemptId, kind: str, text: str, *, is_frequent: bool) -> None:
+        self._own_events.report_access(attempt, kind, text, is_frequent=is_frequent)
 
     def sandbox(self, attempt: AttemptId) -> Path:
         return self._supervisor.sandbox_path(attempt)

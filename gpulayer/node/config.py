@@ -317,7 +317,9 @@ def _nearest(key: str, known: Iterable[str], prefix: str = "") -> str:
 def _unknown_environment(environ: Mapping[str, str]) -> Iterable[str]:
     """Yield a warning for each unknown GPULAYER_ variable, because a misspelt one would be silently ignored."""
     known = {f"GPULAYER_{key.upper()}" for key in (*_ENVIRONMENT, *_OTHER_ENVIRONMENT)}
-    inherited = re.compile(r"GPULAYER_(JOB_ID|JOB_NAME|REPLICA|REPLICAS|RUN_ID|NODE|SANDBOX|VOLUME_.*|TEST_.*|KILLS)")
+    inherited = re.compile(
+        r"GPULAYER_(JOB_ID|JOB_NAME|REPLICA|REPLICAS|RUN_ID|SESSION|NODE|SANDBOX|VOLUME_.*|TEST_.*|KILLS)"
+    )
     if "GPULAYER_RUN_ID" in environ:
         # Outside a replica, GPULAYER_PORT or GPULAYER_HOST is more likely a guess at a setting.
         of_replica = ("HOST", "PORT", "PORTS", "URL_PREFIX", "GPU_UUIDS", "GPU_INDICES", "GPU_SHARE")

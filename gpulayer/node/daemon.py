@@ -187,6 +187,7 @@ class Daemon:
             supervisor=self._supervisor,
             devices=self._devices,
             events=events,
+            own_events=self._own_events,
             view=self._view,
             lag=self._lag,
         )

@@ -1,7 +1,7 @@
 """Start the spawner: `python -I -S …/gpulayer/shim/__main__.py --fd N [--version V] [--tether N]`.
 
 `--fd` is one end of a SOCK_SEQPACKET pair. With -I -S, startup takes milliseconds and ignores the user's environment,
-so this file locates its own package.
+so this file locates its own package. With `--role keeper`, it runs keeper.py instead.
 """
 
 import os
@@ -18,6 +18,11 @@ def main(arguments: list[str]) -> int:
     package_home = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     if package_home not in sys.path:
         sys.path.insert(0, package_home)
+    if options.get("--role") == "keeper":
+        from gpulayer.shim import keeper
+
+        keeper.serve(int(options["--fd"]))
+        return 0
     from gpulayer.shim import spawner
 
     version = options.get("--version") or _package_version()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import functools
 import json
 import os
@@ -28,6 +29,9 @@ _ALL_SIGNALS = sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP})
 # The signals that the shim handles. Only these are blocked: the signal module builds an enum for each, which for all
 # signals cost an eighth of the start time.
 HANDLED = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGURG)
+
+
+_TIOCSCTTY = 0x540E  # the termios module would enlarge every shim
 
 
 class Command(NamedTuple):
@@ -220,7 +224,9 @@ def _run_child(
     step, path = "prepare", ""
     try:
         os.setsid()
-        # 0 is already /dev/null. The pipes are above 2, because the shim keeps 0 to 2 open.
+        # In a shim, 0 is /dev/null, and the pipes are above 2. Only a keeper has a terminal.
+        if os.isatty(0):
+            fcntl.ioctl(0, _TIOCSCTTY, 0)
         os.dup2(stdout_fd, 1)
         os.dup2(stderr_fd, 2)
         # Close the shim's lock and socket before any step that can hang on a dead file system.

@@ -584,7 +584,7 @@ class Shim:
             code=None if is_signal else os.WEXITSTATUS(status),
             signal_number=os.WTERMSIG(status) if is_signal else None,
             core_dumped=os.WCOREDUMP(status),
-            left=left,
+            left=[stat for stat in left if not tree.is_of_session(stat.pid)],
         )
         assert self._last_exit is not None
         self._channel.tell_all({"event": "exited", **self._last_exit})

@@ -34,6 +34,14 @@ class ProcessStat(NamedTuple):
         return self.state in "ZX"
 
 
+SESSION_VARIABLE = "GPULAYER_SESSION"
+
+
+def is_of_session(pid: int) -> bool:
+    """Return whether a process was started by `job exec` or `job shell`, and not by the replica itself."""
+    return f"\0{SESSION_VARIABLE}=".encode() in b"\0" + _read(f"/proc/{pid}/environ")
+
+
 def parse_stat(raw: bytes) -> ProcessStat:
     """Parse /proc/<pid>/stat. The name is in parentheses and may contain any byte, including parentheses."""
     name_start, name_end = raw.index(b"("), raw.rindex(b")")

@@ -123,7 +123,7 @@ def test_a_client_command_imports_neither_rich_nor_the_daemon() -> None:
         (["ps"], 2),
         (["nodes"], 2),
         (["run", "--", "ls"], 2),
-        (["job", "exec", "web", "ls"], 2),
+        (["job", "ssh", "web"], 2),
         (["apply", "-f", "job.toml"], 2),
         (["job", "update", "web"], 2),
         (["job", "update", "web.0", "--env", "A=1"], 2),

@@ -20,7 +20,7 @@ BELOW: dict[str, frozenset[str]] = {
     "shim": frozenset(),
     "files": frozenset({"model"}),
     "runtime": frozenset({"model", "core", "wire", "shim"}),
-    "api": frozenset({"model", "core", "wire", "runtime"}),
+    "api": frozenset({"model", "core", "wire", "files", "runtime"}),
     "gateway": frozenset({"model", "core", "wire"}),
     "node": frozenset({"model", "core", "wire", "shim", "files", "runtime", "api", "gateway"}),
     "client": frozenset({"model", "files", "wire"}),

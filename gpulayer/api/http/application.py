@@ -24,7 +24,7 @@ from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.openapi import describe
 from gpulayer.api.http.operations import Operation, operation, operations_in
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
-from gpulayer.api.http.request_context import BODY, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
+from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.routes import (
     audit,
@@ -42,6 +42,7 @@ from gpulayer.api.routes import (
     metrics,
     nodes,
     recovery,
+    sessions,
     status,
     tokens,
     updates,
@@ -63,6 +64,7 @@ OPERATIONS = operations_in(
     updates,
     endpoints,
     urls,
+    sessions,
     logs,
     events,
     audit,
@@ -193,8 +195,11 @@ class _Application:
         check_role(caller, operation)
         if int(length := headers.get("content-length", "0")) > BODY_BYTES_MAX:
             raise _too_large(length)
-        body = await _read_body(scope, receive)
-        scope[VIEWS], scope[BODY] = self._views, body
+        body, has_more = await _read_body(scope, receive, is_duplex=operation.is_duplex)
+        if operation.is_duplex:
+            body, _, rest = body.partition(b"\n")
+            receive = _after({"type": "http.request", "body": rest, "more_body": has_more}, receive)
+        scope[VIEWS], scope[BODY], scope[CALLER] = self._views, body, caller and caller.token
         if operation.served_by == "any_node":
             await _respond(operation, scope, receive, send)
             return
@@ -313,8 +318,18 @@ def _too_large(length: str) -> InvalidRequest:
     )
 
 
-async def _read_body(scope: Scope, receive: Receive) -> bytes:
-    """Read the whole body. Afterwards, `receive` only reports the disconnect."""
+def _after(first: Message, receive: Receive) -> Receive:
+    """Return `receive` with one message put back."""
+    pending = [first]
+
+    async def receive_all() -> Message:
+        return pending.pop() if pending else await receive()
+
+    return receive_all
+
+
+async def _read_body(scope: Scope, receive: Receive, *, is_duplex: bool) -> tuple[bytes, bool]:
+    """Read the whole body, or at least the first line of a duplex one. Also return whether more follows."""
     parts: list[bytes] = []
     size = 0
     with trio.move_on_after(BODY_SECONDS_MAX):
@@ -327,11 +342,12 @@ async def _read_body(scope: Scope, receive: Receive) -> bytes:
             if size > BODY_BYTES_MAX:
                 raise _too_large(f"more than {BODY_BYTES_MAX}")
             parts.append(part)
-            if not message.get("more_body", False):
+            has_more = message.get("more_body", False)
+            if not has_more or (is_duplex and b"\n" in part):
                 body = b"".join(parts)
                 if body:
                     _check_media_type(Headers(scope=scope).get("content-type", ""))
-                return body
+                return body, has_more
     raise InvalidRequest(
         f"the body did not arrive within {BODY_SECONDS_MAX:g}s", hint="send the request again", code="request_timeout"
     )

@@ -22,6 +22,7 @@ from gpulayer.model.gateway import Catalog
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.model.replica import ReplicaStatus
+from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.peer.messages import RequestHead
 
 
@@ -81,6 +82,10 @@ class PeerAnswer(Protocol):
     def headers(self) -> tuple[tuple[str, str], ...]: ...
     def parts(self) -> AsyncIterator[bytes]:
         """Yield the body as it arrives. Raises Unreachable if it is cut off."""
+        ...
+
+    async def send(self, data: bytes, *, is_last: bool) -> None:
+        """Send more of a duplex request's body. Raises Unreachable."""
         ...
 
 
@@ -286,6 +291,16 @@ class NodeFacade(Protocol):
 
     def expect_datagram(self, content: bytes) -> AbstractContextManager[trio.Event]:
         """Provide an event that is set when exactly this datagram arrives at the peer port."""
+        ...
+
+    @property
+    def advertise(self) -> str: ...
+    def surroundings(self, attempt: AttemptId) -> Surroundings | None:
+        """Return where an attempt runs on this node; None if it has not started or has been released."""
+        ...
+
+    def announce(self, attempt: AttemptId, kind: str, text: str, *, is_frequent: bool) -> None:
+        """Add an event about an attempt. With `is_frequent`, repetitions within a minute are dropped."""
         ...
 
     def sandbox(self, attempt: AttemptId) -> Path: ...

@@ -68,6 +68,8 @@ class Operation:
     raw_body: str = ""
     """The name of the body's schema, if the handler parses the body itself."""
     ignores_query: bool = False
+    is_duplex: bool = False
+    """The JSON body is one line, after which the handler reads the rest (model/session.py)."""
 
     @property
     def id(self) -> str:

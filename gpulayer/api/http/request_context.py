@@ -28,6 +28,8 @@ from gpulayer.wire.api.nodes import node_to_json
 # Keys in the ASGI scope, set by application.py.
 VIEWS = "gpulayer.moments"
 BODY = "gpulayer.body"
+CALLER = "gpulayer.caller"
+"""The id of the request's token, or None."""
 PEER_REQUEST = "gpulayer.asked_by_peer"
 """The RequestHead of a request that came from another node."""
 WAIT_FOR_REVOCATION = "gpulayer.refused_later"

@@ -150,11 +150,11 @@ async def ask_node(node: NodeFacade, asked: NodeId, head: RequestHead) -> bytes:
         status = answer.status
     content = b"".join(parts)
     if status >= 400:
-        raise _error_in(content, status)
+        raise error_in(content, status)
     return content
 
 
-def _error_in(content: bytes, status: int) -> GpulayerError:
+def error_in(content: bytes, status: int) -> GpulayerError:
     try:
         document = json.loads(content)
     except ValueError:

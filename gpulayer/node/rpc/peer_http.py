@@ -21,7 +21,7 @@ from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from gpulayer.runtime.net.frame_stream import FrameStream, LinkEnded
-from gpulayer.wire.peer.messages import Goodbye, RequestHead, ResponseHead, ResponsePart
+from gpulayer.wire.peer.messages import Goodbye, RequestHead, RequestPart, ResponseHead, ResponsePart
 
 log = structlog.get_logger()
 
@@ -82,7 +82,7 @@ class BulkRequests:
             try:
                 yield answer
             finally:
-                if answer.is_over:
+                if answer.is_over and not head.is_duplex:
                     self._keep(node, answer.stream)
                 else:
                     # Skip the goodbye, which would block. The peer cancels its handler.
@@ -91,7 +91,8 @@ class BulkRequests:
             self._under_way[node] -= 1
 
     async def _ask(self, node: NodeId, head: RequestHead) -> _Answer:
-        kept = self._take(node)
+        # A session is never repeated, so it does not risk a pooled link.
+        kept = None if head.is_duplex else self._take(node)
         if kept is not None:
             try:
                 return await _asked(node, kept, head)
@@ -150,6 +151,9 @@ class _Answer:
             self.is_over = part.is_last
             yield part.data
 
+    async def send(self, data: bytes, *, is_last: bool) -> None:
+        await self.stream.send_frame(RequestPart(data=data, is_last=is_last))
+
     async def _next(self) -> ResponsePart:
         with trio.move_on_after(SILENCE_SECONDS_MAX):
             frame = await self.stream.receive_frame()
@@ -189,7 +193,7 @@ async def _asked(node: NodeId, stream: FrameStream, head: RequestHead) -> _Answe
 
 
 def _is_stream(head: RequestHead) -> bool:
-    return head.path.endswith("/watch") or "follow" in parse_qs(head.query)
+    return head.is_duplex or head.path.endswith("/watch") or "follow" in parse_qs(head.query)
 
 
 def _is_repeatable(head: RequestHead) -> bool:
@@ -210,26 +214,37 @@ class PeerApi:
         stream.set_write_timeout(READER_RESTS_SECONDS_MAX)
         # One request may arrive while the previous response is ending. More is a protocol violation.
         sender, heads = trio.open_memory_channel[RequestHead](1)
+        more, parts = trio.open_memory_channel[RequestPart](1)
         gone = trio.Event()
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_read, stream, sender, gone)
+                nursery.start_soon(_read, stream, sender, more, gone)
                 async for head in heads:
-                    if not await _Exchange(run, stream, head, gone).answer(self._app, self._shutdown):
+                    if not await _Exchange(run, stream, head, parts, gone).answer(self._app, self._shutdown):
                         break
                 nursery.cancel_scope.cancel()
         finally:
             stream.close()
 
 
-async def _read(stream: FrameStream, sender: trio.MemorySendChannel[RequestHead], gone: trio.Event) -> None:
+async def _read(
+    stream: FrameStream,
+    sender: trio.MemorySendChannel[RequestHead],
+    more: trio.MemorySendChannel[RequestPart],
+    gone: trio.Event,
+) -> None:
     try:
-        with sender:
+        with sender, more:
+            is_duplex = False
             while True:
                 frame = await stream.receive_frame()
-                if not isinstance(frame, RequestHead):
+                if isinstance(frame, RequestPart) and is_duplex:
+                    await more.send(frame)
+                elif isinstance(frame, RequestHead):
+                    is_duplex = frame.is_duplex
+                    sender.send_nowait(frame)
+                else:
                     return
-                sender.send_nowait(frame)
     except (LinkEnded, trio.WouldBlock):
         pass
     finally:
@@ -239,7 +254,15 @@ async def _read(stream: FrameStream, sender: trio.MemorySendChannel[RequestHead]
 class _Exchange:
     """Adapts one request to ASGI."""
 
-    def __init__(self, run: Run, stream: FrameStream, head: RequestHead, gone: trio.Event) -> None:
+    def __init__(
+        self,
+        run: Run,
+        stream: FrameStream,
+        head: RequestHead,
+        parts: trio.MemoryReceiveChannel[RequestPart],
+        gone: trio.Event,
+    ) -> None:
+        self._parts = parts
         self._run = run
         self._stream = stream
         self._head = head
@@ -253,7 +276,7 @@ class _Exchange:
             await app(self._scope(shutdown), self._receive, self._send)
         except LinkEnded as error:
             log.info("bulk.asker_gone", node=self._run.node, path=self._head.path, reason=error.message)
-        return self._is_whole and not self._gone.is_set()
+        return self._is_whole and not self._gone.is_set() and not self._head.is_duplex
 
     def _scope(self, shutdown: trio.Event) -> Scope:
         head = self._head
@@ -277,7 +300,9 @@ class _Exchange:
     async def _receive(self) -> Message:
         if not self._is_read:
             self._is_read = True
-            return {"type": "http.request", "body": self._head.body, "more_body": False}
+            return {"type": "http.request", "body": self._head.body, "more_body": self._head.is_duplex}
+        async for part in self._parts:
+            return {"type": "http.request", "body": part.data, "more_body": not part.is_last}
         await self._gone.wait()
         return {"type": "http.disconnect"}
 

@@ -89,7 +89,12 @@ class _Host(Struct, frozen=True):
                     "the daemon should stop it within seconds; report a bug if it stays",
                 )
             for pid, stat in sandbox.marked.items():
-                if pid not in sandbox.tree and pid not in shim_pid and not stat.is_zombie:
+                if (
+                    pid not in sandbox.tree
+                    and pid not in shim_pid
+                    and not stat.is_zombie
+                    and not tree.is_of_session(pid)
+                ):
                     yield _difference(
                         "stray_process",
                         attempt,

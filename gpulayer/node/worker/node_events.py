@@ -17,6 +17,8 @@ from gpulayer.runtime.storage.event_store import EventStore
 
 log = structlog.get_logger()
 
+ACCESS_SECONDS = 60.0
+
 
 class NodeEvents:
     """Numbers and stores the events of one daemon run."""
@@ -24,6 +26,7 @@ class NodeEvents:
     def __init__(self, events: EventStore, *, node: NodeId, name: str, epoch: int) -> None:
         self._events, self._node, self._name, self._epoch = events, node, name, epoch
         self._seq = 0
+        self._accessed_at: dict[tuple[AttemptId, str], float] = {}
         self._untold: dict[NodeId, MemberChanged] = {}
         """Membership changes that no leader has reported: the leader's own, and those during an election."""
 
@@ -34,6 +37,15 @@ class NodeEvents:
         if to_feed:
             data = (*said.data, ("attempt", str(attempt.attempt)))
             self._add(said.kind, said.text, self._name, data, job=replica.job, replica=replica.index)
+
+    def report_access(self, attempt: AttemptId, kind: str, text: str, *, is_frequent: bool) -> None:
+        """Record that a user has reached into a replica. A frequent access is recorded once a minute."""
+        if is_frequent:
+            now = time.monotonic()
+            self._accessed_at = {key: at for key, at in self._accessed_at.items() if now - at < ACCESS_SECONDS}
+            if self._accessed_at.setdefault((attempt, text), now) != now:
+                return
+        self.announce(attempt, Announce(kind=kind, text=text), to_feed=True)
 
     def keep_member_change(self, change: MemberChanged) -> None:
         """Keep a membership change, in case this node becomes the next leader."""

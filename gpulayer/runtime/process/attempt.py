@@ -27,8 +27,10 @@ from gpulayer.runtime.process.attempt_context import AttemptContext, Services
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_starter import RunStarter
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
+from gpulayer.runtime.process.session_command import KEEPER_SECONDS_MAX, Surroundings
 from gpulayer.runtime.process.shim_connection import QUIT_SECONDS_MAX, RECONNECT_PAUSE_SECONDS, UNREACHABLE_SECONDS_MAX
 from gpulayer.runtime.process.shim_link import Json, ShimGone, ShimProcess, ShimSilent
+from gpulayer.runtime.watch import Watch
 from gpulayer.shim import tree
 
 # A run has a handful of effects, so the mailbox fills only if the shim hangs. Log notes are then dropped.
@@ -48,6 +50,8 @@ class AttemptShell:
         self._starter = RunStarter(self._context, self._tracker, self._notes)
         self._running = trio.Event()
         self._checker: Checker | None = None
+        self._is_discarded = False
+        self._sessions = Watch(0)
 
     def enqueue(self, effect: ReplicaEffect, order: Order | None) -> None:
         try:
@@ -124,6 +128,23 @@ class AttemptShell:
             port,
             report=lambda count: self._context.emit(messages.ConnectionsCounted(run=run.number, count=count)),
             is_over=lambda: run.is_stopping or run.has_exited or run.is_gone,
+        )
+
+    def surroundings(self, order: Order) -> Surroundings | None:
+        """Describe the latest run for a command that is to run beside it; None before the first."""
+        run, context = self._tracker.run, self._context
+        if run is None:
+            return None
+        was_alive, shim = not (run.has_exited or run.is_gone), self._connection.shim
+        return Surroundings(
+            env=self._starter.environment(run, order),
+            cwd=self._starter.workdir(order),
+            cgroup=context.cgroup,
+            nofile=self._services.nofile,
+            port=run.port,
+            is_over=lambda: self._is_discarded or (was_alive and (run.has_exited or run.is_gone)),
+            shim_pid=None if shim is None else shim.pid,
+            sessions=self._sessions,
         )
 
     @property
@@ -227,6 +248,9 @@ class AttemptShell:
 
     async def _discard(self) -> None:
         services, connection, tracker = self._services, self._connection, self._tracker
+        self._is_discarded = True
+        with trio.move_on_after(KEEPER_SECONDS_MAX):  # a session's processes may be using the devices
+            await self._sessions.wait_for(lambda count: not count)
         services.devices.release(self.id)  # the shim's copies of the locks close when it exits
         link = await connection.living_link()
         services.devices.release(self.id)  # locks recovered from a shim that reconnected meanwhile

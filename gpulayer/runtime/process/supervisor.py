@@ -43,6 +43,7 @@ from gpulayer.runtime.process.attempt_context import Services
 from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.sandboxes import Sandboxes
+from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.runtime.process.shim_link import (
     ShimGone,
     ShimSilent,
@@ -166,6 +167,11 @@ class Supervisor:
     def check_status(self, attempt: AttemptId) -> CheckStatus | None:
         """Return the attempt's latest health check status; None if it is not being checked."""
         return self._attempts[attempt].check_status if attempt in self._attempts else None
+
+    def surroundings(self, attempt: AttemptId) -> Surroundings | None:
+        """Return where an assigned attempt runs; None if it has not started or has been released."""
+        order, shell = self._wanted().get(attempt), self._attempts.get(attempt)
+        return None if order is None or shell is None else shell.surroundings(order)
 
     def start_events(self) -> None:
         """Emit the events held back since `find_attempts`, and stop holding events back."""

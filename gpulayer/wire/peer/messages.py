@@ -217,6 +217,13 @@ class RequestHead(Struct, frozen=True, kw_only=True):
     token_digest: str = ""
     """The hex SHA-256 of the token's secret."""
     body: bytes = b""
+    is_duplex: bool = False
+    """After status 200, the body continues in RequestParts. The stream then serves no other request."""
+
+
+class RequestPart(Struct, frozen=True, kw_only=True):
+    data: bytes
+    is_last: bool = False
 
 
 class ResponseHead(Struct, frozen=True, kw_only=True):
@@ -288,6 +295,7 @@ PeerFrame: TypeAlias = (
     | CatalogGiven
     | LoadReported
     | RequestHead
+    | RequestPart
     | ResponseHead
     | ResponsePart
     | LogGreeting

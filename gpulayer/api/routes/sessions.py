@@ -1,0 +1,220 @@
+"""Reach into a replica through any node: run a command, copy files, or connect to a port.
+
+The receiving node finds the replica's node, and relays the request to it with the attempt in a header.
+"""
+
+import json
+import os
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Annotated, TypeAlias
+
+import msgspec
+import trio
+from msgspec import Meta, Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import CALLER, PEER_REQUEST, ClusterView, body_of, node_of, views_of
+from gpulayer.api.routes.endpoints import ask_leader_about
+from gpulayer.api.sessions import work
+from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
+from gpulayer.core.views.gossiped_jobs import known_jobs, resolve_known_job
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.errors import NotFound, Refused, Unreachable
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
+from gpulayer.model.job import REPLICAS_MAX, STRING_BYTES_MAX
+from gpulayer.model.session import MEDIA_TYPE
+from gpulayer.runtime.process.session_command import Surroundings
+from gpulayer.wire.api.fields import Json, invalid
+from gpulayer.wire.api.jobs import full_status
+from gpulayer.wire.api.schema import doc
+from gpulayer.wire.peer.messages import RequestHead
+
+_PLACE_HEADER = "x-gpulayer-place"
+_Size: TypeAlias = Annotated[int, Meta(ge=0, le=65535)]
+_Replica: TypeAlias = Annotated[
+    Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | None, doc("Default: the lowest index that has been placed.")
+]
+_session = partial(
+    operation,
+    "POST",
+    role="submit",
+    served_by="any_node",
+    is_duplex=True,
+    responses={200: Content(text=MEDIA_TYPE, description="The frames of a session.")},
+    errors=(404, 409),
+)
+
+
+class ExecBody(Struct, frozen=True):
+    command: Annotated[
+        tuple[Annotated[str, Meta(max_length=STRING_BYTES_MAX, pattern="^[^\\x00]*$")], ...],
+        Meta(min_length=1, max_length=4096),
+    ]
+    replica: _Replica = None
+    term: Annotated[
+        Annotated[str, Meta(pattern="^[!-~]{1,64}$")] | None, doc("Run in a terminal of this type, such as xterm.")
+    ] = None
+    rows: _Size = 24
+    columns: _Size = 80
+
+
+class CopyBody(Struct, frozen=True):
+    path: Annotated[str, Meta(max_length=4096), doc("Relative to the replica's working directory.")]
+    replica: _Replica = None
+
+
+class ForwardBody(Struct, frozen=True):
+    port: Annotated[Annotated[int, Meta(ge=1, le=65535)] | None, doc("Default: the replica's $PORT.")] = None
+    replica: _Replica = None
+
+
+class _Place(Struct, frozen=True, kw_only=True):
+    """An attempt, as the receiving node has resolved it."""
+
+    attempt: AttemptId
+    name: str
+    """Such as web.2."""
+    node: NodeId
+    token: str | None
+    workdir: str | None = None
+
+
+_Begin: TypeAlias = Callable[[_Place], Awaitable[Callable[[Duplex], Awaitable[Json]]]]
+
+
+@_session("/v1/jobs/{job}/exec")
+async def exec_in_replica(request: Request, body: ExecBody) -> Response:
+    """Run a command in a replica's directory, environment and cgroup."""
+    if not body.command[0]:
+        raise invalid("command", "it names no program", 'use a list such as ["nvidia-smi"]')
+    terminal = None if body.term is None else (body.term, body.rows, body.columns)
+
+    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+        where = _surroundings(request, place)
+        # Only the program: its arguments may be secret.
+        what = "opened a terminal" if terminal else f"ran {body.command[0][:80]!r}"
+        _announce(request, place, "replica.exec", what)
+        return partial(work.execute, body.command, where, terminal)
+
+    return await _on_its_node(request, body.replica, begin)
+
+
+@_session("/v1/jobs/{job}/download")
+async def download_files(request: Request, body: CopyBody) -> Response:
+    """Copy a file or directory from a replica, also after it has ended."""
+
+    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+        root = await _directory(request, place)
+        _announce(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
+        return partial(work.download, root, body.path)
+
+    return await _on_its_node(request, body.replica, begin, needs_workdir=True)
+
+
+@_session("/v1/jobs/{job}/upload")
+async def upload_files(request: Request, body: CopyBody) -> Response:
+    """Copy a file or directory to a replica."""
+
+    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+        root = await _directory(request, place)
+        _announce(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
+        return partial(work.upload, root, body.path)
+
+    return await _on_its_node(request, body.replica, begin, needs_workdir=True)
+
+
+@_session("/v1/jobs/{job}/forward")
+async def forward_port(request: Request, body: ForwardBody) -> Response:
+    """Relay one TCP connection to a port on a replica's node."""
+
+    async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
+        where = _surroundings(request, place)
+        if (port := body.port or where.port) is None:
+            raise Refused(f"{place.name} has no port of its own", hint="name one, as in 8888:6006")
+        _announce(request, place, "replica.port_forwarded", f"forwarded port {port}", is_frequent=True)
+        hosts = dict.fromkeys((where.env.get("GPULAYER_HOST") or node_of(request).advertise, "127.0.0.1", "::1"))
+        return partial(work.forward, list(hosts), port)
+
+    return await _on_its_node(request, body.replica, begin)
+
+
+async def _on_its_node(
+    request: Request, replica: int | None, begin: _Begin, *, needs_workdir: bool = False
+) -> Response:
+    node = node_of(request)
+    if PEER_REQUEST in request.scope:
+        return SessionResponse(await begin(msgspec.json.decode(request.headers[_PLACE_HEADER], type=_Place)))
+    current = views_of(request).now()
+    place = await _locate(current, request.path_params["job"], replica, request.scope[CALLER], needs_workdir)
+    if place.node == node.node_id:
+        return SessionResponse(await begin(place))
+    seen = current.table.nodes[place.node]
+    if seen.state not in ("alive", "suspect"):
+        raise Unreachable(f"{place.name} is on {seen.name}, which is {seen.state}", hint="see gpulayer node list")
+    head = RequestHead(
+        method="POST",
+        path=request.scope["raw_path"].decode("ascii"),
+        query="",
+        headers=(("content-type", "application/json"), (_PLACE_HEADER, json.dumps(msgspec.to_builtins(place)))),
+        role="node",
+        body=body_of(request) + b"\n",
+        is_duplex=True,
+    )
+    return RelayResponse(node, place.node, head)
+
+
+async def _locate(current: ClusterView, text: str, index: int | None, token: str | None, needs_workdir: bool) -> _Place:
+    """Ask the leader, which also knows ended jobs. Without one, use the nodes' records."""
+    workdir = None
+    try:
+        if current.node.leads:
+            job = resolve_job(current.state, text)
+            status, workdir = full_status(current.view(job), job.spec, sandboxes={}, last_lines={}), job.spec.workdir
+        else:
+            status = await ask_leader_about(current, text)
+            if needs_workdir:
+                workdir = (await ask_leader_about(current, status["id"], "/spec"))["workdir"]
+        ids = {node.name: node.id for node in current.table.nodes.values()}
+        job_id, name = JobId(status["id"]), status["name"]
+        found = {each["index"]: (each["attempt"], ids.get(each["node"] or "")) for each in status["replicas"]}
+    except Unreachable:
+        if (known := resolve_known_job(known_jobs(current.table), text)) is None:
+            raise
+        job_id, name = known.id, known.name
+        found = {at: (each.attempt, each.node.id) for at, each in known.replicas.items()}
+    hint = f"see gpulayer job status {name}"
+    if index is None:
+        index = min(found, key=lambda at: (found[at][1] is None, at), default=0)
+    if index not in found:
+        raise NotFound(f"job {name} has no replica {index}", hint=hint)
+    attempt, node = found[index]
+    if node is None or not attempt:
+        raise Refused(f"{name}.{index} is not on any node of the cluster", hint=hint)
+    attempt_id = AttemptId(ReplicaId(job_id, index), attempt)
+    return _Place(attempt=attempt_id, name=f"{name}.{index}", node=node, token=token, workdir=workdir)
+
+
+def _surroundings(request: Request, place: _Place) -> Surroundings:
+    where = node_of(request).surroundings(place.attempt)
+    if where is None:
+        hint = f"see gpulayer job status {place.name}; gpulayer job cp also works after the end"
+        raise Refused(f"{place.name} has not started yet, or has ended", hint=hint)
+    return where
+
+
+async def _directory(request: Request, place: _Place) -> str:
+    node = node_of(request)
+    where = node.surroundings(place.attempt)
+    root = where.cwd if where is not None else place.workdir or str(node.sandbox(place.attempt) / "work")
+    if not await trio.to_thread.run_sync(os.path.isdir, root, abandon_on_cancel=True):
+        hint = "it has not started yet, or its sandbox has expired"
+        raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
+    return root
+
+
+def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:
+    who = "a local user" if place.token is None else f"token {place.token}"
+    node_of(request).announce(place.attempt, kind, f"{who} {what}", is_frequent=is_frequent)

@@ -1,0 +1,118 @@
+"""What each kind of session does on the replica's node: run a command, copy files, or relay a connection."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from functools import partial
+
+import trio
+from trio.abc import ReceiveStream, SendStream
+
+from gpulayer.api.sessions.duplex import Duplex
+from gpulayer.files.tree_copy import TreeReceiver, frames_of, inside, name_of
+from gpulayer.model.errors import Refused, Unreachable
+from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, Kind
+from gpulayer.runtime.process.session_command import Surroundings, run_command
+from gpulayer.wire.api.fields import Json
+
+POLL_SECONDS = 0.25
+CONNECT_SECONDS_MAX = 5.0
+_BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError)
+# A slow disk must not take the threads that the rest of the daemon needs.
+_threads = trio.CapacityLimiter(4)
+
+
+async def execute(
+    argv: Sequence[str], where: Surroundings, terminal: tuple[str, int, int] | None, duplex: Duplex
+) -> Json:
+    async def end_with_the_replica() -> None:
+        while not where.is_over():  # noqa: ASYNC110
+            await trio.sleep(POLL_SECONDS)
+        raise Refused("the replica's run has ended", hint="see gpulayer job status", code="replica_ended")
+
+    async def pass_input() -> None:
+        await _to_stream(duplex, command.stdin)
+        if terminal is None:
+            command.stdin.close()
+        else:
+            with suppress(*_BROKEN):
+                await command.stdin.send_all(b"\x04")  # end of input, as Ctrl-D
+
+    try:
+        async with run_command(argv, where, terminal=terminal) as command, trio.open_nursery() as nursery:
+            duplex.on_resize = command.resize
+            nursery.start_soon(end_with_the_replica)
+            nursery.start_soon(pass_input)
+            async with trio.open_nursery() as outputs:
+                outputs.start_soon(_from_stream, command.stdout, duplex, Kind.DATA)
+                if command.stderr is not None:
+                    outputs.start_soon(_from_stream, command.stderr, duplex, Kind.STDERR)
+                exit_code = await command.wait()
+            nursery.cancel_scope.cancel()
+    except OSError as error:
+        raise Refused(f"cannot start the command: {error.strerror}", hint="check the node's limits") from error
+    return {"exit_code": exit_code}
+
+
+async def forward(hosts: Sequence[str], port: int, duplex: Duplex) -> Json:
+    """Relay a connection to the first of this node's addresses that accepts one."""
+    for host in hosts:
+        with suppress(OSError), trio.move_on_after(CONNECT_SECONDS_MAX):
+            stream = await trio.open_tcp_stream(host, port)
+            break
+    else:
+        raise Unreachable(f"nothing accepts connections on port {port} of the replica's node", hint="check the port")
+    async with stream, trio.open_nursery() as nursery:
+
+        async def pass_output() -> None:
+            await _from_stream(stream, duplex, Kind.DATA)
+            await duplex.send(Frame(Kind.EOF))
+
+        nursery.start_soon(pass_output)
+        await _to_stream(duplex, stream)
+        with suppress(*_BROKEN):
+            await stream.send_eof()
+    return {}
+
+
+async def download(root: str, path: str, duplex: Duplex) -> Json:
+    source = await trio.to_thread.run_sync(inside, root, path, limiter=_threads)
+    with closing(frames_of(source, name_of(path), may_grow=True)) as frames:
+        while batch := await trio.to_thread.run_sync(_next_batch, frames, limiter=_threads):
+            await duplex.send(*batch)
+    return {}
+
+
+async def upload(root: str, path: str, duplex: Duplex) -> Json:
+    destination = await trio.to_thread.run_sync(inside, root, path, limiter=_threads)
+    create = partial(TreeReceiver, destination, must_be_directory=path.endswith("/"))
+    receiver = await trio.to_thread.run_sync(create, limiter=_threads)
+    try:
+        while not await trio.to_thread.run_sync(receiver.take, await duplex.receive(), limiter=_threads):
+            pass
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(receiver.close, limiter=_threads)
+    return {"files": receiver.files, "bytes": receiver.size}
+
+
+def _next_batch(frames: Iterator[Frame]) -> list[Frame]:
+    batch, size = [], 0
+    while size < PAYLOAD_BYTES_MAX and (frame := next(frames, None)) is not None:
+        batch.append(frame)
+        size += frame.size
+    return batch
+
+
+async def _from_stream(stream: ReceiveStream, duplex: Duplex, kind: Kind) -> None:
+    with suppress(*_BROKEN):  # a terminal without processes reports an error instead of EOF
+        while data := await stream.receive_some(PAYLOAD_BYTES_MAX):
+            await duplex.send(Frame(kind, bytes(data)))
+
+
+async def _to_stream(duplex: Duplex, stream: SendStream) -> None:
+    """Copy the client's data until EOF. Once the reader is gone, discard it."""
+    while (frame := await duplex.receive()).kind != Kind.EOF:
+        with suppress(*_BROKEN):
+            await stream.send_all(frame.payload)

@@ -1,0 +1,45 @@
+"""gpulayer job cp."""
+
+from __future__ import annotations
+
+import re
+
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Json, job_and_replica
+from gpulayer.cli.render import note, say_json
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.units import counted
+
+_REMOTE = re.compile(r"([^/:.][^/:]*):(.*)", re.DOTALL)
+
+
+def job_cp(source: str, destination: str, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Copy a file or a directory from or to a replica, also after the job has ended.
+
+    One side is JOB[.N]:PATH, with PATH relative to the replica's working directory. If the destination is a directory,
+    the source is copied into it, and DIR/. copies only a directory's contents. A copy that fails changes nothing.
+
+    Parameters
+    ----------
+    source
+        Such as train:checkpoints, or a local path. Write ./NAME for a local name with a colon.
+    destination
+        Such as . or web.1:config.toml.
+    """
+    remote_source, remote_destination = _REMOTE.fullmatch(source), _REMOTE.fullmatch(destination)
+    remote = remote_source or remote_destination
+    if remote is None or (remote_source and remote_destination):
+        raise InvalidRequest(
+            "exactly one of the source and the destination must be JOB[.N]:PATH",
+            hint="for example: gpulayer job cp train:model.pt .",
+        )
+    (name, replica), path = job_and_replica(remote[1]), remote[2] or "."
+    job = connection.client().job(name)
+    if remote_source:
+        copied = job.copy_from(path, destination, replica=replica)
+    else:
+        copied = job.copy_to(source, path, replica=replica)
+    if json:
+        say_json(copied)
+    else:
+        note(f"copied {counted(copied['files'], 'file')}, {copied['bytes']:,} bytes")

@@ -1,0 +1,74 @@
+"""Run a command in a replica, and copy files from and to it. These block; client/aio.py runs them in a thread."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from typing import TypeAlias
+
+from gpulayer.client import validation
+from gpulayer.client.exec_result import ExecResult
+from gpulayer.client.session import Session
+from gpulayer.client.waits import seconds_at_most
+from gpulayer.files.tree_copy import TreeReceiver, frames_of, name_of
+from gpulayer.model.errors import Refused, WaitTimeout
+from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, Kind, malformed
+
+OUTPUT_BYTES_MAX = 256 * 2**20
+
+Opener: TypeAlias = Callable[[str, Mapping[str, object]], Session]
+"""Opens a session of one job, given the last part of its path and its body."""
+Path: TypeAlias = str | os.PathLike[str]
+
+
+def execute(
+    open_session: Opener, command: Sequence[Path], replica: int | None, input: bytes | str, timeout: float | None
+) -> ExecResult:
+    words, seconds = validation.words_of(command), seconds_at_most(timeout)
+    if not isinstance(input, bytes | str):
+        raise validation.wrong("input", input, "bytes or a string", 'use a value such as input=b"yes"')
+    left = memoryview(input.encode() if isinstance(input, str) else input)
+    deadline = None if seconds is None else time.monotonic() + seconds
+    output = {Kind.DATA: bytearray(), Kind.STDERR: bytearray()}
+    with closing(open_session("exec", {"command": words, "replica": replica})) as session:
+        has_input = True
+        while session.result is None:
+            while has_input and session.can_send:
+                has_input = bool(left)
+                session.send(Frame(Kind.DATA, bytes(left[:PAYLOAD_BYTES_MAX])) if left else Frame(Kind.EOF))
+                left = left[PAYLOAD_BYTES_MAX:]
+            if deadline is not None and time.monotonic() >= deadline:
+                raise WaitTimeout(f"{words[0]} did not end within {seconds:g}s, and was stopped", hint="raise timeout")
+            for frame in session.poll(seconds=None if deadline is None else max(0, deadline - time.monotonic()))[0]:
+                output[frame.kind] += frame.payload
+            if sum(map(len, output.values())) > OUTPUT_BYTES_MAX:
+                hint = "write it to a file and use copy_from"
+                raise Refused(f"the output of {words[0]} exceeds {OUTPUT_BYTES_MAX // 2**20} MiB", hint=hint)
+    return ExecResult(session.result["exit_code"], bytes(output[Kind.DATA]), bytes(output[Kind.STDERR]))
+
+
+def copy_from(open_session: Opener, path: Path, destination: Path, replica: int | None) -> dict[str, int]:
+    remote, local = validation.path("path", path), validation.path("destination", destination)
+    receiver, is_complete = TreeReceiver(local, must_be_directory=local.endswith("/"), name=name_of(remote)), False
+    with closing(receiver), closing(open_session("download", {"path": remote, "replica": replica})) as session:
+        while session.result is None:
+            for frame in session.poll()[0]:
+                is_complete = receiver.take(frame)
+    if not is_complete:
+        raise malformed("the copy ended early")
+    return {"files": receiver.files, "bytes": receiver.size}
+
+
+def copy_to(open_session: Opener, source: Path, path: Path, replica: int | None) -> dict[str, int]:
+    local, remote = validation.path("source", source), validation.path("path", path)
+    with closing(frames_of(local, name_of(local), may_grow=False)) as frames:
+        frame = next(frames, None)  # a missing source fails before anything is sent
+        with closing(open_session("upload", {"path": remote, "replica": replica})) as session:
+            while session.result is None:
+                while frame is not None and session.can_send:
+                    session.send(frame)
+                    frame = next(frames, None)
+                session.poll()
+    return session.result

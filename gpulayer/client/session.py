@@ -1,0 +1,152 @@
+"""The client's side of a session (model/session.py). One thread drives both directions, as TLS sockets require."""
+
+from __future__ import annotations
+
+import json
+import select
+import socket
+import ssl
+import time
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import h11
+
+from gpulayer.client.exchange import ANSWER_SECONDS_MAX, encoded, error_in
+from gpulayer.client.transport import Transport
+from gpulayer.model.errors import Unreachable
+from gpulayer.model.session import HEARTBEAT_SECONDS, PAYLOAD_BYTES_MAX, WINDOW_BYTES, Frame, FrameReader, Kind
+from gpulayer.wire.api.errors import error_from_json
+
+SILENCE_SECONDS_MAX = max(ANSWER_SECONDS_MAX, 6 * HEARTBEAT_SECONDS)
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class Session:
+    """Opens a session, or raises the daemon's error. Call `poll` until `result` is set, and then `close`."""
+
+    def __init__(self, transport: Transport, path: str, body: Mapping[str, object]) -> None:
+        self.result: dict[str, Any] | None = None
+        self._socket, headers = transport.connect()
+        self._socket.setblocking(False)
+        self._http, self._reader = h11.Connection(h11.CLIENT), FrameReader()
+        self._status, self._error = 0, b""
+        self._received: list[Frame] = []
+        self._waiting: deque[Frame] = deque()
+        self._unacknowledged = 0
+        fields = {**headers, "Content-Type": "application/json", "Transfer-Encoding": "chunked"}
+        self._unsent = bytearray(self._http.send(h11.Request(method="POST", target=path, headers=list(fields.items()))))
+        self._write(encoded(body) + b"\n")
+        self._heard_at = time.monotonic()
+        try:
+            while self._status != 200:
+                self._exchange((), None)
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def can_send(self) -> bool:
+        """Whether the caller should produce more frames."""
+        return not self._waiting and len(self._unsent) < PAYLOAD_BYTES_MAX
+
+    def send(self, frame: Frame) -> None:
+        if frame.kind == Kind.RESIZE:
+            self._write(frame.encoded())
+        else:
+            self._waiting.append(frame)
+            self._fill_window()
+
+    def poll(self, inputs: Iterable[int] = (), seconds: float | None = None) -> tuple[list[Frame], list[int]]:
+        """Wait for progress. Return the frames that have arrived, and the descriptors in `inputs` that are readable."""
+        readable = self._exchange(inputs, seconds) if not self._received else []
+        frames, self._received = self._received, []
+        for at, frame in enumerate(frames):
+            if frame.kind == Kind.END:
+                if at:  # deliver the output before a possible error
+                    self._received = [frame]
+                    return frames[:at], readable
+                self._finish(frame)
+                return [], []
+        return frames, readable
+
+    def interrupt(self) -> None:
+        """Make `poll` fail. Any thread may call this."""
+        with suppress(OSError):
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def _finish(self, frame: Frame) -> None:
+        result = json.loads(frame.payload)
+        if "error" in result:
+            raise error_from_json(result["error"], result["status"])
+        self.result = result
+
+    def _write(self, data: bytes) -> None:
+        self._unsent += self._http.send(h11.Data(data=data))
+
+    def _fill_window(self) -> None:
+        while self._waiting and self._unacknowledged + self._waiting[0].size <= WINDOW_BYTES:
+            frame = self._waiting.popleft()
+            self._unacknowledged += frame.size
+            self._write(frame.encoded())
+
+    def _exchange(self, inputs: Iterable[int], seconds: float | None) -> list[int]:
+        own, poll = self._socket.fileno(), select.poll()
+        poll.register(own, select.POLLIN | (select.POLLOUT if self._unsent else 0))
+        for fd in inputs:
+            poll.register(fd, select.POLLIN)
+        ready = dict(poll.poll(1000 * min(HEARTBEAT_SECONDS, HEARTBEAT_SECONDS if seconds is None else seconds)))
+        if ready.pop(own, 0):
+            self._transfer()
+        if time.monotonic() - self._heard_at > SILENCE_SECONDS_MAX:
+            raise _lost(f"the daemon has sent nothing for {SILENCE_SECONDS_MAX:g}s")
+        return list(ready)
+
+    def _transfer(self) -> None:
+        try:
+            while self._unsent:
+                del self._unsent[: self._socket.send(self._unsent)]
+        except _WOULD_BLOCK:
+            pass
+        except OSError:
+            self._unsent.clear()  # the result may still be waiting to be read
+        try:
+            self._http.receive_data(self._socket.recv(PAYLOAD_BYTES_MAX))
+            self._heard_at = time.monotonic()
+            while (event := self._http.next_event()) is not h11.NEED_DATA and not self._take(event):
+                pass
+        except _WOULD_BLOCK:
+            pass
+        except (OSError, h11.RemoteProtocolError) as error:
+            raise _lost("the connection was closed") from error
+
+    def _take(self, event: object) -> bool:
+        """Handle an HTTP event, and return whether the session's last frame has arrived."""
+        if isinstance(event, h11.Response):
+            self._status = event.status_code
+        elif isinstance(event, h11.Data) and self._status != 200:
+            self._error = (self._error + event.data)[:PAYLOAD_BYTES_MAX]
+        elif isinstance(event, h11.Data):
+            for frame in self._reader.feed(event.data):
+                if frame.kind == Kind.ACK:
+                    self._unacknowledged -= frame.fields(bytes=int)[0]
+                    self._fill_window()
+                else:
+                    self._received.append(frame)
+                    if frame.kind == Kind.END:
+                        return True
+        elif self._status not in (0, 200):
+            raise error_in(self._error, self._status)
+        else:
+            raise _lost("the connection was closed")
+        return False
+
+
+def _lost(why: str) -> Unreachable:
+    hint = "a session ends when a daemon on its path stops or its token is revoked; see gpulayer status"
+    return Unreachable(f"the session was interrupted: {why}", hint=hint, code="no_answer")

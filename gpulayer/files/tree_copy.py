@@ -1,0 +1,215 @@
+"""Send a file or a directory tree as session frames, and receive one. Used by `job cp` on both sides. Blocks.
+
+The receiver trusts nothing: it writes below a hidden staging directory, and moves the result into place only when the
+whole tree has arrived and no link leaves it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import stat
+import tempfile
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
+from typing import BinaryIO
+
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused, StorageFailed
+from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, Kind, malformed
+
+ENTRIES_MAX = 1_000_000
+DEPTH_MAX = 200
+
+
+def inside(root: str, path: str) -> str:
+    """Return `path`, resolved against `root` and through its links. Raises InvalidRequest if that leaves `root`."""
+    if "\0" not in path:
+        root = os.path.realpath(root)
+        resolved = os.path.realpath(os.path.join(root, path))
+        if os.path.commonpath((root, resolved)) == root:
+            return resolved
+    raise InvalidRequest(
+        f"{path!r:.200} is outside the replica's directory {root}",
+        hint="use a path below that directory; gpulayer job exec can read other files",
+    )
+
+
+def name_of(path: str) -> str:
+    """Return the name under which `path` arrives in a directory; "." for its contents, as for `DIR/.`."""
+    name = os.path.basename(path.rstrip("/"))
+    return "." if name in ("", "..") else name
+
+
+def frames_of(source: str, name: str, *, may_grow: bool) -> Generator[Frame, None, None]:
+    """Yield a tree. With `may_grow`, a file that is being appended to is sent up to its initial size."""
+    with _explained("read", source):
+        source = os.path.realpath(source)
+        pending = [(source, name)]
+        while pending:
+            path, sent_as = pending.pop()
+            found = os.lstat(path)
+            if stat.S_ISDIR(found.st_mode):
+                yield _entry(sent_as, "directory", found)
+                pending += [(f"{path}/{each}", f"{sent_as}/{each}") for each in sorted(os.listdir(path), reverse=True)]
+            elif stat.S_ISLNK(found.st_mode):
+                _check_link(source, path, sent_as)
+                yield _entry(sent_as, "link", found, os.readlink(path))
+            else:
+                yield from _file_frames(path, sent_as, may_grow)
+    yield Frame(Kind.EOF)
+
+
+def _file_frames(path: str, sent_as: str, may_grow: bool) -> Iterator[Frame]:
+    _check_regular(os.lstat(path), path)
+    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as file:
+        before = os.fstat(file.fileno())
+        _check_regular(before, path)
+        yield _entry(sent_as, "file", before)
+        left = before.st_size
+        while left and (data := file.read(min(left, PAYLOAD_BYTES_MAX))):
+            left -= len(data)
+            yield Frame(Kind.DATA, data)
+        after = os.fstat(file.fileno())
+    has_grown = may_grow and after.st_size > before.st_size
+    if left or (not has_grown and (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns)):
+        raise Refused(f"{path!r} changed while it was being copied", hint="copy it again once it is complete")
+
+
+def _entry(path: str, kind: str, found: os.stat_result, target: str = "") -> Frame:
+    size, mode = found.st_size if kind == "file" else 0, stat.S_IMODE(found.st_mode)
+    fields = {"path": path, "type": kind, "size": size, "mode": mode, "mtime_ns": found.st_mtime_ns, "target": target}
+    return Frame.of(Kind.ENTRY, fields)
+
+
+def _check_regular(found: os.stat_result, path: str) -> None:
+    if not stat.S_ISREG(found.st_mode):
+        raise Refused(f"{path!r} is a device, a socket or a pipe", hint="only files, directories and links are copied")
+
+
+def _check_link(root: str, path: str, shown: str) -> None:
+    target = os.readlink(path)
+    # The text matters too: a link that leaves the tree and comes back by its name would break in the copy.
+    climbs_out = os.path.normpath(os.path.join(os.path.relpath(os.path.dirname(path), root), target)).split("/")[0]
+    if target.startswith("/") or climbs_out == ".." or os.path.commonpath((root, os.path.realpath(path))) != root:
+        raise Refused(
+            f"the link {shown!r} points to {target!r}, which is outside the copied directory",
+            hint="remove the link, or copy a directory that does not contain it",
+        )
+
+
+class TreeReceiver:
+    """Writes a tree into `destination` if that is a directory, and otherwise as `destination`. Call `close`."""
+
+    def __init__(self, destination: str, *, must_be_directory: bool = False, name: str | None = None) -> None:
+        """`name` is the only name that the sender may give the tree."""
+        self.files = self.size = 0
+        self._destination = os.path.abspath(destination)
+        self._is_into = os.path.isdir(destination)
+        parent = self._destination if self._is_into else os.path.dirname(self._destination)
+        if not os.path.isdir(parent) or (must_be_directory and not self._is_into):
+            missing = destination if must_be_directory else parent
+            raise NotFound(f"the directory {missing!r} does not exist", hint="create it, or choose another destination")
+        with _explained("write", parent):
+            self._staging = os.path.realpath(tempfile.mkdtemp(prefix=".gpulayer-copy-", dir=parent))
+        self._tree = f"{self._staging}/tree"
+        self._name = name
+        self._directories = {self._staging}
+        self._links: list[tuple[str, str]] = []
+        self._file: BinaryIO | None = None
+        self._left = self._mtime_ns = 0
+
+    def take(self, frame: Frame) -> bool:
+        """Handle the next frame, and return whether the copy is complete and in place."""
+        with _explained("write", self._destination):
+            if frame.kind == Kind.DATA:
+                if self._file is None or len(frame.payload) > self._left:
+                    raise malformed("a file is longer than its stated size")
+                self._file.write(frame.payload)
+                self._left -= len(frame.payload)
+                return False
+            self._finish_file()
+            if frame.kind == Kind.ENTRY:
+                self._add(*frame.fields(path=str, type=str, size=int, mode=int, mtime_ns=int, target=str))
+                return False
+            if frame.kind != Kind.EOF or self._name is None or not os.path.lexists(self._tree):
+                raise malformed(f"a copy cannot continue with {frame.kind.name}")
+            self._commit(self._name)
+            return True
+
+    def close(self) -> None:
+        if self._file is not None:
+            with suppress(OSError):
+                self._file.close()
+        shutil.rmtree(self._staging, ignore_errors=True)
+
+    def _add(self, name: str, kind: str, size: int, mode: int, mtime_ns: int, target: str) -> None:
+        first, *below = parts = name.split("/")
+        self._name = self._name or first
+        path = "/".join((self._tree, *below))
+        is_plain = first not in ("", "..") and not {"", ".", ".."} & set(below) and "\0" not in name + target
+        # Only directories that this copy has created are parents, so no path leads through a link.
+        if not is_plain or first != self._name or os.path.dirname(path) not in self._directories:
+            raise malformed(f"the path {name!r:.200} leaves the copied directory")
+        self.files += kind != "directory"
+        if len(parts) > DEPTH_MAX or self.files + len(self._directories) > ENTRIES_MAX:
+            raise Refused(f"a copy may have {ENTRIES_MAX} entries in {DEPTH_MAX} levels", hint="pack it with tar first")
+        if kind == "directory":
+            os.mkdir(path, mode & 0o777 | 0o700)
+            self._directories.add(path)
+        elif kind == "link" and below:
+            os.symlink(target, path)
+            self._links.append((path, name))
+        elif kind == "file" and size >= 0 and name != "." and abs(mtime_ns) < 2**63:
+            if size > shutil.disk_usage(self._staging).free:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            self._file = open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode & 0o777), "wb")  # noqa: SIM115
+            self._left, self._mtime_ns = size, mtime_ns
+            self.size += size
+        else:
+            raise malformed(f"the entry {name!r:.200} is not a file, a directory or a link")
+
+    def _finish_file(self) -> None:
+        if self._file is not None:
+            if self._left:
+                raise malformed("a file is shorter than its stated size")
+            self._file.flush()
+            os.utime(self._file.fileno(), ns=(self._mtime_ns, self._mtime_ns))
+            self._file.close()
+            self._file = None
+
+    def _commit(self, name: str) -> None:
+        for path, shown in self._links:
+            _check_link(self._tree, path, shown)
+        destination = os.path.normpath(f"{self._destination}/{name}") if self._is_into else self._destination
+        if name == ".":
+            destination = os.path.realpath(destination)
+        for source, target in list(_moves(self._tree, destination)):
+            os.replace(source, target)
+
+
+def _moves(source: str, target: str) -> Iterator[tuple[str, str]]:
+    """Yield the renames that merge a staged tree into its destination, without following the destination's links."""
+    is_directory = stat.S_ISDIR(os.lstat(source).st_mode)
+    if os.path.lexists(target) and is_directory != stat.S_ISDIR(os.lstat(target).st_mode):
+        what = "a directory cannot replace the file or link" if is_directory else "a file cannot replace the directory"
+        raise Refused(f"{what} {target!r}", hint="remove it, or choose another destination")
+    if is_directory and os.path.lexists(target):
+        for name in os.listdir(source):
+            yield from _moves(f"{source}/{name}", f"{target}/{name}")
+    else:
+        yield source, target
+
+
+@contextmanager
+def _explained(action: str, path: str) -> Iterator[None]:
+    try:
+        yield
+    except UnicodeEncodeError:
+        raise malformed("a file name is not valid") from None
+    except OSError as error:
+        named = error.filename if action == "read" and isinstance(error.filename, str) else path
+        text = f"cannot {action} {named!r}: {error.strerror}"
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise StorageFailed(text, hint="free up disk space there; nothing was changed", code="disk_full") from error
+        raise (NotFound if error.errno == errno.ENOENT else Refused)(text, hint="check the path") from error

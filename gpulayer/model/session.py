@@ -1,0 +1,88 @@
+"""The frames of a session: a request whose body and response stream at the same time, as for `job exec`.
+
+The request body begins with one line of JSON. After status 200, both directions carry frames of a kind (1 byte), a
+length (4 bytes, big-endian) and a payload. The client closes the connection when it has received END.
+
+The client may have WINDOW_BYTES of frames unacknowledged. A node can therefore always read its input, and notices a
+disconnect or a resize even if the command does not read.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from gpulayer.model.errors import InvalidRequest
+
+MEDIA_TYPE = "application/vnd.gpulayer.session"
+PAYLOAD_BYTES_MAX = 256 * 1024
+WINDOW_BYTES = 4 * 2**20
+HEARTBEAT_SECONDS = 5.0
+_HEADER = struct.Struct(">BI")
+
+
+class Kind(IntEnum):
+    DATA = 0
+    """Standard input or output, a file's content, or the bytes of a connection."""
+    STDERR = 1
+    EOF = 2
+    """No more DATA or ENTRY follows in this direction."""
+    ENTRY = 3
+    """JSON: the next file, directory or link of a copy."""
+    RESIZE = 4
+    """JSON: the terminal's `rows` and `columns`. It is not counted in the window."""
+    ACK = 5
+    """JSON: `bytes` more have been consumed. With 0, it is a heartbeat."""
+    END = 6
+    """JSON: the result, or an `error` with its `status`."""
+
+
+class Frame(NamedTuple):
+    kind: Kind
+    payload: bytes = b""
+
+    @classmethod
+    def of(cls, kind: Kind, document: dict[str, Any]) -> Frame:
+        return cls(kind, json.dumps(document).encode())
+
+    @property
+    def size(self) -> int:
+        return _HEADER.size + len(self.payload)
+
+    def encoded(self) -> bytes:
+        return _HEADER.pack(self.kind, len(self.payload)) + self.payload
+
+    def fields(self, **types: type) -> list[Any]:
+        """Return the named fields of a JSON payload. Raises InvalidRequest unless each has its type."""
+        try:
+            values = [json.loads(self.payload)[name] for name in types]
+        except (ValueError, LookupError, TypeError, RecursionError):
+            values = []
+        if [type(value) for value in values] != list(types.values()):
+            raise malformed(f"a frame of kind {self.kind.name} needs {', '.join(types)}")
+        return values
+
+
+class FrameReader:
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> list[Frame]:
+        """Return the frames that are now complete. Raises InvalidRequest."""
+        buffer, frames = self._buffer, []
+        buffer += data
+        while len(buffer) >= _HEADER.size:
+            kind, length = _HEADER.unpack_from(buffer)
+            if kind > Kind.END or length > PAYLOAD_BYTES_MAX:
+                raise malformed(f"a frame has kind {kind} and {length} bytes")
+            if len(buffer) < (end := _HEADER.size + length):
+                break
+            frames.append(Frame(Kind(kind), bytes(buffer[_HEADER.size : end])))
+            del buffer[:end]
+        return frames
+
+
+def malformed(problem: str) -> InvalidRequest:
+    return InvalidRequest(f"the session is malformed: {problem}", hint="see Sessions in docs/http-api.md")

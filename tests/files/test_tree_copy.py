@@ -1,0 +1,149 @@
+"""A copied tree arrives whole or not at all, and never reaches outside its destination."""
+
+import os
+from contextlib import closing
+
+import pytest
+
+from gpulayer.files.tree_copy import TreeReceiver, frames_of, inside, name_of
+from gpulayer.model.errors import GpulayerError, InvalidRequest, NotFound, Refused, StorageFailed
+from gpulayer.model.session import Frame, Kind
+
+EOF = Frame(Kind.EOF)
+
+
+@pytest.fixture
+def source(tmp_path):
+    (tmp_path / "src" / "sub").mkdir(parents=True)
+    (tmp_path / "src" / "sub" / "big").write_bytes(os.urandom(700_000))
+    (tmp_path / "src" / os.fsdecode(b"run\xff\n")).touch(0o755)
+    (tmp_path / "src" / "link").symlink_to("sub/big")
+    return tmp_path / "src"
+
+
+@pytest.fixture
+def into(tmp_path):
+    (tmp_path / "into").mkdir()
+    return tmp_path / "into"
+
+
+def receive(frames, destination, **options):
+    with closing(TreeReceiver(str(destination), **options)) as receiver:
+        assert [receiver.take(frame) for frame in frames][-1]
+    return receiver
+
+
+def copy(source, destination):
+    return receive(frames_of(str(source), name_of(str(source)), may_grow=False), destination)
+
+
+def listing(root):
+    return {
+        str(path.relative_to(root)): os.readlink(path)
+        if path.is_symlink()
+        else path.is_file() and (path.read_bytes(), path.stat().st_mode, path.stat().st_mtime_ns)
+        for path in root.rglob("*")
+    }
+
+
+def entry(path, kind="file", size=0, target="", mode=0o644):
+    return Frame.of(Kind.ENTRY, dict(path=path, type=kind, size=size, mode=mode, mtime_ns=0, target=target))
+
+
+@pytest.mark.parametrize(("suffix", "destination", "arrives"), [("", "", "src"), ("", "new", "new"), ("/.", "", "")])
+def test_a_tree_goes_into_a_directory_or_takes_a_new_name(source, into, suffix, destination, arrives):
+    received = copy(f"{source}{suffix}", into / destination)
+    assert listing(into / arrives) == listing(source)
+    assert (received.files, received.size) == (3, 700_000)
+
+
+def test_a_second_copy_merges_and_replaces_a_link_instead_of_following_it(source, into, tmp_path):
+    (into / "src" / "sub").mkdir(parents=True)
+    (into / "src" / "kept").touch()
+    (into / "src" / "sub" / "big").symlink_to(tmp_path / "outside")
+    copy(source, into)
+    assert listing(into / "src").keys() == {*listing(source), "kept"}
+    assert not (tmp_path / "outside").exists()
+
+
+def test_a_linked_directory_in_the_destination_is_not_written_through(source, into, tmp_path):
+    (into / "src").mkdir()
+    (into / "src" / "sub").symlink_to(tmp_path)
+    with pytest.raises(Refused, match="cannot replace"):
+        copy(source, into)
+    assert list(listing(into)) == ["src", "src/sub"]
+
+
+HOSTILE = {
+    "parent": [entry("d", "directory"), entry("d/../x")],
+    "absolute": [entry("/tmp/x")],
+    "dot dot": [entry("..", "directory")],
+    "second tree": [entry("d", "directory"), entry("e")],
+    "through a link": [entry("d", "directory"), entry("d/l", "link", target="."), entry("d/l/x")],
+    "outward link": [entry("d", "directory"), entry("d/l", "link", target="../x")],
+    "chained links": [entry("d", "directory"), entry("d/a", "link", target="."), entry("d/b", "link", target="a/..")],
+    "device": [entry("d", "device")],
+    "longer": [entry("f", size=1), Frame(Kind.DATA, b"ab")],
+    "shorter": [entry("f", size=3), Frame(Kind.DATA, b"ab")],
+    "not json": [Frame(Kind.ENTRY, b"[")],
+    "invalid name": [entry("d", "directory"), entry("d/\ud800")],
+    "nothing": [],
+}
+
+
+@pytest.mark.parametrize("frames", HOSTILE.values(), ids=HOSTILE)
+def test_an_invalid_tree_is_refused_and_leaves_nothing(into, tmp_path, frames):
+    with pytest.raises((InvalidRequest, Refused)):
+        receive([*frames, EOF], into)
+    assert list(listing(tmp_path)) == ["into"]
+
+
+def test_a_sender_cannot_choose_another_name_or_set_the_setuid_bit(into):
+    with pytest.raises(InvalidRequest):
+        receive([entry(".bashrc"), EOF], into, name="model.pt")
+    receive([entry("model.pt", mode=0o4755), EOF], into, name="model.pt")
+    assert not (into / "model.pt").stat().st_mode & 0o7000
+
+
+def test_a_file_larger_than_the_free_space_is_refused_before_its_data(into):
+    with pytest.raises(StorageFailed) as refused:
+        receive([entry("f", size=2**62)], into)
+    assert refused.value.code == "disk_full"
+
+
+@pytest.mark.parametrize(
+    "make", [os.mkfifo, lambda path: os.symlink("/etc", path), lambda path: os.symlink("../src", path)]
+)
+def test_a_pipe_or_an_outward_link_is_named_and_nothing_arrives(source, into, make):
+    make(source / "odd")
+    with pytest.raises(Refused, match="odd"):
+        copy(source, into)
+    assert not listing(into)
+
+
+@pytest.mark.parametrize("may_grow", [False, True])
+def test_a_file_that_changes_fails_unless_it_may_grow(source, into, may_grow):
+    frames = frames_of(str(source / "link"), "big", may_grow=may_grow)
+    first = next(frames)
+    with open(source / "sub" / "big", "ab") as file:
+        file.write(b"more")
+    try:
+        assert receive([first, *frames], into).size == 700_000
+    except GpulayerError as error:
+        assert "changed while" in error.message  # noqa: PT017
+    assert (into / "big").exists() == may_grow
+
+
+@pytest.mark.parametrize("path", ["..", "/etc", "out/x", "sub/../../src2", "a\0"])
+def test_a_path_that_leaves_the_root_is_refused(source, tmp_path, path):
+    (source / "out").symlink_to(tmp_path)
+    with pytest.raises(InvalidRequest, match="outside"):
+        inside(str(source), path)
+    assert inside(str(source), "link") == inside(str(source), f"{source}/sub/big")
+
+
+def test_a_missing_source_or_destination_is_named(source, into):
+    with pytest.raises(NotFound, match="nope"):
+        copy(source / "nope", into)
+    with pytest.raises(NotFound, match="nope"):
+        copy(source, into / "nope" / "x")
