@@ -14,6 +14,7 @@ from select import EPOLLERR, EPOLLHUP, EPOLLIN, EPOLLOUT
 from typing import Any
 
 from gpulayer.gateway.loop import Loop
+from gpulayer.shim.linux import TCP_USER_TIMEOUT
 
 READ_BYTES = 64 * 1024
 # Allows one retransmitted SYN.
@@ -289,4 +290,4 @@ def tune(sock: socket.socket) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALL_SECONDS * 1000)
+    sock.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, STALL_SECONDS * 1000)

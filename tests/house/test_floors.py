@@ -21,7 +21,7 @@ BELOW: dict[str, frozenset[str]] = {
     "files": frozenset({"model"}),
     "runtime": frozenset({"model", "core", "wire", "shim"}),
     "api": frozenset({"model", "core", "wire", "files", "runtime"}),
-    "gateway": frozenset({"model", "core", "wire"}),
+    "gateway": frozenset({"model", "core", "wire", "shim"}),
     "node": frozenset({"model", "core", "wire", "shim", "files", "runtime", "api", "gateway"}),
     "client": frozenset({"model", "files", "wire"}),
     "cli": frozenset({"model", "files", "core", "wire", "shim", "runtime", "api", "node", "client"}),

@@ -157,7 +157,7 @@ def _stderr_path(socket_path: Path) -> Path:
 @contextmanager
 def _short(path: Path) -> Iterator[str]:
     """Provide an alias for a socket's path, which is limited to 107 bytes."""
-    directory = os.open(path.parent, os.O_PATH)
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{directory}/{path.name}"
     finally:

@@ -17,6 +17,7 @@ POLL_SECONDS = 0.5
 # A connection in the accept queue is established. One in its handshake will be soon. A client that has closed only its
 # sending side is still waiting for the response.
 _OPEN = (sock_diag.ESTABLISHED, sock_diag.SYN_RECV, sock_diag.CLOSE_WAIT)
+_INODE = struct.Struct("=68xI")  # idiag_inode in struct inet_diag_msg
 _INET_DIAG_INFO = 2
 # From struct tcp_info: tcpi_retransmits, tcpi_last_data_sent and tcpi_last_data_recv. Times are milliseconds ago.
 _TCP_INFO = struct.Struct("=2xB41xI4xI")
@@ -25,9 +26,12 @@ _TCP_INFO = struct.Struct("=2xB41xI4xI")
 def count_connections(port: int) -> int:
     """Return the number of open connections to a local port. Blocks, and raises OSError."""
     try:
-        return len(sock_diag.dump(_OPEN, port=port))
+        found = [(message[1], _INODE.unpack_from(message)[0]) for message in sock_diag.dump(_OPEN, port=port)]
     except OSError:
-        return sum(columns[1].endswith(f":{port:04X}") for _, columns in sock_diag.proc_rows(_OPEN))
+        rows = (columns for _, columns in sock_diag.proc_rows(_OPEN) if columns[1].endswith(f":{port:04X}"))
+        found = [(int(columns[3], 16), int(columns[9])) for columns in rows]
+    # A socket has no inode before it is accepted. If its client has closed by then, it was a probe or has given up.
+    return sum(state != sock_diag.CLOSE_WAIT or inode != 0 for state, inode in found)
 
 
 async def watch_connections(port: int, report: Callable[[int], None], is_over: Callable[[], bool]) -> None:

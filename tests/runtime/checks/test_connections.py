@@ -26,7 +26,6 @@ def test_accepted_and_queued_connections_count_until_they_close(monkeypatch, has
             first.shutdown(socket.SHUT_WR)
             assert end.recv(1) == b""
             wait_for(lambda: count_connections(address[1]) == 2)
-        server.accept()[0].close()
         wait_for(lambda: count_connections(address[1]) == 0)
 
 
