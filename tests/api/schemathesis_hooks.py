@@ -40,6 +40,8 @@ def before_call(context: schemathesis.HookContext, case: schemathesis.Case, kwar
     _name_replicas_that_are_there(case)
     if case.operation.label == "POST /v1/jobs" and isinstance(case.body, dict):
         _make_harmless(case.body)
+    if case.path.endswith(("/exec", "/forward", "/download", "/upload")) and isinstance(case.body, dict):
+        _make_session_harmless(case.body)
     if case.path.endswith("/update") and isinstance(case.body, dict):
         _name_what_goes_with_the_job(case.body)
     if case.operation.label == "POST /v1/leave" and isinstance(case.body, dict) and case.body.get("stop_all") is True:
@@ -100,6 +102,17 @@ def _name_what_goes_with_the_job(body: dict[str, Any]) -> None:
         body["changes"] = {"priority": 7}
     if isinstance(body.get("spec"), dict):
         body["spec"] = {"kind": "service", "command": ["/nonexistent/program"]}
+
+
+def _make_session_harmless(body: dict[str, Any]) -> None:
+    """Run no generated program, and connect to no generated port."""
+    command = body.get("command")
+    if isinstance(command, list) and command and isinstance(command[0], str):
+        command[0] = "/nonexistent/" + command[0][len("/nonexistent/") :]  # keeps a length near the limit
+    if type(port := body.get("port")) in (int, float) and port in range(1, 65536):
+        body["port"] = RELAYED_PORT
+    if type(replica := body.get("replica")) in (int, float) and replica in range(10_001):
+        body["replica"] = 0
 
 
 def _make_harmless(body: dict[str, Any]) -> None:

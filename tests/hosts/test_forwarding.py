@@ -221,6 +221,19 @@ def test_a_laptop_logs_in_once_and_then_asks_any_node(
 
 
 @pytest.mark.full
+def test_a_laptop_runs_commands_and_copies_files_over_tls(
+    cluster: Cluster, service: str, laptop: Laptop, token_file: Path
+) -> None:
+    words = ("--fingerprint", fingerprint(cluster), "--token-file", str(token_file))
+    assert laptop.cli("login", cluster[3].url, *words).returncode == 0
+    (laptop.home / "sent").write_bytes(content := os.urandom(12 * 2**20))
+    for arguments in (("cp", "sent", "web:a"), ("exec", "web", "--", "mv", "a", "b"), ("cp", "web:b", "back")):
+        done = laptop.cli("--url", cluster[3].url, "job", *arguments)
+        assert done.returncode == 0, done.stderr
+    assert (laptop.home / "back").read_bytes() == content
+
+
+@pytest.mark.full
 def test_a_laptop_whose_node_dies_goes_on_with_another_and_learns_of_a_new_one(
     cluster: Cluster, service: str, laptop: Laptop, token_file: Path
 ) -> None:

@@ -18,6 +18,7 @@ import pytest
 import trio
 
 import gpulayer as gl
+from gpulayer.model.session import FrameReader, Kind
 from tests.integration.daemon import SECONDS_MAX, environment, living, read, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.traffic import SERVER
@@ -167,6 +168,23 @@ def test_a_session_ends_with_its_replica_and_results_can_be_copied_afterwards(ho
         assert (tmp_path / str(number)).read_text() == "result\n"
         assert "has ended" in node.cli("job", "exec", "train", "--", "true").stderr
         assert node.cli("job", "cp", "train.1:out", ".").returncode == 4
+
+
+@full
+@pytest.mark.parametrize(
+    ("after", "expected"),
+    [
+        (b"", '"exit_code": 0'),
+        (b"\x63\0\0\0\0", "kind 99"),
+        (b"\4\0\0\0\2{}", "needs rows"),
+        (b"\0\xff\0\0\0", "bytes"),
+    ],
+)
+def test_a_plain_post_runs_a_command_and_an_invalid_frame_ends_it(entry, after, expected):
+    status, content = entry.request("POST", "/v1/jobs/web/exec", b'{"command": ["cat"]}\n' + after)
+    last = FrameReader().feed(content)[-1]
+    assert (status, last.kind) == (200, Kind.END)
+    assert expected in last.payload.decode()
 
 
 @full
