@@ -6,7 +6,7 @@ Values are passed around as `keys`: a mapping by option name with underscores, a
 # No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
 import inspect
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Literal
 
@@ -88,12 +88,12 @@ FLAGS: Mapping[str, Flag] = {
 }
 
 
-def add_job_options(command: Callable[..., Any], *, is_update: bool = False) -> None:
+def add_job_options(command: Callable[..., Any], *, is_update: bool = False, only: Container[str] = FLAGS) -> None:
     """Replace the `**options` of a command by the job options, in the signature that cyclopts reads."""
     signature = inspect.signature(command)
     parameters = [each for each in signature.parameters.values() if each.kind is not inspect.Parameter.VAR_KEYWORD]
     for flag in FLAGS.values():
-        if is_update and not flag.option.updatable:
+        if flag.key not in only or (is_update and not flag.option.updatable):
             continue
         # An option that an update does not name keeps its value, so it has no default there.
         help = flag.help + (f" Default: {flag.default_text}." if flag.default_text and not is_update else "")

@@ -116,6 +116,7 @@ class Client:
     dry_run = _method(cluster_calls.dry_run)
     status = _method(cluster_calls.status)
     resources = _method(cluster_calls.resources)
+    fits = _method(cluster_calls.fits)
     audit = _method(cluster_calls.audit)
     check_connectivity = _method(cluster_calls.check_connectivity)
     events = _stream(cluster_calls.events)

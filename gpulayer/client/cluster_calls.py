@@ -32,6 +32,11 @@ def dry_run(self: object, request: JobRequest) -> Call[Document]:
     return post("/v1/jobs?dry_run=1", body_of(request))
 
 
+def fits(self: object, request: JobRequest) -> Call[Document]:
+    """Return how many `replicas` of the job could start now, and in `nodes` each node's `replicas` or `refusal`."""
+    return post("/v1/resources/fits", body_of(request))
+
+
 def jobs_page(state: str, stale: bool, cursor: str | None) -> Call[tuple[list[Document], str | None]]:
     """Request one page of jobs and the cursor of the next."""
     path = path_of("/v1/jobs", state=state, limit=_PAGE_JOBS, cursor=cursor, stale="ok" if stale else None)

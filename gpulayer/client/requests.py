@@ -142,6 +142,7 @@ def service(
     max_restarts: int | None = None,
     retry: Retry = RETRY_OF_SERVICE,
     spread: Literal["node", "any"] = "node",
+    node: str | None = None,
     priority: int = 50,
     on_replica_end: Literal["stop", "keep"] = "stop",
     on_worker_loss: Literal["replica", "service"] = "replica",
@@ -181,6 +182,7 @@ def service(
     - `compute_capability`, `driver`, `cuda` and `rocm` take a minimum version ("12.4") or a range (">=12.4,<13").
     - With `port`, the node sets $PORT and the service must listen on it. `ports` reserves a range from $PORT on.
     - `check` is a health check: a path such as "/health", or a `gl.Check`.
+    - `node` pins the job to the node with that name.
     - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
     - `expose`, `model` (one name or several) and `expose_port` put the service on the gateway; see `job.url()`.
     - `max_replicas` turns on autoscaling, which needs an exposed service.
@@ -212,6 +214,7 @@ def batch(
     workdir: str | os.PathLike[str] | None = None,
     retry: Retry = RETRY_OF_BATCH,
     spread: Literal["node", "any"] = "node",
+    node: str | None = None,
     priority: int = 50,
     on_replica_end: Literal["stop", "keep"] = "stop",
     on_gpu_fault: Literal["move", "keep"] = "move",

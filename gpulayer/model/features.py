@@ -73,6 +73,7 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(level=1, name="parking a service", formats=("ParkJob",)),
     Feature(level=1, name="sessions", formats=("RequestPart",)),
+    Feature(level=1, name="pinning a job to a node", formats=("JobSpec.node",)),
     # Add new features above this line.
 )
 

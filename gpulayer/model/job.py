@@ -17,7 +17,7 @@ from gpulayer.model.exposure import validate_exposure
 from gpulayer.model.gateway import DRAIN_SECONDS, HOLD_SECONDS, Policy
 from gpulayer.model.ids import checked_name
 from gpulayer.model.node import ACCELERATOR_KINDS
-from gpulayer.model.options import InvalidOption, Option, Setting, option, options_of
+from gpulayer.model.options import InvalidOption, Option, Setting, blaming, option, options_of
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import parse_range
 
@@ -484,9 +484,22 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             **_ADDED_IN_PLACE,
         ),
     ] = None
+    node: Annotated[
+        str | None,
+        option(
+            "name",
+            "Run only on the node with this name. Several replicas also need --spread any.",
+            group="policy",
+            added=True,
+            default_text="any node",
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         checked_name(self.name)
+        if self.node is not None:
+            with blaming("node"):
+                checked_name(self.node, "node")
         if self.kind not in ("service", "batch"):
             raise InvalidRequest(f"kind: {self.kind!r} is unknown", hint="use one of service, batch")
         _validate_command(self.argv, self.env)

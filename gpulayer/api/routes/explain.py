@@ -1,6 +1,7 @@
 """Explain where a job's replicas are placed, or would be, and why other nodes refuse them."""
 
 from collections.abc import Iterable, Mapping
+from difflib import get_close_matches
 from typing import Annotated, TypedDict
 
 from msgspec import Struct
@@ -8,19 +9,21 @@ from starlette.requests import Request
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import view_of
+from gpulayer.api.http.request_context import body_of, node_of, view_of
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.core.placement.plan import ReplicaExplained, Verdict
-from gpulayer.core.placement.refusal import code_of, summary
+from gpulayer.core.placement.refusal import Refusal, code_of, summary
 from gpulayer.core.placement.refusal import explain as explain_refusal
 from gpulayer.core.placement.score import read, told
 from gpulayer.core.views.job_status import ReplicaView
 from gpulayer.core.views.resolve import resolve_job_or_replica
 from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.errors import NotFound
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.job import JobSpec
+from gpulayer.model.job import REPLICAS_MAX, TOGETHER_MAX, JobSpec
 from gpulayer.model.replica import ReplicaState
 from gpulayer.model.units import MILLI
+from gpulayer.wire.api.job_spec import parse_submit
 from gpulayer.wire.api.jobs import HeldDevice, JobState, Named, ReasonJson, devices_to_json, reason_to_json
 from gpulayer.wire.api.schema import Count, doc
 
@@ -83,19 +86,59 @@ class ExplanationJson(Named):
     replicas: list[_Explained]
 
 
-def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
-    """Return where the job would be placed now, without changing anything."""
-    state = node.state
-    job = Job(
+class _NodeRoom(TypedDict):
+    node: str
+    replicas: Count
+    refusal: Annotated[_Refusal | None, doc("Why no replica could start on the node.")]
+
+
+class FitsJson(TypedDict):
+    replicas: Annotated[Count, doc("How many replicas could start now, up to the most that one job can have.")]
+    nodes: list[_NodeRoom]
+
+
+def require_pinned_node(state: ClusterState, spec: JobSpec) -> None:
+    """Raise NotFound if the job is pinned to a name that no node has."""
+    if spec.node is None:
+        return
+    names = {node.id: node.name for node in state.nodes.values()}
+    if spec.node not in names.values():
+        near = [names[NodeId(spec.node)]] if spec.node in names else get_close_matches(spec.node, names.values(), n=1)
+        hint = f"did you mean {near[0]}?" if near else "use a name from `gpulayer node list`"
+        raise NotFound(f"cannot pin the job to {spec.node}: no node has that name", hint=hint)
+
+
+def _as_submitted(node: NodeFacade, spec: JobSpec) -> Job:
+    return Job(
         id=JobId("j-dry-run"),
         name=spec.name,
         revision=1,
         spec=spec,
         submitted_at_utc=node.now_utc(),
-        submitted_at_index=state.index + 1,
+        submitted_at_index=node.state.index + 1,
         replicas=tuple(Replica(index=index) for index in range(spec.replicas)),
     )
-    explained = node.planner.explain(state, job, node.placeable())
+
+
+@operation("POST", "/v1/resources/fits", role="read", raw_body="Specification", errors=(404,))
+async def resources_fits(request: Request) -> FitsJson:
+    """Count the replicas of a job that could start now, in total and by node. The job's `replicas` is ignored."""
+    node, spec = node_of(request), parse_submit(body_of(request)).spec
+    require_pinned_node(node.state, spec)
+    nodes: list[_NodeRoom] = [
+        {"node": name, "replicas": found, "refusal": None}
+        if isinstance(found, int)
+        else {"node": name, "replicas": 0, "refusal": _refusal(found)}
+        for name, found in node.planner.room(node.state, _as_submitted(node, spec), node.placeable()).items()
+    ]
+    most = TOGETHER_MAX if spec.on_worker_loss == "service" else REPLICAS_MAX
+    return {"replicas": min(most, sum(each["replicas"] for each in nodes)), "nodes": nodes}
+
+
+def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
+    """Return where the job would be placed now, without changing anything."""
+    state = node.state
+    explained = node.planner.explain(state, _as_submitted(node, spec), node.placeable())
     refused = [
         verdict.refusal
         for each in explained
@@ -211,11 +254,11 @@ def _choice(replica: Replica, names: Mapping[NodeId, str]) -> _Choice | None:
 
 
 def _refusals(verdicts: Iterable[Verdict]) -> list[_Refusal]:
-    return [
-        {"node": verdict.node_name, "code": code_of(verdict.refusal), "text": explain_refusal(verdict.refusal)}
-        for verdict in verdicts
-        if verdict.refusal is not None
-    ]
+    return [_refusal(verdict.refusal) for verdict in verdicts if verdict.refusal is not None]
+
+
+def _refusal(refusal: Refusal) -> _Refusal:
+    return {"node": refusal.node, "code": code_of(refusal), "text": explain_refusal(refusal)}
 
 
 def _node_name(state: ClusterState, node_id: object) -> str:

@@ -25,7 +25,7 @@ from gpulayer.api.http.request_context import (
     views_of,
 )
 from gpulayer.api.remote.replica_owner import AttemptDetails
-from gpulayer.api.routes.explain import DryRunJson, dry_run
+from gpulayer.api.routes.explain import DryRunJson, dry_run, require_pinned_node
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
@@ -145,13 +145,14 @@ class StoppedJson(Named):
     raw_body="Specification",
     headers={"Idempotency-Key": _KEY},
     responses=_SUBMIT_RESPONSES,
-    errors=(409, 507),
+    errors=(404, 409, 507),
 )
 async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response:
     """Submit a job, or ask where it would be placed now."""
     node = node_of(request)
     key = _idempotency_key(request)
     asked = parse_submit(body_of(request))
+    require_pinned_node(node.state, asked.spec)
     if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.state, asked.spec.name)
         if in_use is not None:

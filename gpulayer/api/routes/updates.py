@@ -9,6 +9,7 @@ from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
+from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.jobs import SpecificationInForce, warning_of
 from gpulayer.core.cluster.commands import UpdateJob
 from gpulayer.core.views.resolve import resolve_job
@@ -100,6 +101,8 @@ async def _updated(
     back_to: int = 0,
 ) -> UpdatedJson:
     node = node_of(request)
+    if spec.node != job.spec.node:
+        require_pinned_node(node.state, spec)
     await node.propose(
         UpdateJob(
             job=job.id,

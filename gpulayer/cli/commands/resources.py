@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from gpulayer.cli.commands.nodes import away_sentences, free_of
 from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, request_from_keys
 from gpulayer.cli.options import Json
-from gpulayer.cli.render import Row, clean, fitted_table, note, say, say_json, say_wrapped, short_names
+from gpulayer.cli.render import Row, clean, fitted_table, note, refusal_lines, say, say_json, say_wrapped, short_names
+from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import MILLI, format_size
 
 if TYPE_CHECKING:
@@ -288,11 +290,28 @@ def _ranges(names: Sequence[str]) -> str:
 # --- list ---------------------------------------------------------------------------------------------------------
 
 
-def resources_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
+def resources_list(
+    *, fits: bool = False, file: str | None = None, json: Json = False, connection: Connection = LOCAL, **options: Any
+) -> None:
     """Show the cluster's idle and total capacity, by GPU model and by node.
 
     MOST is the largest number of idle GPUs of a model on one node.
+
+    Parameters
+    ----------
+    fits
+        Show how many replicas with the resource and placement options below could start now, and why not on other
+        nodes.
+    file
+        With --fits, read those options from a job file. Options given here override it.
     """
+    keys = given_keys(options)
+    if fits:
+        _say_fits(keys, file, connection, json=json)
+        return
+    if keys or file is not None:
+        name = next(iter(keys), "file").replace("_", "-")
+        raise InvalidRequest(f"--{name} applies only with --fits", hint="add --fits")
     found = connection.client().resources()
     if json:
         say_json(found)
@@ -317,6 +336,32 @@ def resources_list(*, json: Json = False, connection: Connection = LOCAL) -> Non
         say("not alive, and not counted above:")
         for sentence in away_sentences(found["away"]):
             say_wrapped(sentence, indent="    ", first="  ")
+
+
+_FIT_KEYS = {key for key, flag in FLAGS.items() if flag.option.group == "needs"} | {"spread", "node", "priority"}
+add_job_options(resources_list, only=_FIT_KEYS)
+
+
+def _say_fits(keys: Mapping[str, Any], file: str | None, connection: Connection, *, json: bool) -> None:
+    if file is not None:
+        from gpulayer.cli.job_file import with_file
+
+        keys = {key: value for key, value in with_file(file, keys).items() if key in _FIT_KEYS}
+    request = request_from_keys({**keys, "command": ["true"]})
+    found = connection.client().fits(request)
+    if json:
+        say_json(found)
+        return
+    count, able = found["replicas"], [node for node in found["nodes"] if node["replicas"]]
+    limit = " (one per node; --spread any allows more)" if count and request.spec.spread == "node" else ""
+    say(f"{count} replica{'' if count == 1 else 's'} could start now{limit}")
+    if able:
+        say()
+        fitted_table(("NODE", "REPLICAS"), [Row((node["node"], node["replicas"])) for node in able], names=("NODE",))
+    if refusals := [node["refusal"] for node in found["nodes"] if node["refusal"]]:
+        say()
+        for line in refusal_lines(refusals):
+            say(line)
 
 
 def _model_row(model: Mapping[str, Any]) -> Row:

@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.core.placement.refusal import (
     BlockedDevices,
@@ -148,6 +149,27 @@ def fit(needs: Requirements, node: Node, free: Free) -> Choice | Refusal:
         return min(refusals, key=lambda refusal: not is_permanent(refusal))  # min() takes the first of equals
     assert isinstance(devices, tuple)
     return Choice(devices=devices)
+
+
+def count_fitting(needs: Requirements, node: Node, free: Free, most: int) -> int:
+    """Return how many replicas fit on the node one after another, up to `most`."""
+    for needed, there in (
+        (needs.cpus_milli, free.cpus_milli),
+        (needs.memory_mib, free.memory_mib),
+        (needs.disk_mib, free.disk_mib),
+    ):
+        if needed:
+            most = min(most, max(0, there) // needed)
+    count = 0
+    while count < most and isinstance(found := fit(needs, node, free), Choice):
+        if not found.devices:
+            return most
+        # Shares fill one GPU before they use the next, so each round fills its devices.
+        times = min(free.gpu_milli[share.uuid] // share.milli for share in found.devices)
+        left = {share.uuid: free.gpu_milli[share.uuid] - times * share.milli for share in found.devices}
+        free = replace(free, gpu_milli={**free.gpu_milli, **left})
+        count += times
+    return min(count, most)
 
 
 def _place_refusal(needs: Requirements, node: Node) -> Refusal | None:

@@ -98,6 +98,7 @@ class Index:
         """Nodes that were declared lost and have not returned."""
         self.makes: dict[GroupKey, dict[NodeId, Node]] = {}
         """Groups of nodes that would be equivalent if they were empty."""
+        self.by_name: dict[str, NodeId] = {}
         self._nodes: dict[NodeId, _IndexedNode] = {}
         self._held: dict[NodeId, dict[AttemptId, Assignment]] = {}
         self._numbers: dict[object, int] = {}
@@ -203,6 +204,7 @@ class Index:
             make=make,
         )
         self._device_counts.update(kinds)
+        self.by_name[node.name] = node.id
         if node.closed:
             self.marked.add(node.id)
         if node.lost_at_utc is not None:
@@ -215,6 +217,8 @@ class Index:
         del like_it[node_id]
         if not like_it:
             del self.makes[known.make]
+        if self.by_name.get(node.name) == node_id:  # another node may have taken the name in the same step
+            del self.by_name[node.name]
         del self.free[node_id]
         self._digests.pop(node_id, None)
         self._changed_since_digest.discard(node_id)
@@ -262,6 +266,9 @@ class Index:
         self._take_out(node_id)
         self._hidden.add(node_id)
         return True
+
+    def is_hidden(self, node_id: NodeId) -> bool:
+        return node_id in self._hidden
 
     def show(self, node_id: NodeId) -> None:
         self._hidden.discard(node_id)

@@ -22,7 +22,7 @@ from typing import TypeAlias
 from msgspec import Struct
 from msgspec.structs import replace
 
-from gpulayer.core.placement.fit import Choice, Free, fit, left_of
+from gpulayer.core.placement.fit import Choice, Free, count_fitting, fit, left_of
 from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.refusal import (
     DevicesInUse,
@@ -31,6 +31,7 @@ from gpulayer.core.placement.refusal import (
     NotAllAtOnce,
     NotEnoughGpusFree,
     NotPlaceable,
+    PinnedElsewhere,
     Refusal,
     SameJobAlreadyThere,
     TooFewCpus,
@@ -42,7 +43,7 @@ from gpulayer.core.placement.refusal import (
 from gpulayer.core.placement.score import Score
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
-from gpulayer.model.job import TOGETHER_MAX, JobSpec, Requirements
+from gpulayer.model.job import REPLICAS_MAX, TOGETHER_MAX, JobSpec, Requirements
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, DeviceShare, Reason
 from gpulayer.model.units import MILLI
@@ -159,7 +160,12 @@ class Planner:
         self.index.follow(replace(self.index.state, nodes=state.nodes))
         refused: list[tuple[Refusal, Iterable[Node]]] = []
         able = 0
-        for nodes in self.index.makes.values():
+        makes: Iterable[Mapping[NodeId, Node]] = self.index.makes.values()
+        if spec.node is not None:
+            makes = [{id: node} for id, node in state.nodes.items() if node.name == spec.node]
+            others = [node for node in state.nodes.values() if node.name != spec.node][:1]  # one stands for all
+            refused += [(PinnedElsewhere(node=node.name, pinned=spec.node), [node]) for node in others]
+        for nodes in makes:
             first = next(iter(nodes.values()))
             found = fit(spec.requirements, first, left_of(first))
             if isinstance(found, Choice) or not is_permanent(found):
@@ -169,6 +175,11 @@ class Planner:
         if refused and not able:
             return waiting_reason(replace(found, node=node.name) for found, nodes in refused for node in nodes)
         if able and spec.spread == "node" and spec.replicas > able:
+            if spec.node is not None:
+                text = (
+                    f"{spec.replicas} replicas need {spec.replicas} nodes (spread=node), but the job is pinned to one"
+                )
+                return Reason(code="no_capacity", text=text, hint=f"use --spread any to run them all on {spec.node}")
             on = "1 node" if able == 1 else f"{able} nodes"
             return Reason(
                 code="no_capacity",
@@ -240,6 +251,28 @@ class Planner:
                     found = refusals.get((job.id, replica.index), ())
                     explained.append(_explain_waiting(state, replica.index, found))
         return tuple(explained)
+
+    def room(self, state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> dict[str, int | Refusal]:
+        """Return, by node name, how many replicas of a job that is submitted now could start there, or why none could.
+
+        Waiting jobs that would be ahead of it in the queue are placed first, and keep their reservations.
+        """
+        self.index.follow(state)
+        most = 1 if job.spec.spread == "node" else REPLICAS_MAX
+        found: dict[str, int | Refusal] = {}
+        with _Draft(self.index, placeable, why_of=(), placements_max=EXPLAINED_AHEAD_MAX) as draft:
+            for ahead in self.queue():
+                if ahead.spec.priority >= job.spec.priority and len(draft.placements) < EXPLAINED_AHEAD_MAX:
+                    draft.add(ahead, is_last=False)
+            for id, verdict in draft.verdicts(job).items():
+                node = state.nodes[id]
+                if not isinstance(verdict, Score):
+                    found[node.name] = verdict
+                elif len(draft.placements) >= EXPLAINED_AHEAD_MAX:
+                    found[node.name] = NotPlaceable(node=node.name, reason="earlier jobs are still being placed")
+                else:
+                    found[node.name] = count_fitting(job.spec.requirements, node, self.index.free[id], most)
+        return found
 
     def said_to(
         self, job: JobId, state: ClusterState, placeable: Mapping[NodeId, str], *, placed_before: int
@@ -351,7 +384,7 @@ class _Draft:
             if placed < len(tried) and job.spec.spread == "any":
                 placed += self._place_beside(job, tried[placed:], own)
         if placed < len(tried):
-            if is_new and not placed:
+            if is_new and not placed and job.spec.node is None:
                 self._refused.add(job.spec.requirements)
             given_back = len(starting.intersection(tried[:placed]))
             if given_back:
@@ -393,6 +426,8 @@ class _Draft:
 
     def _best(self, job: Job, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
         """Return the best node and the runners-up among the nodes that have no replica of the job."""
+        if job.spec.node is not None:
+            return self._ranked(job, own, [node for node in self._pinned(job) if node not in own])
         needs = job.spec.requirements
         found = self._index.best(needs, 1 + NEXT_BEST)
         kept = [
@@ -404,13 +439,24 @@ class _Draft:
             return found
         return sorted([*found, *kept], key=lambda place: (place[0], *self._named(place[1])))[: 1 + NEXT_BEST]
 
+    def _pinned(self, job: Job) -> list[NodeId]:
+        """Return the node to which the job is pinned, or nothing if no node has that name."""
+        node = self._index.by_name.get(job.spec.node or "")
+        return [] if node is None else [node]
+
+    def _ranked(self, job: Job, own: Mapping[NodeId, int], nodes: Iterable[NodeId]) -> list[tuple[Score, NodeId]]:
+        """Return those of `nodes` that can take a replica, best first."""
+        verdicts = ((self._verdict(job, self._index.state.nodes[node], own), node) for node in nodes)
+        places = [(verdict, node) for verdict, node in verdicts if isinstance(verdict, Score)]
+        return sorted(places, key=lambda place: (place[0], *self._named(place[1])))
+
     def best_except(
         self, job: Job, own: Mapping[NodeId, int], excluded: Collection[NodeId]
     ) -> list[tuple[Score, NodeId]]:
         """Return the best places outside `excluded`. Asks every node, so it is only for replicas that have failed."""
-        verdicts = ((self._verdict(job, node, own), node.id) for node in self._by_name if node.id not in excluded)
-        places = [(verdict, node) for verdict, node in verdicts if isinstance(verdict, Score)]
-        return sorted(places, key=lambda place: place[0])[: 1 + NEXT_BEST]
+        return self._ranked(job, own, (node for node in self._index.state.nodes if node not in excluded))[
+            : 1 + NEXT_BEST
+        ]
 
     def _place_beside(self, job: Job, waiting: list[int], own: Mapping[NodeId, int]) -> int:
         """Place replicas on nodes that already have one of the same job (spread=any). Return how many were placed."""
@@ -424,7 +470,7 @@ class _Draft:
                 heappush(places, (answer._replace(own_replicas=there), *self._named(node), there))
 
         for node, there in own.items():
-            if node not in self._closed:
+            if node not in self._closed and job.spec.node in (None, self._index.state.nodes[node].name):
                 offer(node, there)
         for number, replica in enumerate(waiting):
             if not places:
@@ -481,7 +527,8 @@ class _Draft:
     def _refusals(self, job: Job, own: Mapping[NodeId, int], given_back: int) -> tuple[Refusal, ...]:
         """Return each node's refusal. `given_back` counts placements that were undone because the rest did not fit."""
         needs = job.spec.requirements
-        known = self._refusal_cache.get(needs) if not own and not given_back else None
+        is_shared = not own and not given_back and job.spec.node is None
+        known = self._refusal_cache.get(needs) if is_shared else None
         if known is None:
             verdicts = [(node, self._verdict(job, node, own)) for node in self._by_name]
             needed = len(_starting_together(job))
@@ -490,11 +537,13 @@ class _Draft:
                 for node, found in verdicts
                 if given_back or not isinstance(found, Score)
             )
-            if not own and not given_back:
+            if is_shared:
                 self._refusal_cache[needs] = known
         return known
 
     def _verdict(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
+        if job.spec.node is not None and job.spec.node != node.name:
+            return PinnedElsewhere(node=node.name, pinned=job.spec.node)
         if node.id in self._closed:
             # Report a permanent refusal first, as `obstacle` does.
             never = self._index.answer(job.spec.requirements, node.id)
@@ -529,9 +578,17 @@ class _Draft:
         if is_full and not is_firm:
             return
         needs = job.spec.requirements
-        answers = [] if is_full else list(self._index.groups(needs))
-        if is_firm:
-            answers += [(self._index.answer(needs, node), self._named(node)) for node in loose]
+        if job.spec.node is None:
+            answers = [] if is_full else list(self._index.groups(needs))
+            single = loose if is_firm else []
+        else:
+            answers = []
+            single = [
+                node
+                for node in self._pinned(job)
+                if (is_firm and node in loose) or not (is_full or self._index.is_hidden(node))
+            ]
+        answers += [(self._index.answer(needs, node), self._named(node)) for node in single]
         lacking = [
             (_missing(answer), named, _lacks(answer))
             for answer, named in answers

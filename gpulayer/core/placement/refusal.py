@@ -58,6 +58,13 @@ class NotAllAtOnce(Struct, frozen=True, kw_only=True):
     found: int
 
 
+class PinnedElsewhere(Struct, frozen=True, kw_only=True):
+    """The job may run only on the node `pinned`."""
+
+    node: str
+    pinned: str
+
+
 class MissingLabel(Struct, frozen=True, kw_only=True):
     node: str
     key: str
@@ -206,6 +213,7 @@ Refusal: TypeAlias = (
     | SameJobAlreadyThere
     | HeldForEarlier
     | NotAllAtOnce
+    | PinnedElsewhere
     | MissingLabel
     | MissingVolume
     | NoAccelerators
@@ -255,7 +263,7 @@ def is_permanent(refusal: Refusal) -> bool:
             return True
         case NoAccelerators(undetected=why):
             return not why  # a failing driver may recover
-        case TooLittleGpuMemory():
+        case TooLittleGpuMemory() | PinnedElsewhere():
             return True
         case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce():
             return False
@@ -283,6 +291,8 @@ def _sentence(refusal: Refusal, where: str) -> str:
         case NotAllAtOnce(needed=needed, found=found):
             fit = "fits" if found == 1 else "fit"
             return f"all {needed} replicas must start together, but only {found} {fit} now (room on {where})"
+        case PinnedElsewhere(pinned=pinned):
+            return f"{where} skipped: the job is pinned to {pinned}"
         case MissingLabel(key=key, needed=needed, there=None):
             return f"label {key}={needed} missing on {where}"
         case MissingLabel(key=key, needed=needed, there=there):
@@ -373,6 +383,11 @@ def summary(refusals: Iterable[Refusal]) -> str:
     refusals = sorted(set(refusals), key=lambda refusal: (refusal.node, code_of(refusal)))
     if not refusals:
         return "the cluster has no nodes yet"
+    if pinned := _pinned_node(refusals):
+        there = [refusal for refusal in refusals if not isinstance(refusal, PinnedElsewhere)]
+        if not there:
+            return f"the job is pinned to {pinned}, which is not in the cluster"
+        return f"the job is pinned to {pinned}: " + "; ".join(map(explain, there))
     grouped: dict[object, list[Refusal]] = {}
     for refusal in refusals:
         kind: type = type(refusal)
@@ -394,12 +409,17 @@ def summary(refusals: Iterable[Refusal]) -> str:
     return f"no node can run this job: {text}" if never else text
 
 
+def _pinned_node(refusals: Iterable[Refusal]) -> str:
+    return next((refusal.pinned for refusal in refusals if isinstance(refusal, PinnedElsewhere)), "")
+
+
 def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
     """Return a waiting replica's reason: `never_fits` if every refusal is permanent, otherwise `no_capacity`."""
     refusals = tuple(refusals)
     may_pass = [refusal for refusal in refusals if not is_permanent(refusal)]
     if refusals and not may_pass:
         return Reason(code="never_fits", text=summary(refusals), hint=_never_fits_hint(refusals))
+    pinned = _pinned_node(refusals)
     if not refusals:
         hint = "join a node to the cluster"
     elif any(isinstance(refusal, NoAccelerators) and refusal.undetected for refusal in refusals):
@@ -407,7 +427,9 @@ def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
     elif any(isinstance(refusal, SameJobAlreadyThere) and refusal.is_ending for refusal in may_pass):
         hint = "wait for the old replica to stop"
     elif all(isinstance(refusal, SameJobAlreadyThere) for refusal in may_pass):
-        hint = "add a node, or use --spread any to let replicas share a node"
+        hint = ("" if pinned else "add a node, or ") + "use --spread any to let replicas share a node"
+    elif pinned and all(isinstance(refusal, NotPlaceable) for refusal in may_pass):
+        hint = f"the replica starts when {pinned} is schedulable again; see `gpulayer node status {pinned}`"
     elif all(isinstance(refusal, UnhealthyDevices) for refusal in may_pass):
         hint = "run `gpulayer resources detect` on that node to diagnose its GPUs"
     elif all(isinstance(refusal, BlockedDevices) for refusal in may_pass):
@@ -433,6 +455,10 @@ def _has_foreign_users(refusal: Refusal) -> bool:
 def _never_fits_hint(refusals: Iterable[Refusal]) -> str:
     """Return a hint that suggests a correction, or a request that some node could satisfy."""
     refusals = tuple(refusals)
+    if pinned := _pinned_node(refusals):
+        if all(isinstance(refusal, PinnedElsewhere) for refusal in refusals):
+            return f"join a node named {pinned}, or change --node"
+        return f"change --node or the job's requirements; see `gpulayer node status {pinned}`"
     if all(isinstance(refusal, NoAccelerators) for refusal in refusals):
         return "omit --gpus; `gpulayer resources detect` on that node shows why it has no GPU"
     wrong_models = [refusal for refusal in refusals if isinstance(refusal, WrongModel)]

@@ -72,7 +72,7 @@ def _read(fields: Fields, option: Option) -> Any:
         case "text" | "directory":
             return fields.text(key)
         case "name":
-            return checked_name(fields.text(key))
+            return checked_name(fields.text(key), key)
         case "choice" | "signal":
             return fields.one_of(key, option.choices)
         case "flag":

@@ -104,6 +104,7 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "ports": 1,
         "check": None,
         "gpu_ids": None,
+        "node": None,
         "restart": "on_failure",
         "max_restarts": 3,
         "retry_max_attempts": 4,
