@@ -137,6 +137,7 @@ def service(
     volumes: str | Iterable[str] = (),
     env: Mapping[str, str] | None = None,
     workdir: str | os.PathLike[str] | None = None,
+    reuse: str | None = None,
     port: bool = True,
     restart: RestartWhen = "always",
     max_restarts: int | None = None,
@@ -183,6 +184,7 @@ def service(
     - With `port`, the node sets $PORT and the service must listen on it. `ports` reserves a range from $PORT on.
     - `check` is a health check: a path such as "/health", or a `gl.Check`.
     - `node` pins the job to the node with that name.
+    - `reuse` is a key: a replica starts with the files of a stopped sandbox that had the same key.
     - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
     - `expose`, `model` (one name or several) and `expose_port` put the service on the gateway; see `job.url()`.
     - `max_replicas` turns on autoscaling, which needs an exposed service.
@@ -212,6 +214,7 @@ def batch(
     volumes: str | Iterable[str] = (),
     env: Mapping[str, str] | None = None,
     workdir: str | os.PathLike[str] | None = None,
+    reuse: str | None = None,
     retry: Retry = RETRY_OF_BATCH,
     spread: Literal["node", "any"] = "node",
     node: str | None = None,

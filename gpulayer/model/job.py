@@ -17,7 +17,7 @@ from gpulayer.model.exposure import validate_exposure
 from gpulayer.model.gateway import DRAIN_SECONDS, HOLD_SECONDS, Policy
 from gpulayer.model.ids import checked_name
 from gpulayer.model.node import ACCELERATOR_KINDS
-from gpulayer.model.options import InvalidOption, Option, Setting, blaming, option, options_of
+from gpulayer.model.options import InvalidOption, Option, Setting, option, options_of
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import parse_range
 
@@ -494,12 +494,29 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             default_text="any node",
         ),
     ] = None
+    reuse: Annotated[
+        str | None,
+        option(
+            "name",
+            "Start in the working directory of the node's most recently stopped sandbox with this key, files included.",
+            group="process",
+            added=True,
+            default_text="an empty directory",
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         checked_name(self.name)
         if self.node is not None:
-            with blaming("node"):
-                checked_name(self.node, "node")
+            checked_name(self.node, "node")
+        if self.reuse is not None:
+            checked_name(self.reuse, "reuse")
+            if self.workdir is not None:
+                problem, hint = (
+                    " cannot be combined with {other}",
+                    "remove one of them; {other} already keeps its files",
+                )
+                raise InvalidOption(OPTIONS["reuse"], problem, hint=hint, other=OPTIONS["workdir"])
         if self.kind not in ("service", "batch"):
             raise InvalidRequest(f"kind: {self.kind!r} is unknown", hint="use one of service, batch")
         _validate_command(self.argv, self.env)

@@ -137,6 +137,8 @@ class Capabilities(Struct, frozen=True, kw_only=True):
     numa: tuple[NumaNode, ...] = ()
     gpus_excluded: int = 0
     """The number of GPUs that the configuration excludes. They are not in `accelerators`."""
+    reuse_keys: tuple[tuple[str, int], ...] = ()
+    """The --reuse keys that the node has directories for, sorted, with their number. Those in use count too."""
 
 
 class Block(Struct, frozen=True, kw_only=True):

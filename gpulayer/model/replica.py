@@ -227,6 +227,7 @@ class ReplicaStatus(Struct, frozen=True, kw_only=True):
         return self.state == "unready" and self.check is not None and self.check.restart_due
 
 
+SandboxState: TypeAlias = Literal["fresh", "reused"]
 ReplicaState: TypeAlias = Literal[
     "waiting", "assigned", "starting", "ready", "unready", "backing_off", "stopping", "ended"
 ]

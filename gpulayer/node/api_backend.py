@@ -29,7 +29,7 @@ from gpulayer.model.gateway import Catalog
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.member import DISK_LOW
 from gpulayer.model.node_view import Table
-from gpulayer.model.replica import ReplicaStatus
+from gpulayer.model.replica import ReplicaStatus, SandboxState
 from gpulayer.node.config import Config
 from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.leader.placeable import Placeable
@@ -307,6 +307,9 @@ class Facade:
 
     def sandbox(self, attempt: AttemptId) -> Path:
         return self._supervisor.sandbox_path(attempt)
+
+    def sandbox_state(self, attempt: AttemptId) -> SandboxState | None:
+        return self._supervisor.sandbox_state(attempt)
 
     def log_dir(self, attempt: AttemptId) -> Path:
         return self._supervisor.log_dir(attempt)

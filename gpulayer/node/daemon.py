@@ -169,6 +169,7 @@ class Daemon:
             cards=cards,
             devices=self._devices,
             statuses=self._agent.statuses,
+            reuse_keys=self._supervisor.reuse_keys,
             context=self._context,
             on_said=self._bump,
         )

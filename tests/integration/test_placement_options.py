@@ -1,8 +1,11 @@
-"""--node and resources list --fits on a cluster of real daemons."""
+"""--node, --reuse and resources list --fits on a cluster of real daemons."""
+
+import sys
 
 import pytest
 
 import gpulayer as gl
+from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
 
 pytestmark = pytest.mark.full
@@ -51,3 +54,49 @@ def test_fits_reads_options_and_job_files_through_any_node(hosts, tmp_path):
     assert second.cli("resources", "list", "--fits").stdout.startswith("2 replicas")
     assert "no GPU" in second.cli("resources", "list", "--fits", "--gpus", "1").stdout
     assert second.cli("resources", "list", "--gpus", "1").returncode == 2
+
+
+def test_a_virtual_environment_survives_in_a_reused_sandbox(hosts, tmp_path):
+    first, second = hosts.all
+    script = f"{sys.executable} -m venv --without-pip venv; echo $GPULAYER_RUN_ID > id"
+    maker = first.batch(["sh", "-c", script], reuse="env", node=second.name)
+    assert first.wait_ended(maker)["state"] == "succeeded"
+    assert first.replica(maker)["sandbox_state"] == "fresh"
+    assert first.cli("job", "cp", f"{maker}:id", str(tmp_path / "id")).returncode == 0
+    second.restart9()
+    request = gl.batch(["true"], reuse="env")
+    wait_for(lambda: first.client().dry_run(request)["replicas"][0]["node"] == second.name)
+
+    script = (
+        '. venv/bin/activate; test "$(command -v python)" = "$PWD/venv/bin/python" -a $GPULAYER_RUN_ID != $(cat id)'
+    )
+    for _ in range(3):
+        user = first.batch(["sh", "-c", script], reuse="env")
+        assert first.wait_ended(user)["state"] == "succeeded"
+    assert "sandbox=reused" in first.cli("job", "status", user).stdout
+    assert first.replica(maker)["sandbox_state"] == "fresh"
+    assert first.cli("job", "cp", f"{maker}:id", str(tmp_path / "gone")).returncode != 0
+    assert first.cli("job", "cp", f"{user}:id", str(tmp_path / "again")).returncode == 0
+
+    plain = first.batch(["test", "!", "-e", "id"], node=second.name)
+    assert first.wait_ended(plain)["state"] == "succeeded"
+    assert first.replica(plain)["sandbox_state"] is None
+
+
+def test_a_live_replica_keeps_its_directory_across_a_daemon_crash(hosts):
+    first, second = hosts.all
+    options = {"reuse": "live", "node": second.name}
+    holder = first.submit(["sh", "-c", "touch mine; exec sleep 300"], port=False, **options)
+    first.wait_ready(holder)
+    second.restart9()
+    other = first.batch(["test", "!", "-e", "mine"], **options)
+    assert first.wait_ended(other)["state"] == "succeeded"
+    first.cancel(holder)
+
+
+def test_a_queued_job_gets_the_directory_of_the_job_that_it_waited_for(hosts):
+    first = hosts[0]
+    cpus = first.client().fits(gl.batch(["true"], node=first.name, spread="any", cpus=0.25))["replicas"] / 4
+    jobs = [first.batch(["sh", "-c", "echo >> n; wc -l < n"], reuse="q", node=first.name, cpus=cpus) for _ in range(4)]
+    first.wait_ended(jobs[-1])
+    assert [first.replica(job)["sandbox_state"] for job in jobs] == ["fresh", "reused", "reused", "reused"]

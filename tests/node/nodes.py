@@ -235,6 +235,9 @@ class Node:
     def sandbox(self, attempt: AttemptId) -> Path:
         return Sandboxes(self.directory).path(attempt)
 
+    def sandbox_state(self, attempt: AttemptId) -> None:
+        return None
+
     def log_dir(self, attempt: AttemptId) -> Path:
         return Sandboxes(self.directory).logs(attempt)
 

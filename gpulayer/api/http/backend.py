@@ -21,7 +21,7 @@ from gpulayer.model.cluster import ClusterState
 from gpulayer.model.gateway import Catalog
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
-from gpulayer.model.replica import ReplicaStatus
+from gpulayer.model.replica import ReplicaStatus, SandboxState
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -304,6 +304,7 @@ class NodeFacade(Protocol):
         ...
 
     def sandbox(self, attempt: AttemptId) -> Path: ...
+    def sandbox_state(self, attempt: AttemptId) -> SandboxState | None: ...
     def log_dir(self, attempt: AttemptId) -> Path: ...
     async def audit(self) -> AuditReport: ...
     def note_left(self) -> str:

@@ -115,6 +115,10 @@ _WITH_OR_WITHOUT_GPUS: list[Json] = [
         },
     },
 ]
+_REUSED_WORKDIR: Json = {
+    "required": ["reuse", "workdir"],
+    "properties": {"reuse": {"type": "string"}, "workdir": {"type": "string"}},
+}
 _ALONE_OR_TOGETHER: list[Json] = [
     {"title": "placed independently", "properties": {"on_worker_loss": {"const": "replica"}}},
     {"title": "start together", "properties": {"replicas": {"maximum": TOGETHER_MAX}}},
@@ -241,7 +245,7 @@ def _returned(option: Option) -> Json:
 
 def _request(kind: JobKind, required: list[str], kind_schema: Json) -> Json:
     properties = {each.json: _property(each, kind) for each in OPTIONS.values()}
-    return closed(required, kind=kind_schema, **properties) | {"anyOf": _WITH_OR_WITHOUT_GPUS}
+    return closed(required, kind=kind_schema, **properties) | {"anyOf": _WITH_OR_WITHOUT_GPUS, "not": _REUSED_WORKDIR}
 
 
 JOB_SCHEMAS: dict[str, Json] = {

@@ -21,6 +21,7 @@ from gpulayer.api.logs.tail import last_outputs
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.process.sandboxes import revision_in
 from gpulayer.wire.api.fields import Json, dump
 from gpulayer.wire.peer.messages import RequestHead
@@ -47,6 +48,7 @@ class AttemptDetails(Struct, frozen=True, kw_only=True):
     """A node's report about one attempt."""
 
     sandbox: str | None = None
+    sandbox_state: SandboxState | None = None
     history: tuple[tuple[float, str], ...] = ()
     lines: tuple[str, ...] = ()
     check: CheckStatus | None = None
@@ -145,6 +147,7 @@ class ReplicaOwners:
         return {
             each: AttemptDetails(
                 sandbox=str(node.sandbox(each)),
+                sandbox_state=node.sandbox_state(each),
                 history=tuple(node.history(each)),
                 lines=tuple(lines.get(each, ())),
                 check=node.check_status(each),
@@ -240,6 +243,7 @@ def _details_from(answer: Any) -> AttemptDetails:
     try:
         return AttemptDetails(
             sandbox=str(answer["sandbox"]),
+            sandbox_state=msgspec.convert(answer.get("sandbox_state"), SandboxState | None),
             history=tuple((float(ago), str(text)) for ago, text in answer["history"]),
             lines=tuple(str(line) for line in answer["lines"]),
             check=msgspec.convert(answer.get("check"), CheckStatus | None),

@@ -58,6 +58,7 @@ async def peer_attempts(request: Request) -> Json:
         history = [[round(ago, 3), text] for ago, text in node.history(each)]
         found[str(each)] = {
             "sandbox": str(node.sandbox(each)),
+            "sandbox_state": node.sandbox_state(each),
             "history": history,
             "check": status_to_json(node.check_status(each)),
             "lines": lines.get(each, []),

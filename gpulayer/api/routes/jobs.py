@@ -267,6 +267,8 @@ async def _status(current: ClusterView, job: Job, *, is_latest_wanted: bool = Fa
     # A node's record changes only with a check's outcome, so the node is asked for the latest result.
     checked = [attempt for attempt, replica in placed.items() if replica.check and replica.pid and is_latest_wanted]
     asked: dict[AttemptId, tuple[NodeId, int | None]] = {attempt: (owners[attempt], None) for attempt in checked}
+    if job.spec.reuse is not None:
+        asked |= {attempt: (owner, None) for attempt, owner in owners.items()}
     asked |= {attempt: (owners[attempt], placed[attempt].run) for attempt in wanted}
     details = await current.owners.details(asked)
     latest = {attempt.replica.index: each.check for attempt, each in details.items() if each.check and each.check.last}
@@ -278,6 +280,7 @@ async def _status(current: ClusterView, job: Job, *, is_latest_wanted: bool = Fa
         job.spec,
         autoscaling=autoscaling_to_json(job, current.node.load_of(job.id)),
         sandboxes={attempt.replica.index: path for attempt, path in sandboxes.items() if path is not None},
+        sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},
     )
 

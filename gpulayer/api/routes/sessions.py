@@ -6,7 +6,9 @@ The receiving node finds the replica's node, and relays the request to it with t
 import json
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -26,6 +28,7 @@ from gpulayer.model.errors import NotFound, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX, STRING_BYTES_MAX
 from gpulayer.model.session import MEDIA_TYPE
+from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.api.fields import Json, invalid
 from gpulayer.wire.api.jobs import full_status
@@ -109,7 +112,7 @@ async def download_files(request: Request, body: CopyBody) -> Response:
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
         root = await _directory(request, place)
         _announce(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
-        return partial(work.download, root, body.path)
+        return partial(_copy, work.download, root, body.path)
 
     return await _on_its_node(request, body.replica, begin, needs_workdir=True)
 
@@ -121,7 +124,7 @@ async def upload_files(request: Request, body: CopyBody) -> Response:
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
         root = await _directory(request, place)
         _announce(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
-        return partial(work.upload, root, body.path)
+        return partial(_copy, work.upload, root, body.path)
 
     return await _on_its_node(request, body.replica, begin, needs_workdir=True)
 
@@ -210,9 +213,20 @@ async def _directory(request: Request, place: _Place) -> str:
     where = node.surroundings(place.attempt)
     root = where.cwd if where is not None else place.workdir or str(node.sandbox(place.attempt) / "work")
     if not await trio.to_thread.run_sync(os.path.isdir, root, abandon_on_cancel=True):
-        hint = "it has not started yet, or its sandbox has expired"
+        hint = "it has not started yet, its sandbox has expired, or a later replica with --reuse has taken it over"
         raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
     return root
+
+
+async def _copy(copy: Callable[[str, str, Duplex], Awaitable[Json]], root: str, path: str, duplex: Duplex) -> Json:
+    """Copy files while no other replica can take over the directory."""
+    with ExitStack() as stack:
+        try:
+            await trio.to_thread.run_sync(stack.enter_context, kept_in_place(Path(root)))
+        except OSError as error:
+            message = f"cannot open the replica's directory: {error.strerror}"
+            raise NotFound(message, hint="a later replica with --reuse may have taken it over") from error
+        return await copy(root, path, duplex)
 
 
 def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:

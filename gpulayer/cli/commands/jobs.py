@@ -219,6 +219,7 @@ def _say_replica(replica: Mapping[str, Any], told: Mapping[str, Any] | None, *, 
             run=replica["run"] or None,
             pid=replica["pid"],
             devices=devices or None,
+            sandbox=replica.get("sandbox_state"),
             up=ago(replica["started_at_utc"]) if replica["pid"] and replica["started_at_utc"] else None,
         )
     )

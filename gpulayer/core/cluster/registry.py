@@ -277,9 +277,9 @@ def _registered(
 
 
 def _with_room_of(known: Node, node: Node) -> Node:
-    """Return `known` with the new usable disk space, which changes too often to deserve an event."""
-    room = node.capabilities.disk_usable_mib
-    return replace(known, capabilities=replace(known.capabilities, disk_usable_mib=room))
+    """Return `known` with the new usable disk space and reuse keys, which change too often to deserve an event."""
+    room, keys = node.capabilities.disk_usable_mib, node.capabilities.reuse_keys
+    return replace(known, capabilities=replace(known.capabilities, disk_usable_mib=room, reuse_keys=keys))
 
 
 def _capabilities_problem(capabilities: Capabilities) -> str:

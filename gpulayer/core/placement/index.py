@@ -99,6 +99,8 @@ class Index:
         self.makes: dict[GroupKey, dict[NodeId, Node]] = {}
         """Groups of nodes that would be equivalent if they were empty."""
         self.by_name: dict[str, NodeId] = {}
+        self.reusable: dict[str, dict[NodeId, int]] = {}
+        """For each --reuse key, the number of its directories on each node that has any."""
         self._nodes: dict[NodeId, _IndexedNode] = {}
         self._held: dict[NodeId, dict[AttemptId, Assignment]] = {}
         self._numbers: dict[object, int] = {}
@@ -205,6 +207,8 @@ class Index:
         )
         self._device_counts.update(kinds)
         self.by_name[node.name] = node.id
+        for key, count in has.reuse_keys:
+            self.reusable.setdefault(key, {})[node.id] = count
         if node.closed:
             self.marked.add(node.id)
         if node.lost_at_utc is not None:
@@ -219,6 +223,10 @@ class Index:
             del self.makes[known.make]
         if self.by_name.get(node.name) == node_id:  # another node may have taken the name in the same step
             del self.by_name[node.name]
+        for key in dict(node.capabilities.reuse_keys):
+            del self.reusable[key][node_id]
+            if not self.reusable[key]:
+                del self.reusable[key]
         del self.free[node_id]
         self._digests.pop(node_id, None)
         self._changed_since_digest.discard(node_id)
@@ -266,6 +274,12 @@ class Index:
         self._take_out(node_id)
         self._hidden.add(node_id)
         return True
+
+    def has_stopped_sandbox(self, key: str, node_id: NodeId) -> bool:
+        """Return whether the node has more directories for a --reuse key than replicas that use the key."""
+        jobs, there = self.state.jobs, self.free[node_id].replicas
+        in_use = sum(len(indexes) for job, indexes in there.items() if jobs[job].spec.reuse == key)
+        return self.reusable.get(key, {}).get(node_id, 0) > in_use
 
     def is_hidden(self, node_id: NodeId) -> bool:
         return node_id in self._hidden

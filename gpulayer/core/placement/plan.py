@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from heapq import heappop, heappush, nsmallest
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -371,9 +371,14 @@ class _Draft:
         is_new = not own
         placed = 0
         if not (is_new and job.spec.requirements in self._refused):
+            # Placing a replica changes only its own node, so this ranking stays valid for the others.
+            preferred = self._with_stopped_sandbox(job, own)
             for replica in tried:
                 failed = job.replicas[replica].failed_nodes(self._index.state.time_utc)
-                found = (failed and self.best_except(job, own, failed)) or self._best(job, own)
+                found = (failed and self.best_except(job, own, failed)) or (
+                    list(islice((place for place in preferred if place[1] not in own), 1 + NEXT_BEST))
+                    or self._best(job, own)
+                )
                 if not found:
                     break
                 node = found[0][1]
@@ -438,6 +443,13 @@ class _Draft:
         if not kept:
             return found
         return sorted([*found, *kept], key=lambda place: (place[0], *self._named(place[1])))[: 1 + NEXT_BEST]
+
+    def _with_stopped_sandbox(self, job: Job, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
+        """Return the nodes that can take a replica and have a stopped sandbox with the job's key, best first."""
+        key, index = job.spec.reuse, self._index
+        if key is None:
+            return []
+        return self._ranked(job, own, (id for id in index.reusable.get(key, ()) if index.has_stopped_sandbox(key, id)))
 
     def _pinned(self, job: Job) -> list[NodeId]:
         """Return the node to which the job is pinned, or nothing if no node has that name."""

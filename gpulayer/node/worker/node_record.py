@@ -65,6 +65,7 @@ class OwnRecord:
         cards: list[PciGpu],
         devices: Devices,
         statuses: Callable[[], Mapping[AttemptId, ReplicaStatus]],
+        reuse_keys: Callable[[], tuple[tuple[str, int], ...]],
         context: NodeContext,
         on_said: Callable[[], None],
     ) -> None:
@@ -75,6 +76,7 @@ class OwnRecord:
         self._node, self._config, self._data_dir = node, config, data_dir
         self._host, self._cards, self._devices = host, cards, devices
         self._statuses, self._context, self._on_said = statuses, context, on_said
+        self._reuse_keys = reuse_keys
         self._load: Load | None = None
         self._gpu_load = GpuLoadMeter()
         self._room = DiskBudget(host.disk_free_mib)
@@ -131,6 +133,7 @@ class OwnRecord:
             volumes=self._volumes,
             gpus_excluded=len(inventory.excluded),
             numa=host.numa,
+            reuse_keys=self._reuse_keys(),
         )
 
     def facts(self) -> NodeFacts:

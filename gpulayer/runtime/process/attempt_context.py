@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from dataclasses import dataclass, field
 
 import structlog
@@ -39,6 +39,7 @@ class Services:
     gpu_ids: GpuIds
     is_withdrawn: Callable[[AttemptId], bool]
     is_exposed: Callable[[AttemptId], bool]
+    live_attempts: Callable[[], Awaitable[Container[AttemptId]]]
     log: Json
     nofile: tuple[int, int] | None
     boot_id: str

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Container
 from contextlib import suppress
 from functools import partial
 
@@ -12,11 +13,13 @@ import trio
 from gpulayer.core.orders.lease import lease_until
 from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names
 from gpulayer.core.replica.messages import Order, StartRefused, StartRun
+from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Reason
 from gpulayer.runtime.process.adoption import START_HINTS, boottime, run_id_of
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.environment import run_environment
 from gpulayer.runtime.process.ports import NoPort, choose_port
+from gpulayer.runtime.process.reused_directories import link_in
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, ShimGone, ShimLink, ShimSilent, SpawnFailed
@@ -95,14 +98,15 @@ class RunStarter:
             await self._connection.quit(link)
             link = await self._connection.living_link()
         if link is None:
-            await trio.to_thread.run_sync(self._make_sandbox, order)
+            live = () if order.spec.reuse is None else await self._services.live_attempts()
+            await trio.to_thread.run_sync(self._make_sandbox, order, live)
             link = await self._connection.spawn()
         pending, self._notes.pending = self._notes.pending, []
         for text in pending:
             await self._notes.write(self._connection.link, text)
         return link
 
-    def _make_sandbox(self, order: Order) -> None:
+    def _make_sandbox(self, order: Order, live: Container[AttemptId]) -> None:
         context, services, spec = self._context, self._services, order.spec
         context.cgroup = None
         if services.cgroup_base is not None:
@@ -128,7 +132,7 @@ class RunStarter:
             # Lets the next daemon relock the devices if both this daemon and the shim die.
             "devices": [{"uuid": share.uuid, "milli": share.milli} for share in context.shares],
         }
-        services.sandboxes.make(context.id, context.content)
+        services.sandboxes.make(context.id, context.content, reuse=spec.reuse, live=live)
 
     def _is_sandbox_intact(self, link: ShimLink) -> bool:
         """Return whether shim.sock and shim.json still lead to this shim. Recreates a deleted `work` directory.
@@ -144,7 +148,8 @@ class RunStarter:
             return False
         self._verified = stat.st_ino, stat.st_mtime_ns
         with suppress(FileExistsError):
-            os.mkdir(self._context.directory / "work", 0o700)
+            work = self._context.directory / "work"
+            os.makedirs(work.resolve() if link_in(work.parent) else work, 0o700)
         return True
 
     async def _launch(

@@ -3,7 +3,7 @@
     attempt.json   the attempt's settings; written by the daemon before the shim starts
     check.json     the stage of the newest run's health check; written by the daemon
     shim.json, shim.sock, runs/, logs/   written by the shim
-    work/          the default working directory
+    work/          the default working directory; with --reuse, a link (reused_directories.py)
 
 All functions block, so the supervisor calls them in threads. Directories with other names are left alone.
 """
@@ -16,13 +16,17 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Container
+from collections.abc import Container, Mapping
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias, cast, get_args
 
 from gpulayer.model.check import CheckStage
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
+from gpulayer.model.replica import SandboxState
+from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
 from gpulayer.shim import linux, notes
 
 Json: TypeAlias = dict[str, Any]
@@ -47,6 +51,9 @@ def attempt_id(name: str) -> AttemptId | None:
 class Sandboxes:
     def __init__(self, data_dir: Path) -> None:
         self.root = data_dir / "sandboxes"
+        self.reused = ReusedDirectories(self.root)
+        self.states: dict[AttemptId, SandboxState] = {}
+        """Whether each attempt with --reuse got a stopped sandbox's directory. Reading this does not block."""
 
     def path(self, attempt: AttemptId) -> Path:
         """Return the sandbox's path. Raises InvalidRequest for an id that could escape the root."""
@@ -61,8 +68,13 @@ class Sandboxes:
     def work(self, attempt: AttemptId) -> Path:
         return self.path(attempt) / "work"
 
-    def make(self, attempt: AttemptId, content: Json) -> Path:
-        """Durably create the sandbox and its attempt.json. Idempotent."""
+    def make(
+        self, attempt: AttemptId, content: Json, *, reuse: str | None = None, live: Container[AttemptId] = ()
+    ) -> Path:
+        """Durably create the sandbox and its attempt.json. Idempotent.
+
+        With the key `reuse`, it takes over the working directory of a sandbox that is not in `live`, if there is one.
+        """
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self.path(attempt)
         try:
@@ -70,9 +82,28 @@ class Sandboxes:
             _sync(self.root)
         except FileExistsError:
             pass
-        (path / "work").mkdir(mode=0o700, exist_ok=True)
+        if reuse is None:
+            (path / "work").mkdir(mode=0o700, exist_ok=True)
+        else:
+            self.states[attempt] = self.reused.attach(path, reuse, partial(self._stopped_at_utc, live))
+            content = {**content, "sandbox_state": self.states[attempt]}
         _write_durably(path, "attempt.json", json.dumps({"format": FORMAT, **content}).encode() + b"\n")
         return path
+
+    def _stopped_at_utc(self, live: Container[AttemptId], sandbox: Path) -> float | None:
+        """Return when a sandbox stopped; None if it is live or has expired."""
+        attempt = attempt_id(sandbox.name)
+        if attempt is None or attempt in live:
+            return None
+        ended_at_utc = self._ended_at_utc(attempt)
+        return ended_at_utc if time.time() - ended_at_utc <= KEPT_SECONDS else None
+
+    def restore_reuse(self, contents: Mapping[AttemptId, Json]) -> None:
+        """Restore `states` from each attempt.json, and the keys from the links, when a daemon starts."""
+        for attempt, content in contents.items():
+            if content.get("sandbox_state") in get_args(SandboxState):
+                self.states[attempt] = content["sandbox_state"]
+        self.reused.refresh()
 
     def attempts(self) -> list[AttemptId]:
         try:
@@ -133,7 +164,7 @@ class Sandboxes:
         """
         now_utc = time.time() if now_utc is None else now_utc
         ended = sorted((self._ended_at_utc(each), each) for each in self.attempts() if each not in live)
-        sizes = {attempt: _bytes_below(self.path(attempt)) for _, attempt in ended}
+        sizes = {attempt: self._bytes_of(attempt) for _, attempt in ended}
         if kept_bytes is None:
             kept_bytes = int(shutil.disk_usage(self.root).total * KEPT_FRACTION_OF_DISK) if ended else 0
         total = sum(sizes.values())
@@ -146,7 +177,17 @@ class Sandboxes:
             if not self.path(attempt).exists():
                 total -= sizes[attempt]
                 removed.append(attempt)
+                self.states.pop(attempt, None)
+        self.reused.remove_unowned()
         return removed
+
+    def _bytes_of(self, attempt: AttemptId) -> int:
+        """Return the disk usage of a sandbox, including the reused directory that it owns."""
+        total = _bytes_below(self.path(attempt))
+        with suppress(OSError):
+            if link := link_in(self.path(attempt)):
+                total += _bytes_below(link.directory)
+        return total
 
     def _ended_at_utc(self, attempt: AttemptId) -> float:
         runs = self.runs(attempt)

@@ -33,6 +33,7 @@ from gpulayer.core.replica.messages import (
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import GpuIds
+from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.process import cgroups, orphans
@@ -65,6 +66,8 @@ EVENTS_HELD_MAX = 100_000
 # Prune sandboxes shortly after startup and then hourly; retention is measured in days.
 HOUSEKEEPING_FIRST_SECONDS = 60.0
 HOUSEKEEPING_SECONDS = 3600.0
+# How long a replica with --reuse waits for the shims of released attempts to exit, which normally takes milliseconds.
+RELEASED_SECONDS_MAX = 5.0
 
 
 class Supervisor:
@@ -129,6 +132,7 @@ class Supervisor:
             gpu_ids=gpu_ids,
             is_withdrawn=is_withdrawn,
             is_exposed=lambda attempt: (order := wanted().get(attempt)) is not None and order.spec.is_exposed,
+            live_attempts=self._live_attempts,
             log={"max_bytes": log_max_bytes, "keep": log_keep},
             nofile=nofile,
             boot_id=boot_id(),
@@ -197,6 +201,12 @@ class Supervisor:
     def sandbox_path(self, attempt: AttemptId) -> Path:
         return self._services.sandboxes.path(attempt)
 
+    def sandbox_state(self, attempt: AttemptId) -> SandboxState | None:
+        return self._services.sandboxes.states.get(attempt)
+
+    def reuse_keys(self) -> tuple[tuple[str, int], ...]:
+        return self._services.sandboxes.reused.keys
+
     def log_dir(self, attempt: AttemptId) -> Path:
         return self._services.sandboxes.logs(attempt)
 
@@ -245,6 +255,7 @@ class Supervisor:
             )
             for attempt in sandboxes.attempts()
         }
+        sandboxes.restore_reuse({attempt: disk.content for attempt, disk in found.items()})
         for attempt, shim in certain.items():
             if living_shim(sandboxes.read_shim(attempt), this_boot) != shim:
                 ask_to_listen(shim)  # also rewrites shim.json
@@ -348,6 +359,14 @@ class Supervisor:
         """Wait until every attempt has been discarded and its shim has exited. The caller sets the timeout."""
         while self._attempts:
             await self._forgotten.park()
+
+    async def _live_attempts(self) -> Container[AttemptId]:
+        """Return the attempts that may still use their sandbox, after waiting for those that are being discarded."""
+        released = self._attempts.keys() - self._wanted().keys()
+        with trio.move_on_after(RELEASED_SECONDS_MAX):
+            while not released.isdisjoint(self._attempts):
+                await self._forgotten.park()
+        return _Union(self._wanted(), self._attempts)
 
     def _share_locks_again(self, attempt: AttemptId) -> None:
         if attempt in self._attempts:

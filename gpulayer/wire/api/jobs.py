@@ -18,7 +18,7 @@ from gpulayer.model.autoscaling import (
 from gpulayer.model.check import CheckStage, status_to_json
 from gpulayer.model.cluster import Job
 from gpulayer.model.job import JobSpec
-from gpulayer.model.replica import DeviceShare, Exit, Reason, ReplicaState
+from gpulayer.model.replica import DeviceShare, Exit, Reason, ReplicaState, SandboxState
 from gpulayer.wire.api.job_spec import share
 from gpulayer.wire.api.schema import Count, Kind, Positive, Share, Utc, doc, one_of
 
@@ -105,6 +105,7 @@ class ReplicaJson(TypedDict):
     crash_looping: Annotated[bool, doc("Its runs keep ending early.")]
     surplus: Annotated[bool, doc("Removed by scaling and still stopping. It does not count towards the job.")]
     sandbox: Annotated[str | None, doc("A directory on its node.")]
+    sandbox_state: Annotated[SandboxState | None, doc("Null without `reuse`, or if its node is unreachable.")]
     last_lines: list[str]
 
 
@@ -297,6 +298,7 @@ def full_status(
     sandboxes: Mapping[int, str],
     last_lines: Mapping[int, Sequence[str]],
     autoscaling: AutoscalingJson | None = None,
+    sandbox_states: Mapping[int, SandboxState | None] | None = None,
 ) -> JobStatusJson:
     """Return a job's full status. `sandboxes` and `last_lines` are by replica index."""
     rollout, back = view.rollout, view.rolled_back
@@ -316,7 +318,12 @@ def full_status(
         },
         "rolled_back": None if back is None else {"revision": back.revision, "reason": reason_to_json(back.reason)},
         "replicas": [
-            replica_status(replica, sandboxes.get(replica.index), last_lines.get(replica.index, ()))
+            replica_status(
+                replica,
+                sandboxes.get(replica.index),
+                last_lines.get(replica.index, ()),
+                (sandbox_states or {}).get(replica.index),
+            )
             for replica in view.replicas
         ],
     }
@@ -337,7 +344,9 @@ def _gateway_to_json(spec: JobSpec) -> _Gateway | None:
     }
 
 
-def replica_status(view: ReplicaView, sandbox: str | None, last_lines: Sequence[str]) -> ReplicaJson:
+def replica_status(
+    view: ReplicaView, sandbox: str | None, last_lines: Sequence[str], sandbox_state: SandboxState | None = None
+) -> ReplicaJson:
     return {
         "index": view.index,
         "state": view.state,
@@ -366,6 +375,7 @@ def replica_status(view: ReplicaView, sandbox: str | None, last_lines: Sequence[
         "crash_looping": view.crash_loop is not None,
         "surplus": view.is_surplus,
         "sandbox": sandbox,
+        "sandbox_state": sandbox_state,
         "last_lines": list(last_lines),
     }
 

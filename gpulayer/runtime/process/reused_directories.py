@@ -1,0 +1,141 @@
+"""Keep the working directories of jobs with --reuse, and pass each one from a stopped sandbox to a new one.
+
+    sandboxes/reused/<key>/<first attempt>/work/   a directory; it never moves, since virtual environments hold its path
+    sandboxes/<attempt>/work                       a symlink to it, in the one sandbox that owns it
+
+The link is the only record of ownership, and one rename passes it on. A directory therefore never has two owners, even
+after a crash, and a previous owner no longer leads to it. A directory without a link is garbage. All functions block.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+import shutil
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from gpulayer.model.ids import NAME_PATTERN
+from gpulayer.model.replica import SandboxState
+
+# The keys are part of the node's record and of the replicated state. Other keys are still reused, but not preferred.
+KEYS_REPORTED_MAX = 32
+
+_TARGET = re.compile(rf"\.\./reused/(?P<key>{NAME_PATTERN.pattern})/(?P<name>j-[a-z0-9]+\.[0-9]+\.[0-9]+)/work")
+
+
+class Link(NamedTuple):
+    sandbox: Path
+    key: str
+    directory: Path
+    """The parent of the working directory."""
+
+
+class ReusedDirectories:
+    def __init__(self, sandboxes: Path) -> None:
+        self._sandboxes, self._root = sandboxes, sandboxes / "reused"
+        self._lock = threading.Lock()
+        self.keys: tuple[tuple[str, int], ...] = ()
+        """The most recently used keys, sorted, each with its number of directories. Reading this does not block."""
+
+    def attach(self, sandbox: Path, key: str, stopped_at: Callable[[Path], float | None]) -> SandboxState:
+        """Give the sandbox the directory of the key's most recently stopped sandbox, or else a new one. Idempotent.
+
+        `stopped_at` returns when a sandbox stopped, or None if its directory must not be taken.
+        """
+        with self._lock:
+            if not os.path.lexists(sandbox / "work"):
+                owners = [(stopped_at(link.sandbox), link) for link in self._links() if link.key == key]
+                stopped = sorted(((at, link) for at, link in owners if at is not None), reverse=True)
+                if not any(_take(link, sandbox) for _, link in stopped):
+                    os.symlink(f"../reused/{key}/{sandbox.name}/work", sandbox / "work")
+            own = link_in(sandbox)
+            if own is not None:
+                (own.directory / "work").mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._count(self._links())
+        return "fresh" if own is None or own.directory.name == sandbox.name else "reused"
+
+    def refresh(self) -> None:
+        """Read `keys` from the disk."""
+        with self._lock, suppress(OSError):
+            self._count(self._links())
+
+    def remove_unowned(self) -> None:
+        """Remove the directories whose sandbox is gone. Removes nothing if a link cannot be read."""
+        unowned: list[Path] = []
+        with self._lock, suppress(OSError):
+            keys, links = list(self._root.iterdir()), self._links()
+            self._count(links)
+            owned = {link.directory for link in links}
+            unowned = [directory for directory in self._root.glob("*/*") if directory not in owned]
+            for key in keys:
+                with suppress(OSError):
+                    key.rmdir()  # only if it is empty
+        for directory in unowned:
+            shutil.rmtree(directory, ignore_errors=True)
+
+    def _links(self) -> list[Link]:
+        return [link for sandbox in self._sandboxes.iterdir() if (link := link_in(sandbox)) is not None]
+
+    def _count(self, links: list[Link]) -> None:
+        counts = Counter(link.key for link in sorted(links, key=_last_used, reverse=True))
+        self.keys = tuple(sorted(list(counts.items())[:KEYS_REPORTED_MAX]))
+
+
+def link_in(sandbox: Path) -> Link | None:
+    """Return the sandbox's link to a reused directory, or None if `work` is anything else."""
+    try:
+        found = _TARGET.fullmatch(os.readlink(sandbox / "work"))
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.EINVAL, errno.ENOTDIR):
+            return None
+        raise
+    return found and Link(sandbox, found["key"], sandbox.parent / "reused" / found["key"] / found["name"])
+
+
+@contextmanager
+def kept_in_place(work: Path) -> Iterator[None]:
+    """Keep other sandboxes from taking the directory that `work` links to. Does nothing for an ordinary directory.
+
+    Raises OSError if another sandbox is taking it.
+    """
+    link = link_in(work.parent) if work.name == "work" else None
+    if link is None:
+        yield
+        return
+    with _locked(link.directory, fcntl.LOCK_SH):
+        os.readlink(work)  # it may have been taken before the lock
+        yield
+
+
+def _take(link: Link, sandbox: Path) -> bool:
+    """Move the link into the sandbox. Return False if the directory is being copied, or has just been pruned."""
+    try:
+        with _locked(link.directory, fcntl.LOCK_EX):
+            os.rename(link.sandbox / "work", sandbox / "work")
+    except (BlockingIOError, FileNotFoundError):
+        return False
+    return True
+
+
+@contextmanager
+def _locked(directory: Path, mode: int) -> Iterator[None]:
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(fd, mode | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(fd)
+
+
+def _last_used(link: Link) -> float:
+    try:
+        return link.sandbox.stat().st_mtime
+    except OSError:
+        return 0.0
