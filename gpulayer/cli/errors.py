@@ -50,6 +50,11 @@ _NO_RETRIES = (
 _OPTIONS_ELSEWHERE = dict.fromkeys(("--retry", "--retries", "--max-retries", "--backoff-limit"), _NO_RETRIES)
 _OPTIONS_ELSEWHERE |= dict.fromkeys(("--cwd", "--chdir", "--dir", "--working-dir"), "did you mean --workdir?")
 _OPTIONS_ELSEWHERE |= dict.fromkeys(("-n", "--count", "--array", "--instances"), "did you mean --replicas?")
+_OPTIONS_ELSEWHERE |= {
+    "--gres": "did you mean --gpus?",
+    "--nodelist": "did you mean --node?",
+    "--nodes": "did you mean --replicas?",
+}
 
 _OUTPUT_REFUSED = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO))
 
