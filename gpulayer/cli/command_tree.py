@@ -34,6 +34,8 @@ GROUPS = {
             "shell": ("job_exec:job_shell", "Open a shell in a replica."),
             "cp": ("job_copy:job_cp", "Copy files from or to a replica."),
             "port-forward": ("job_forward:job_port_forward", "Make a replica's port reachable on this machine."),
+            "hold": ("job_hold:job_hold", "Stop a replica's command, but keep its sandbox and GPUs."),
+            "release": ("job_hold:job_release", "Start a held replica again."),
             "wait": ("job_control:job_wait", "Wait for one or more jobs to end."),
             "restart": ("job_control:job_restart", "Restart a service or one replica."),
             "scale": ("job_control:job_scale", "Change a service's number of replicas."),

@@ -218,6 +218,8 @@ class Job:
     events = _stream(job_calls.events)
     logs = _stream(job_calls.logs)
     restart = _method(job_calls.restart)
+    hold = _method(job_calls.hold)
+    release = _method(job_calls.release)
     scale = _method(job_calls.scale)
     stop = _method(job_calls.stop)
     update = _method(job_calls.update)

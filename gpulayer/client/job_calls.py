@@ -165,6 +165,16 @@ def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[Documen
     return post(f"{job_path(self.id)}/restart", {} if replicas is None else {"replicas": list(replicas)})
 
 
+def hold(self: Handle, replica: int | None = None) -> Call[Document]:
+    """Request that a replica (default: the first) stops its command and checks, but keeps its sandbox and GPUs."""
+    return post(f"{job_path(self.id)}/hold", {} if replica is None else {"replica": replica})
+
+
+def release(self: Handle, replica: int | None = None) -> Call[Document]:
+    """Start the command of a held replica (default: of every held one) again."""
+    return post(f"{job_path(self.id)}/release", {} if replica is None else {"replica": replica})
+
+
 def scale(self: Handle, replicas: int) -> Call[Document]:
     """Set a service's number of replicas, and return which are `added` or `stopped`. The others keep running.
 

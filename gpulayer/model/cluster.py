@@ -86,6 +86,11 @@ class Replica(Struct, frozen=True, kw_only=True):
         return own is not None and own.leaving and all(other.withdrawn or other.leaving for other in self.others)
 
     @property
+    def is_held(self) -> bool:
+        own = self.assignment
+        return own is not None and own.held and own.withdrawn is None and self.outcome is None
+
+    @property
     def current_attempt(self) -> int:
         """The attempt that commands use by default."""
         return self.attempts if self.assignment is None else self.assignment.attempt

@@ -49,6 +49,7 @@ REASON_CODES: tuple[str, ...] = (
     "cancelled",
     "replica_ended",
     "restart_requested",
+    "held",
     "left_background_processes",
     "cgroup_unavailable",
     "not_accepted",
@@ -167,6 +168,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """The run that its node may restart if the health check still fails; 0: none."""
     carried_restarts: int = 0
     """Restarts of the instances that failed on other nodes. They count against `max_restarts`."""
+    held: bool = False
+    """Set by `job hold`: no run starts, and the sandbox and devices stay reserved."""
 
     @property
     def id(self) -> AttemptId:

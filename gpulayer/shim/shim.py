@@ -145,6 +145,8 @@ class Shim:
         self._sweep_at: float | None = None
         self._sweep_pause_seconds = SWEEP_PAUSE_SECONDS[0]
         self._unkillable_at: float | None = None
+        self._owes_gone = False
+        """A hello reported processes, which may be those of a session between two runs."""
         self._leaving = False
         self._terminating = False
 
@@ -302,6 +304,7 @@ class Shim:
 
     def _hello(self) -> Json:
         run = self._run
+        self._owes_gone = not self._is_tree_gone()
         return {
             "ok": True,
             "protocol": PROTOCOL,
@@ -313,7 +316,7 @@ class Shim:
             "run": _shown_run(run) if run is not None and not run.has_exited else None,
             "last_run": self._last_run,
             "last_exit": self._last_exit,
-            "gone": self._is_tree_gone(),
+            "gone": not self._owes_gone,
             "pids": [_shown(stat) for stat in self._tree()],
             "held": sorted(self._held),
             "lease_until_boottime": self._lease_until_boottime,
@@ -639,7 +642,8 @@ class Shim:
         if run is not None:
             self._drain(run)
             self._close_run(run)
-        if run is not None or was_stopping:
+        if run is not None or was_stopping or self._owes_gone:
+            self._owes_gone = False
             self._channel.tell_all({"event": "gone", "run": self._last_run})
         if self._terminating:
             self._leaving = True

@@ -417,6 +417,8 @@ def _restartable(job: Job) -> tuple[int, ...]:
     obstacles = {replica.index: obstacle_to_restart(job, replica.index) for replica in job.wanted}
     if found := tuple(index for index, why in obstacles.items() if not why):
         return found
+    if held := [replica.index for replica in job.wanted if replica.is_held]:
+        raise Refused(obstacles[held[0]], hint=f"see gpulayer job status {job.name}")
     raise Refused(
         next(iter(obstacles.values())),
         hint="gpulayer job explain shows why nothing was placed" if job.is_live else "submit it again",

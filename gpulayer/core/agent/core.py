@@ -256,9 +256,9 @@ class Agent:
             # The outcome is usually this node's own report. If not, whatever is still running must stop.
             effects += self._deliver(attempt, msg.Withdrawn(reason=_END_KNOWN), now)
         else:
-            effects += self._deliver(attempt, msg.RestartRequested(serial=assignment.restart_serial), now)
-            if order != attempt.life.order:
+            if order != attempt.life.order:  # first, so that the restart request of a hold starts no run
                 effects += self._deliver(attempt, msg.OrderAmended(order=order), now)
+            effects += self._deliver(attempt, msg.RestartRequested(serial=assignment.restart_serial), now)
         return effects
 
     def _accepted(self, attempt: _Attempt, now: Instant) -> list[msg.AgentEffect]:

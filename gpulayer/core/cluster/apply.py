@@ -22,6 +22,7 @@ from gpulayer.core.cluster import (
     credentials,
     eviction,
     feature_levels,
+    holds,
     lost_nodes,
     maintenance,
     node_blocks,
@@ -101,6 +102,8 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return _stop_job(state, command)
         case cmd.RestartReplicas():
             return _restart_replicas(state, command)
+        case cmd.HoldReplica():
+            return holds.hold_replica(state, command)
         case cmd.ScaleJob():
             return scaling.scale_job(state, command)
         case cmd.ParkJob():
@@ -312,6 +315,8 @@ def obstacle_to_restart(job: Job, index: int) -> str:
         return "" if is_one else f"{job.name}.{index} has ended ({describe_outcome(replica.outcome)})"
     if replica.assignment is None:
         return f"{job.name}.{index} is waiting for placement, so there is nothing to restart"
+    if replica.is_held:
+        return f"{job.name}.{index} is held; start it with gpulayer job release {job.name}.{index}"
     return ""
 
 

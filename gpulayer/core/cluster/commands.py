@@ -131,6 +131,15 @@ class RestartReplicas(Struct, frozen=True, kw_only=True):
     replicas: tuple[int, ...]
 
 
+class HoldReplica(Struct, frozen=True, kw_only=True):
+    """Hold a service's replica, or release it if `held` is false. `by` names the caller in the event."""
+
+    job: JobId
+    replica: int
+    held: bool
+    by: str
+
+
 class ScaleJob(Struct, frozen=True, kw_only=True):
     """Set a service's replica count. A scale-down removes replicas that are not serving first, then the highest
     indexes.
@@ -459,6 +468,7 @@ Command: TypeAlias = (
     | SubmitJob
     | StopJob
     | RestartReplicas
+    | HoldReplica
     | ScaleJob
     | ParkJob
     | Autoscale

@@ -57,7 +57,7 @@ def may_move(state: ClusterState, job: Job, copy: Assignment, restarts: int) -> 
         and not job.starts_together
         # An update replaces the old revision, and is rolled back if the new one fails.
         and (job.rollout is None or job.rollout.back_to is None)
-        and not (copy.leaving or copy.withdrawn)
+        and not (copy.leaving or copy.withdrawn or copy.held)
     )
 
 

@@ -10,6 +10,7 @@ Invariants:
 
 - Nothing is proposed while the count, the measurements and the leader stay the same.
 - No count falls before the gateways have had SETTLE_SECONDS to report to this leader.
+- No count falls for lack of load while a replica is held.
 - No count rises while one of the service's replicas is unplaced, or while its replicas fail and none is ready.
 
 The caller must pass every state and every node's record. A proposal that has no effect is decided again.
@@ -227,6 +228,9 @@ class Autoscaler:
                 found.ended += 1
             elif copy is None:
                 found.unplaced += 1
+            elif copy.held:
+                found.not_ready.append(replica.index)
+                service.placed_at.pop(copy.id, None)  # the hold is not part of its start time
             elif status is not None and _is_serving(status):
                 found.ready += 1
             else:
@@ -266,6 +270,8 @@ class Autoscaler:
         if replicas.starting or job.rollout is not None or not has_run:
             need = max(need, 1)  # finish the start or the update, which shows whether the revision works
         need = within_range(job.spec, need + replicas.ended if need else 0)
+        if any(replica.is_held for replica in job.wanted):
+            need = max(need, job.size)  # a scale-down would remove the held replica first
         service.needs.add(now, min(need, job.size))
         if need > job.size and service.load.limit in ("", "max_replicas"):
             return _scale(service, need, "load", now)

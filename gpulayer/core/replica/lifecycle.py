@@ -11,9 +11,11 @@ runtime/process/supervisor.py performs the effects and reports the results.
 
 With a health check (health.py), Ready also needs the check's verdict, and the check may stop an Unready run.
 A withdrawn run may finish its requests in Stopping before StopRun is sent (drain.py).
+A hold is a restart request that stays in BackingOff until the release. Its sessions count as the run's processes.
 
 Invariants, for every order of events (tests/core/replica/test_invariants.py):
 - a run starts only after the previous run's processes are gone (TreeGone), so at most one run is alive;
+- no run starts while the assignment is held;
 - a batch is never executed again once it may have been executed (P4);
 - an endpoint is listed only while Ready (P5), and is removed in the step that stops, loses or suspects the run;
 - a run is checked only while it is Starting, Ready or Unready, and a check restarts it only with the leader's permit;
@@ -21,7 +23,7 @@ Invariants, for every order of events (tests/core/replica/test_invariants.py):
 - events of older runs and duplicate events have no effect.
 
 The caller must answer each StartRun once (RunStarted, StartFailed, StartRefused, or ShimDied with that run's number),
-deliver a run's events in order, and send TreeGone after every RunExited and ShimDied.
+deliver a run's events in order, and send TreeGone after every RunExited, ShimDied and end of a hold.
 """
 
 from __future__ import annotations
@@ -174,6 +176,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     """The check that passed last. Returning to it needs no trial."""
     timed_out_check: HealthCheck | None = None
     """The check under which a run last reached its start timeout."""
+    is_holding: bool = False
+    """The shell was told to keep the sandbox ready for sessions."""
     streaks: Streaks = Streaks()
     history: tuple[tuple[Instant, str], ...] = ()
 
@@ -185,6 +189,10 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     def has_port(self) -> bool:
         """Whether readiness requires a listener. It never does for a batch."""
         return self.spec.kind == "service" and self.spec.port
+
+    @property
+    def is_held(self) -> bool:
+        return self.order.assignment.held
 
     @property
     def all_restarts(self) -> int:
@@ -222,6 +230,8 @@ def begin(order: msg.Order, now: Instant, *, advertise: str) -> Step:
         return _finish_step(life, _cancelled(life, order.assignment.withdrawn, None, gone=True), now)
     if order.assignment.recalled is not None:
         return _finish_step(life, _declined(life, order.assignment.recalled, ()), now)
+    if life.is_held:
+        return _finish_step(life, _renew(life, now, gone=True), now)
     revision = order.assignment.revision
     # Name the revision, because users read this log together with the previous attempt's.
     return _finish_step(life, _launch(life, "first start" + (f" of revision {revision}" if revision > 1 else "")), now)
@@ -305,7 +315,7 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
         case msg.ShimDied():
             return _shim_died(life, event, now)
         case msg.TreeGone():
-            return _tree_gone(life, now)
+            return (life, []) if life.is_holding else _tree_gone(life, now)
         case msg.ListenerFound(at_utc=at_utc):
             return _listener_found(life, at_utc, now)
         case msg.CheckReported():
@@ -357,7 +367,7 @@ def _proceed(life: Lifecycle, now: Instant) -> Step:
             return _stop(life, process, reasons.never_ready(life.spec, seen), cancelled=False)
         case BackingOff(gone=gone) if life.timeout_at <= now:
             return _end(life, "failed", reasons.timed_out(life.spec), life.last_exit, gone=gone)
-        case BackingOff(until=until, gone=True, cause=cause, counts=counts) if until <= now:
+        case BackingOff(until=until, gone=True, cause=cause, counts=counts) if until <= now and not life.is_held:
             return _launch(life, cause, counts=counts)
         case Stopping(process=process, reason=reason, stop_at=stop_at, drain=draining) if stop_at <= now:
             return _after(_drain_timed_out(life, draining), _stop(life, process, reason, cancelled=True))
@@ -400,7 +410,7 @@ def _started(life: Lifecycle, event: msg.RunStarted, now: Instant) -> Step:
             if cancelled is not None:
                 return _stop(life, process, cancelled, cancelled=True)
             if life.serial_wanted > life.run_serial:
-                return _stop(life, process, _RESTART_REQUESTED, cancelled=False)
+                return _stop(life, process, _requested(life), cancelled=False)
             return life, []
         case Starting() | Ready() | Unready() | Stopping() | BackingOff() | Ended():
             return life, []  # duplicate
@@ -551,9 +561,32 @@ def _with_checks(life: Lifecycle, effects: list[msg.ReplicaEffect]) -> Step:
     return replace(life, checking=wanted), [msg.SetCheck(run=life.run, check=wanted, stage=life.health.stage), *effects]
 
 
+# --- holding ----------------------------------------------------------------------------------------------------
+
+
+def _with_hold(life: Lifecycle, effects: list[msg.ReplicaEffect]) -> Step:
+    """Tell the shell when a hold begins, which is once the run is gone, and when it ends."""
+    phase = life.phase
+    if not (life.is_held and isinstance(phase, BackingOff)):
+        ending = [msg.SetHold(run=life.run, held=False)] if life.is_holding else []
+        return replace(life, is_holding=False), [*effects, *ending]
+    if life.is_holding or not phase.gone:
+        return life, effects
+    phase = replace(phase, gone=False, counts=False, reason=_RELEASED, cause=_RELEASED.text, next_start_at_utc=None)
+    life = replace(life, phase=phase, is_holding=True, health=CheckStatus(), start_failed="")
+    return life, [*effects, msg.SetHold(run=life.run, held=True), msg.Note(text="held until it is released")]
+
+
+def _requested(life: Lifecycle) -> Reason:
+    """Return why a user wants the run to stop."""
+    name = f"{life.order.job_name}.{life.order.assignment.replica.index}"
+    return reasons.held(name) if life.is_held else _RESTART_REQUESTED
+
+
 # --- stopping ---------------------------------------------------------------------------------------------------
 
 _RESTART_REQUESTED = Reason(code="restart_requested", text="restart requested")
+_RELEASED = Reason(code="restart_requested", text="released from a hold")
 # Caps the backoff at a few seconds while the node has no current assignments.
 ORDERLESS_FAILURES = 2
 
@@ -659,7 +692,7 @@ def _restart_requested(life: Lifecycle, serial: int, now: Instant) -> Step:
     life = replace(life, serial_wanted=serial)
     match life.phase:
         case Starting(process=process) | Ready(process=process) | Unready(process=process):
-            return _stop(life, process, _RESTART_REQUESTED, cancelled=False)
+            return _stop(life, process, _requested(life), cancelled=False)
         case BackingOff() as phase:
             # A manual restart is immediate, does not count, and resets the backoff.
             waiting = replace(
@@ -910,8 +943,8 @@ def _renew(life: Lifecycle, now: Instant, *, gone: bool) -> Step:
         reason=_RESTART_REQUESTED,
         cause=_RESTART_REQUESTED.text,
     )
-    note = msg.Note(text="restarting on request")
-    return _after([note], _proceed(replace(life, phase=waiting, failures=0, streaks=Streaks()), now))
+    notes: list[msg.ReplicaEffect] = [] if life.is_held else [msg.Note(text="restarting on request")]
+    return _after(notes, _proceed(replace(life, phase=waiting, failures=0, streaks=Streaks()), now))
 
 
 def _tree_gone(life: Lifecycle, now: Instant) -> Step:
@@ -1077,7 +1110,7 @@ def _take_over(life: Lifecycle, last: msg.FoundRun, now: Instant) -> Step:
     if withdrawn is not None:
         return _after([announce], _stop(life, process, withdrawn, cancelled=True))
     if life.serial_wanted > life.run_serial:
-        return _after([announce], _stop(life, process, _RESTART_REQUESTED, cancelled=False))
+        return _after([announce], _stop(life, process, _requested(life), cancelled=False))
     if isinstance(life.phase, Starting) and life.has_port:
         reason = Reason(code="not_listening", text=f"adopted after a daemon restart; checking port {last.port}")
         life = replace(life, phase=replace(life.phase, reason=reason, is_adopted=True))
@@ -1095,8 +1128,8 @@ def _reason_to_stop(life: Lifecycle, why: str) -> Reason:
             return reasons.never_ready(life.spec, None)
         case "unhealthy":
             return Reason(code="unhealthy", text="the health check kept failing")
-        case "restart_requested":
-            return _RESTART_REQUESTED
+        case "restart_requested" | "held":
+            return _requested(life)
         case _:
             return Reason(code="interrupted", text=f"stopped by the previous daemon ({why})")
 
@@ -1160,6 +1193,12 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
             return "stopping", draining.reason(reason), process
         case Stopping(process=process, reason=reason, exit=exit):
             return "stopping", stuck or reason, process if exit is None else None
+        case BackingOff() if life.is_held:
+            return (
+                ("unready", _requested(life), None)
+                if life.is_holding
+                else ("stopping", stuck or _requested(life), None)
+            )
         case BackingOff(gone=gone, counts=counts, reason=reason):
             # Until the process tree is gone, that is what the replica is waiting for.
             is_stopping = not gone and (stuck is not None or not counts)
@@ -1185,7 +1224,7 @@ def _endpoint(life: Lifecycle) -> Endpoint | None:
 
 def _finish_step(before: Lifecycle, stepped: Step, now: Instant) -> Step:
     """Finish a step: append its announcements to the history and assert the invariants."""
-    life, effects = _with_checks(*stepped)
+    life, effects = _with_checks(*_with_hold(*stepped))
     said = tuple((now, effect.text) for effect in effects if isinstance(effect, msg.Announce))
     life = replace(life, history=(before.history + said)[-HISTORY_MAX:])
     life.check()

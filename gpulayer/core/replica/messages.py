@@ -133,7 +133,7 @@ class RestartRequested(Struct, frozen=True, kw_only=True):
 
 
 class OrderAmended(Struct, frozen=True, kw_only=True):
-    """The assignment changed in a way that keeps the process: another check or revision, or a restart permit."""
+    """The assignment changed in a way that keeps the process: another check or revision, a restart permit or a hold."""
 
     order: Order
 
@@ -198,6 +198,13 @@ class SetCheck(Struct, frozen=True, kw_only=True):
     stage: CheckStage = "starting"
 
 
+class SetHold(Struct, frozen=True, kw_only=True):
+    """Keep the sandbox and devices ready for sessions. If `held` is false, end the sessions; TreeGone follows."""
+
+    run: int
+    held: bool
+
+
 class Note(Struct, frozen=True, kw_only=True):
     """Write a gpulayer line to the replica's log."""
 
@@ -240,7 +247,7 @@ class Announce(Struct, frozen=True, kw_only=True):
 
 Owed: TypeAlias = Report | ReportReleased | ReportRefused | ReportAccepted
 """A report that is repeated until it is committed."""
-ReplicaEffect: TypeAlias = StartRun | StopRun | SetCheck | WatchConnections | Note | Owed | Discard | Announce
+ReplicaEffect: TypeAlias = StartRun | StopRun | SetCheck | SetHold | WatchConnections | Note | Owed | Discard | Announce
 
 # --- adoption ---------------------------------------------------------------------------------------------------
 

@@ -54,6 +54,8 @@ def reason_for_exit(exit: Exit, spec: JobSpec, job_name: str, warning: Reason | 
             return Reason(code="unhealthy", text=f"the health check kept failing {after}")
         case "stop:restart_requested":
             return Reason(code="restart_requested", text="restart requested")
+        case "stop:held":
+            return Reason(code="held", text="stopped for a hold")
         case stopped if stopped.startswith("stop:"):
             # A previous daemon requested this stop, and the current assignment does not.
             return Reason(code="interrupted", text=f"stopped {after} ({stopped.removeprefix('stop:')})")
@@ -84,6 +86,12 @@ def told(exit: Exit, reason: Reason) -> str:
             return f"killed by signal {exit.signal_text} after {seconds(exit.uptime_seconds)}"
         case _:
             return reason.text
+
+
+def held(replica: str) -> Reason:
+    """Return the reason of a held replica, whose name is such as `web.2`."""
+    hint = f"debug it with `gpulayer job shell {replica}`; `gpulayer job release {replica}` starts it again"
+    return Reason(code="held", text="held for debugging", hint=hint)
 
 
 def timed_out(spec: JobSpec) -> Reason:

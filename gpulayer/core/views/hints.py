@@ -60,6 +60,7 @@ HINTS: dict[str, str] = {
     "cancelled": "resubmit the job if it is still needed",
     "replica_ended": "check the replica that ended first; use --on-replica-end keep to leave the others running",
     "restart_requested": "no action needed: a new run starts automatically",
+    "held": "debug it with `gpulayer job shell JOB`; `gpulayer job release JOB` starts it again",
     "left_background_processes": "start the last program with exec, or end the script with wait",
     "cgroup_unavailable": "set Delegate=yes in the systemd unit; without a cgroup, only descendants are tracked",
     "not_accepted": (

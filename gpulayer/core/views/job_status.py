@@ -543,6 +543,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return f"ready when {condition}{until}"
         case "starting":
             return "ready after running for 1 s"
+        case "unready" if view.reason is not None and view.reason.code == "held":
+            return "starts again when it is released"
         case "unready" if view.check is not None and view.check.restart_due:
             return "restarts when no other replica is recovering from a restart"
         case "unready" if spec.check is not None:
@@ -590,7 +592,7 @@ def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
         return _batch_state(job, replicas)
     has_ended = any(replica.outcome is not None for replica in job.wanted)
     ready = sum(view.state == "ready" for view in replicas)
-    if has_ended:
+    if has_ended or any(replica.is_held for replica in job.wanted):
         return "degraded"
     if ready == len(replicas):
         return "running"

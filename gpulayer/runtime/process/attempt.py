@@ -50,7 +50,8 @@ class AttemptShell:
         self._starter = RunStarter(self._context, self._tracker, self._notes)
         self._running = trio.Event()
         self._checker: Checker | None = None
-        self._is_discarded = False
+        self._accepts_sessions = True
+        self._sessions_end = trio.Event()
         self._sessions = Watch(0)
 
     def enqueue(self, effect: ReplicaEffect, order: Order | None) -> None:
@@ -69,7 +70,11 @@ class AttemptShell:
                 async for effect, order in self._mailbox:
                     match effect:
                         case StartRun():
+                            await self._end_sessions()
                             await self._starter.start(effect, order)
+                            self._accepts_sessions = True
+                        case messages.SetHold():
+                            await self._set_hold(effect, order)
                         case StopRun():
                             await self._stop_run(effect)
                         case Note(text=text):
@@ -131,18 +136,18 @@ class AttemptShell:
         )
 
     def surroundings(self, order: Order) -> Surroundings | None:
-        """Describe the latest run for a command that is to run beside it; None before the first."""
+        """Describe the latest run for a command that is to run beside it; None before and during a start."""
         run, context = self._tracker.run, self._context
-        if run is None:
+        if run is None or not self._accepts_sessions:
             return None
-        was_alive, shim = not (run.has_exited or run.is_gone), self._connection.shim
+        was_alive, shim, end = not (run.has_exited or run.is_gone), self._connection.shim, self._sessions_end
         return Surroundings(
             env=self._starter.environment(run, order),
             cwd=self._starter.workdir(order),
             cgroup=context.cgroup,
             nofile=self._services.nofile,
             port=run.port,
-            is_over=lambda: self._is_discarded or (was_alive and (run.has_exited or run.is_gone)),
+            is_over=lambda: end.is_set() or (was_alive and (run.has_exited or run.is_gone)),
             shim_pid=None if shim is None else shim.pid,
             sessions=self._sessions,
         )
@@ -225,6 +230,25 @@ class AttemptShell:
             self._tracker.watch_port(run, fresh=False)
             connection.flush_events()
 
+    async def _end_sessions(self) -> None:
+        """End the sessions and refuse new ones, because their processes may be using the devices and the cgroup."""
+        self._accepts_sessions = False
+        self._sessions_end.set()
+        self._sessions_end = trio.Event()
+        if self._sessions.value:
+            with trio.move_on_after(KEEPER_SECONDS_MAX):
+                await self._sessions.wait_for(lambda count: not count)
+
+    async def _set_hold(self, effect: messages.SetHold, order: Order | None) -> None:
+        if not effect.held:
+            await self._end_sessions()
+            self._context.emit(messages.TreeGone(run=effect.run))
+        elif order is not None:
+            if self._context.cgroup is not None:
+                tree.renew_cgroup(self._context.cgroup)  # the stop may have killed it
+            await self._starter.hold(effect.run, order)
+            self._accepts_sessions = True
+
     async def _stop_run(self, effect: StopRun) -> None:
         run = self._tracker.run
         if run is None or run.number != effect.run:  # it never ran here, or a newer run has replaced it
@@ -248,9 +272,7 @@ class AttemptShell:
 
     async def _discard(self) -> None:
         services, connection, tracker = self._services, self._connection, self._tracker
-        self._is_discarded = True
-        with trio.move_on_after(KEEPER_SECONDS_MAX):  # a session's processes may be using the devices
-            await self._sessions.wait_for(lambda count: not count)
+        await self._end_sessions()
         services.devices.release(self.id)  # the shim's copies of the locks close when it exits
         link = await connection.living_link()
         services.devices.release(self.id)  # locks recovered from a shim that reconnected meanwhile

@@ -86,6 +86,22 @@ class RunStarter:
         await context.nursery.start(self._launch, link, run, effect, order)
         return None
 
+    async def hold(self, number: int, order: Order) -> None:
+        """Lock the devices and prepare the sandbox without a run, unless that is done. A reboot undoes it."""
+        context = self._context
+        if self._tracker.run is None:
+            run_id = run_id_of(context.id, number, self._services.boot_id)
+            self._tracker.run = Run(number=number, run_id=run_id, is_gone=True)
+        if await self._connection.living_link() is not None:
+            return
+        context.shares = order.assignment.devices
+        if (refused := await self._services.devices.take(context.id, context.shares)) is not None:
+            await self._notes.write(None, f"warning: the hold could not lock its GPUs: {refused.reason.text}")
+        try:
+            await self._connection.locks.share(await self._ensure_shim(order))
+        except (SpawnFailed, ShimGone, ShimSilent, OSError) as error:
+            self._log.warning("hold.no_shim", error=str(error))
+
     async def set_lease(self, link: ShimLink, length: float, first_start_at: float | None = None) -> None:
         """Send the lease deadline to the shim, which enforces it even without the daemon."""
         until = lease_until(length, leased_since=self._services.leased_since, first_start_at=first_start_at)

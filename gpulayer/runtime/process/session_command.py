@@ -35,7 +35,7 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     nofile: tuple[int, int] | None
     port: int | None
     is_over: Callable[[], bool]
-    """Whether the run that was alive when this was made has ended, or else the attempt."""
+    """Whether the run that was alive when this was made has ended, or else the pause between two runs."""
     shim_pid: int | None
     sessions: Watch[int]
     """The number of commands that are running beside the replica."""
@@ -73,6 +73,8 @@ async def run_command(
 ) -> AsyncIterator[SessionCommand]:
     """Start a command, and end all its processes on exit. `terminal` is TERM, rows and columns. Raises OSError."""
     env = {**where.env, SESSION_VARIABLE: "1", **({"TERM": terminal[0]} if terminal else {})}
+    if where.is_over():
+        raise Refused("the replica's run has ended", hint="see gpulayer job status", code="replica_ended")
     async with AsyncExitStack() as ours:
         where.sessions.set(where.sessions.value + 1)
         ours.callback(lambda: where.sessions.set(where.sessions.value - 1))

@@ -26,6 +26,7 @@ from gpulayer.core.replica.messages import (
     Note,
     Order,
     SetCheck,
+    SetHold,
     StartRun,
     StopRun,
     WatchConnections,
@@ -161,7 +162,7 @@ class Supervisor:
 
     def perform(self, effect: AttemptEffect) -> None:
         """Queue an effect without blocking. Reports and announcements are ignored; the daemon routes those."""
-        if isinstance(effect.effect, StartRun | StopRun | Note | Discard):
+        if isinstance(effect.effect, StartRun | StopRun | SetHold | Note | Discard):
             self._attempt(effect.attempt).enqueue(effect.effect, effect.order)
         elif isinstance(effect.effect, SetCheck) and effect.attempt in self._attempts:
             self._attempts[effect.attempt].set_check(effect.effect, effect.order)

@@ -8,7 +8,15 @@ from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.apply import Accepted
-from gpulayer.core.cluster.commands import Autoscale, Command, ParkJob, ReplicaReleased, ScaleJob, UpdateJob
+from gpulayer.core.cluster.commands import (
+    Autoscale,
+    Command,
+    HoldReplica,
+    ParkJob,
+    ReplicaReleased,
+    ScaleJob,
+    UpdateJob,
+)
 from gpulayer.core.leader.autoscaler import SILENT_GRACE_SECONDS, Autoscaler, AutoscalerEvent, LoadObserved
 from gpulayer.core.leader.core import Leader, StateAdvanced, node_report
 from gpulayer.model.autoscaling import CurrentLoad, Measurements
@@ -197,6 +205,17 @@ def test_a_crash_looping_service_gets_no_more_replicas_and_still_reaches_zero() 
     world.run(60, 100)
     assert (world.size, world.load.limit) == (1, "failing")
     world.run(DELAY + 2)
+    assert world.size == 0
+
+
+def test_a_service_with_a_held_replica_is_not_scaled_down() -> None:
+    world = World(min_replicas=0, scale_down_after_seconds=10.0)
+    world.run(30, 1)
+    world.commit(HoldReplica(job=JobId("j-web"), replica=0, held=True, by="a local user"))
+    world.run(120)
+    assert world.size == 1
+    world.commit(HoldReplica(job=JobId("j-web"), replica=0, held=False, by="a local user"))
+    world.run(120)
     assert world.size == 0
 
 

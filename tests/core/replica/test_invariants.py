@@ -39,6 +39,7 @@ from gpulayer.core.replica.messages import (
     ReportReleased,
     RunExited,
     RunStarted,
+    SetHold,
     ShimDied,
     StartFailed,
     StartRefused,
@@ -61,6 +62,7 @@ HAPPENINGS = (
     *("quick", "carry out", "deliver", "a moment", "exit 1", "listener", "daemon killed") * 3,
     *("a start fails", "a while", "exit 0", "tree ends", "commit", "restart", "shim killed") * 2,
     *("a start is refused", "placed again", "replace", "connections") * 2,
+    *("hold", "hold", "release"),
     *("withdraw", "given up", "reboot"),
     *("orders lapse", "orders are current", "orders are current", "daemon killed alone"),
 )
@@ -97,6 +99,8 @@ class Host:
     draining_since: float | None = None
     connections: int | None = None
     """The count that this daemon's agent last received."""
+    has_sessions: bool = False
+    """A hold has begun and has not ended."""
     is_discarded: bool = False
     is_refused: bool = False
     """The agent has reported a refusal."""
@@ -157,6 +161,13 @@ class World(RuleBasedStateMachine):
                 self.may_stop(attempt, host)
                 host.listed_run = None
                 host.requests.append(effect)
+            case SetHold(run=run, held=held):
+                assert not host.tree, "a hold begins and ends without a run"
+                assert not host.is_starting
+                assert held != host.has_sessions
+                host.has_sessions = held
+                if not held:
+                    host.events.append(TreeGone(run=run))
             case WatchConnections():
                 host.listed_run = host.connections = None
                 host.draining_since = host.draining_since or self.now
@@ -174,6 +185,7 @@ class World(RuleBasedStateMachine):
                 host.is_refused = True
                 self.proposals.append((attempt, effect))
             case Discard():
+                assert not host.has_sessions
                 assert not host.tree
                 assert not host.is_starting
                 host.is_discarded = True
@@ -193,6 +205,7 @@ class World(RuleBasedStateMachine):
         spec = self.specs[attempt]
         assert not host.tree, "P3: a new run never meets the old one"
         assert not host.is_starting, "one at a time"
+        assert not host.has_sessions, "a new run never meets the sessions of a hold"
         assert not host.is_discarded
         assert start.run > host.run
         attempts = [other for id, other in self.hosts.items() if id.replica == attempt.replica]
@@ -203,6 +216,7 @@ class World(RuleBasedStateMachine):
         assert attempt in self.heard
         if self.is_current:
             assert not self.heard[attempt].outcome_known
+            assert not self.heard[attempt].assignment.held
             assert self.heard[attempt].assignment.withdrawn is None
         else:
             assert spec.kind == "service", "P4: executed without current orders"
@@ -290,6 +304,11 @@ class World(RuleBasedStateMachine):
         picked = self.pick(number)
         if picked is not None and picked[0] in self.log:
             self.change(number, restart_serial=self.log[picked[0]].assignment.restart_serial + 1)
+
+    def hold(self, number: int) -> None:
+        picked = self.pick(number)
+        if picked is not None and picked[0] in self.log and self.specs[picked[0]].kind == "service":
+            self.change(number, held=True, restart_serial=self.log[picked[0]].assignment.restart_serial + 1)
 
     def change(self, number: int, **changes: Any) -> None:
         picked = self.pick(number)
@@ -472,7 +491,7 @@ class World(RuleBasedStateMachine):
             host.listed_run = None
             host.failed = 0.0
             host.is_swept = False
-            host.is_discarded = host.is_refused = host.is_not_clear = False
+            host.is_discarded = host.is_refused = host.is_not_clear = host.has_sessions = False
             host.asked = host.marker
         self.proposals.clear()
         self.agent = Agent(NODE, "10.0.0.5")
@@ -573,6 +592,13 @@ class World(RuleBasedStateMachine):
                 self.connections_are_counted(number, count=2 if flag else 0)
             case "restart":
                 self.request_restart(number)
+            case "hold":
+                self.hold(number)
+                if is_heard:
+                    self.all_is_quick(number, listens=False)
+                    self.process_exits(number, 1, leaves=flag, is_heard=True)
+            case "release":
+                self.change(number, held=False)
             case "given up":
                 self.give_up_for_lost(number, really=flag)
             case "shim killed":

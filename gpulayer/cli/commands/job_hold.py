@@ -1,0 +1,58 @@
+"""gpulayer job hold and release."""
+
+from __future__ import annotations
+
+import time
+
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
+from gpulayer.cli.render import note, say_json
+from gpulayer.client.sync import Job
+from gpulayer.model.errors import WaitTimeout
+from gpulayer.model.units import format_duration, parse_duration
+
+POLL_SECONDS = 0.1
+
+
+def job_hold(job: JobOrReplica, /, *, wait: str = "2m", json: Json = False, connection: Connection = LOCAL) -> None:
+    """Stop the command and checks of a service's replica, but keep its sandbox and GPUs for debugging.
+
+    JOB means the first replica. Use job shell, exec and cp in the held replica, and job release to start it again.
+
+    Parameters
+    ----------
+    wait
+        Wait up to this long for the command to stop. Exits with 124 on a timeout.
+    """
+    name, index = job_and_replica(job)
+    seconds = parse_duration(wait, "wait")
+    asked = connection.client().job(name)
+    answer = asked.hold(index)
+    replica = f"{answer['name']}.{answer['replicas'][0]}"
+    deadline = time.monotonic() + seconds
+    while not _is_held(asked, answer["replicas"][0]):
+        if time.monotonic() >= deadline:
+            message = f"the command of {replica} has not stopped after {format_duration(seconds)}"
+            raise WaitTimeout(message, hint=f"the hold still applies; see gpulayer job status {answer['name']}")
+        time.sleep(POLL_SECONDS)
+    if json:
+        say_json(answer)
+    else:
+        note(f"{replica} is held; debug it with: gpulayer job shell {replica}")
+        note(f"start it again with: gpulayer job release {replica}")
+
+
+def _is_held(job: Job, index: int) -> bool:
+    replicas = (each for each in job.status()["replicas"] if each["index"] == index)
+    return any(each["state"] == "unready" and each["reason"]["code"] == "held" for each in replicas)
+
+
+def job_release(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Start the command of a held replica again, after ending its shells. JOB means every held replica."""
+    name, index = job_and_replica(job)
+    answer = connection.client().job(name).release(index)
+    if json:
+        say_json(answer)
+    else:
+        which = ", ".join(f"{answer['name']}.{each}" for each in answer["replicas"])
+        note(f"released {which}; see: gpulayer job status {answer['name']}")

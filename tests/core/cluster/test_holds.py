@@ -1,0 +1,38 @@
+"""Holds are committed per instance, and only for a service's placed replica."""
+
+from gpulayer.core.cluster.applied import Rejected
+from gpulayer.core.cluster.commands import HoldReplica, RaiseFeatureLevel, RestartReplicas, StopReplica
+from gpulayer.core.cluster.relocation import may_move
+from tests.core.cluster.states import Cluster, admit, batch, service, submit
+
+HOLD = HoldReplica(job="j-web", replica=0, held=True, by="a local user")
+RELEASE = HoldReplica(job="j-web", replica=0, held=False, by="a local user")
+
+
+def placed(spec):
+    cluster = Cluster(admit("n1"))
+    cluster.do(RaiseFeatureLevel(level=1, nodes=frozenset(cluster.state.nodes)), submit(spec))
+    assert isinstance(cluster.do(HOLD).result, Rejected)
+    cluster.plan()
+    return cluster
+
+
+def test_a_held_replica_is_neither_restarted_nor_moved_and_repeated_requests_change_nothing():
+    cluster = placed(service())
+    assert [event.kind for _ in range(2) for event in cluster.do(HOLD).events] == ["replica.held"]
+    assert isinstance(cluster.do(RestartReplicas(job="j-web", replicas=(0,))).result, Rejected)
+    assert not may_move(cluster.state, cluster.job(), cluster.job().replicas[0].assignment, 0)
+    assert [event.kind for _ in range(2) for event in cluster.do(RELEASE).events] == ["replica.hold_released"]
+    assert may_move(cluster.state, cluster.job(), cluster.job().replicas[0].assignment, 0)
+    assert cluster.job().replicas[0].restart_serial == 1
+
+
+def test_a_replacement_is_not_held():
+    cluster = placed(service())
+    cluster.do(HOLD, StopReplica(job="j-web", replica=0, shrinks=False))
+    cluster.plan()
+    assert not cluster.job().replicas[0].is_held
+
+
+def test_a_batch_is_not_held():
+    assert isinstance(placed(batch("web")).do(HOLD).result, Rejected)
