@@ -40,6 +40,7 @@ from gpulayer.core.placement.refusal import (
     is_permanent,
     waiting_reason,
 )
+from gpulayer.core.placement.reuse import ReuseRanking
 from gpulayer.core.placement.score import Score
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
@@ -321,6 +322,9 @@ class _Draft:
         self.together: list[JobId] = []
         self._taken: list[tuple[NodeId, Free]] = []
         """For each placement, its node and what was free there before."""
+        self._changed: list[NodeId] = []
+        """The node of each placement that was made or undone."""
+        self._reuse_rankings: dict[tuple[str, Requirements], ReuseRanking] = {}
         self._index = index
         self._why_of = why_of
         self._placements_max = placements_max
@@ -371,14 +375,9 @@ class _Draft:
         is_new = not own
         placed = 0
         if not (is_new and job.spec.requirements in self._refused):
-            # Placing a replica changes only its own node, so this ranking stays valid for the others.
-            preferred = self._with_stopped_sandbox(job, own)
             for replica in tried:
                 failed = job.replicas[replica].failed_nodes(self._index.state.time_utc)
-                found = (failed and self.best_except(job, own, failed)) or (
-                    list(islice((place for place in preferred if place[1] not in own), 1 + NEXT_BEST))
-                    or self._best(job, own)
-                )
+                found = (failed and self.best_except(job, own, failed)) or self._best(job, own)
                 if not found:
                     break
                 node = found[0][1]
@@ -433,6 +432,8 @@ class _Draft:
         """Return the best node and the runners-up among the nodes that have no replica of the job."""
         if job.spec.node is not None:
             return self._ranked(job, own, [node for node in self._pinned(job) if node not in own])
+        if job.spec.reuse is not None and (preferred := self._with_stopped_sandbox(job, job.spec.reuse, own)):
+            return preferred
         needs = job.spec.requirements
         found = self._index.best(needs, 1 + NEXT_BEST)
         kept = [
@@ -444,12 +445,14 @@ class _Draft:
             return found
         return sorted([*found, *kept], key=lambda place: (place[0], *self._named(place[1])))[: 1 + NEXT_BEST]
 
-    def _with_stopped_sandbox(self, job: Job, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
-        """Return the nodes that can take a replica and have a stopped sandbox with the job's key, best first."""
-        key, index = job.spec.reuse, self._index
-        if key is None:
-            return []
-        return self._ranked(job, own, (id for id in index.reusable.get(key, ()) if index.has_stopped_sandbox(key, id)))
+    def _with_stopped_sandbox(self, job: Job, key: str, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
+        """Like `_best`, among the nodes that have a stopped sandbox with the key."""
+        needs, nodes = job.spec.requirements, self._index.state.nodes
+        if (key, needs) not in self._reuse_rankings:
+            self._reuse_rankings[key, needs] = ReuseRanking(self._index, key, needs, self._changed)
+        ranked = (node for node in self._reuse_rankings[key, needs].nodes() if node not in own)
+        verdicts = ((self._verdict(job, nodes[node], own), node) for node in ranked)
+        return list(islice(((found, node) for found, node in verdicts if isinstance(found, Score)), 1 + NEXT_BEST))
 
     def _pinned(self, job: Job) -> list[NodeId]:
         """Return the node to which the job is pinned, or nothing if no node has that name."""
@@ -512,6 +515,7 @@ class _Draft:
         self.placements.append(placed)
         self._free_before.setdefault(node, free)
         self._taken.append((node, free))
+        self._changed.append(node)
         self._index.put(
             node,
             free.without(
@@ -532,7 +536,7 @@ class _Draft:
     def _give_back(self, number: int) -> None:
         """Undo the last `number` placements."""
         for _ in range(number):
-            self.placements.pop()
+            self._changed.append(self.placements.pop().node)
             self._index.put(*self._taken.pop())
         self._refusal_cache = {}
 

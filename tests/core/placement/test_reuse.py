@@ -30,6 +30,12 @@ def test_a_directory_that_is_in_use_attracts_nothing() -> None:
     assert where(plan(cluster.state, {})) == {"j-a.0": "n-n2", "j-b.0": "n-n1"}
 
 
+def test_a_directory_is_offered_again_after_a_placement_was_undone() -> None:
+    together = service("a", replicas=3, reuse="k", on_worker_loss="service")
+    cluster = Cluster(admit("n1"), holding("n2", k=1), submit(together), submit(service("b", reuse="k")))
+    assert where(plan(cluster.state, {})) == {"j-b.0": "n-n2"}
+
+
 def test_a_pin_overrides_the_preference() -> None:
     cluster = Cluster(admit("n1"), holding("n2", k=1), submit(service(reuse="k", node="n1")))
     assert where(plan(cluster.state, {})) == {"j-web.0": "n-n1"}
