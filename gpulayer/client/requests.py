@@ -170,6 +170,7 @@ def service(
     max_replicas: int | None = None,
     target_concurrency: int | None = None,
     scale_down_after_seconds: float | None = None,
+    setup: str | None = None,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -188,6 +189,7 @@ def service(
     - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
     - `expose`, `model` (one name or several) and `expose_port` put the service on the gateway; see `job.url()`.
     - `max_replicas` turns on autoscaling, which needs an exposed service.
+    - `setup` is a shell command line that runs once per sandbox before the command.
     - A relative `workdir` is resolved against the current directory.
     """
     return request_of("service", locals())
@@ -228,6 +230,7 @@ def batch(
     stop_signal: str | Signals = "TERM",
     stop_grace_seconds: float = 10.0,
     gpu_ids: GpuIds | None = None,
+    setup: str | None = None,
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 

@@ -76,6 +76,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=1, name="pinning a job to a node", formats=("JobSpec.node",)),
     Feature(level=1, name="sandbox reuse", formats=("JobSpec.reuse", "Capabilities.reuse_keys")),
     Feature(level=1, name="holding a replica", formats=("HoldReplica", "Assignment.held")),
+    Feature(level=1, name="setup commands", formats=("JobSpec.setup",)),
     # Add new features above this line.
 )
 

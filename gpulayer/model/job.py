@@ -504,6 +504,15 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             default_text="an empty directory",
         ),
     ] = None
+    setup: Annotated[
+        str | None,
+        option(
+            "text",
+            "Shell command line that runs once per sandbox before the command, such as 'uv sync'.",
+            group="process",
+            added=True,
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         checked_name(self.name)
@@ -522,6 +531,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         _validate_command(self.argv, self.env)
         _validate_reserved(self.env, has_port=self.port)
         _validate_declared(self, _OF_THE_SPEC)
+        _validate_shell_line("setup", self.setup)
         if self.workdir is not None:
             workdir = OPTIONS["workdir"]
             if not self.workdir.startswith("/"):
@@ -665,6 +675,13 @@ def _validate_reserved(env: tuple[tuple[str, str], ...], *, has_port: bool) -> N
             )
         if key.startswith(RESERVED_PREFIX) or key in RESERVED_ALWAYS:
             raise InvalidRequest(f"env: {key} is reserved by gpulayer", hint="use another name", field="env")
+
+
+def _validate_shell_line(field: str, line: str | None) -> None:
+    if line is not None:
+        if not line.strip():
+            raise InvalidOption(OPTIONS[field], ": the command line is empty", hint="give a command, or omit {field}")
+        _validate_string(field, field, line)
 
 
 def _validate_string(field: str, what: str, text: str) -> None:

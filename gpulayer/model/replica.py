@@ -16,6 +16,8 @@ REASON_CODES: tuple[str, ...] = (
     "no_capacity",
     "never_fits",
     "starting",
+    "setting_up",
+    "setup_failed",
     "bad_command",
     "bad_workdir",
     "spawn_failed",

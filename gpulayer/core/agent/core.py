@@ -229,6 +229,8 @@ class Agent:
             # cleaning up after a dead shim would be a stop.
             if here.last is None or not here.last.alive or not here.shim_alive or not is_wanted:
                 continue
+            if here.last.is_setup:
+                continue  # its success would start the command
             del found[attempt_id]
             # Defer a requested restart, because it would stop the run.
             serial = min(order.assignment.restart_serial, here.last.restart_serial)

@@ -11,11 +11,13 @@ runtime/process/supervisor.py performs the effects and reports the results.
 
 With a health check (health.py), Ready also needs the check's verdict, and the check may stop an Unready run.
 A withdrawn run may finish its requests in Stopping before StopRun is sent (drain.py).
+A setup command is a run of its own, which stays in Starting. Its success starts the next run without a backoff.
 A hold is a restart request that stays in BackingOff until the release. Its sessions count as the run's processes.
 
 Invariants, for every order of events (tests/core/replica/test_invariants.py):
 - a run starts only after the previous run's processes are gone (TreeGone), so at most one run is alive;
 - no run starts while the assignment is held;
+- the command starts only after the setup has succeeded, and the setup never runs after that;
 - a batch is never executed again once it may have been executed (P4);
 - an endpoint is listed only while Ready (P5), and is removed in the step that stops, loses or suspects the run;
 - a run is checked only while it is Starting, Ready or Unready, and a check restarts it only with the leader's permit;
@@ -176,6 +178,10 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     """The check that passed last. Returning to it needs no trial."""
     timed_out_check: HealthCheck | None = None
     """The check under which a run last reached its start timeout."""
+    needs_setup: bool = False
+    """The job has a setup command that has not succeeded in this sandbox."""
+    is_setup: bool = False
+    """The latest run is that command."""
     is_holding: bool = False
     """The shell was told to keep the sandbox ready for sessions."""
     streaks: Streaks = Streaks()
@@ -187,8 +193,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
 
     @property
     def has_port(self) -> bool:
-        """Whether readiness requires a listener. It never does for a batch."""
-        return self.spec.kind == "service" and self.spec.port
+        """Whether readiness requires a listener. It never does for a batch or a setup."""
+        return self.spec.kind == "service" and self.spec.port and not self.is_setup
 
     @property
     def is_held(self) -> bool:
@@ -208,7 +214,8 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
         assert self.spec.kind == "service" or self.restarts == 0
         assert len(self.history) <= HISTORY_MAX
         if isinstance(self.phase, BackingOff):
-            assert self.spec.kind == "service", "a batch is never executed again"
+            is_set_up = self.is_setup and not self.needs_setup
+            assert self.spec.kind == "service" or is_set_up, "a batch is never executed again"
         if isinstance(self.phase, Stopping):
             assert self.phase.cancelled or self.phase.exit is None
             assert self.phase.exit is None or self.phase.stop_at == NEVER, "a run that has exited has a deferred stop"
@@ -224,6 +231,7 @@ def begin(order: msg.Order, now: Instant, *, advertise: str) -> Step:
     """Start the first run of a new assignment."""
     serial = order.assignment.restart_serial
     life = Lifecycle(order=order, advertise=advertise, phase=Launching(), serial_wanted=serial, run_serial=serial)
+    life = replace(life, needs_setup=order.spec.setup is not None)
     if order.outcome_known:
         return release(order, None, now, advertise=advertise)
     if order.assignment.withdrawn is not None:
@@ -395,9 +403,16 @@ def _launch(life: Lifecycle, cause: str, *, counts: bool = False) -> Step:
         first_ready=None,
         health=CheckStatus(),
         passed_check=None,
+        is_setup=life.needs_setup,
     )
+    cause = f"setup ({cause})" if life.is_setup else cause
     start = msg.StartRun(
-        run=life.run, cause=cause, restarts=life.restarts, failures=life.failures, restart_serial=life.run_serial
+        run=life.run,
+        cause=cause,
+        restarts=life.restarts,
+        failures=life.failures,
+        restart_serial=life.run_serial,
+        is_setup=life.is_setup,
     )
     return life, [start, _announce(life, "replica.starting", f"starting run {life.run}: {cause}", cause=cause)]
 
@@ -426,6 +441,8 @@ def _with_time(life: Lifecycle, first_started: Instant) -> Lifecycle:
 
 
 def _starting(life: Lifecycle, process: Process, counted_from: Instant) -> Starting:
+    if life.is_setup:
+        return Starting(process=process, reason=Reason(code="setting_up", text="running the setup command"))
     limit = life.spec.start_timeout_seconds
     start_deadline = Instant(counted_from + limit) if limit is not None else NEVER
     if not life.has_port and life.spec.check is not None:
@@ -529,7 +546,7 @@ def _amended(life: Lifecycle, order: msg.Order, now: Instant) -> Step:
 def _assess(life: Lifecycle, now: Instant, at_utc: float | None = None) -> Step:
     """List, unlist or restart a live run according to its listener and its health check."""
     phase, check = life.phase, life.spec.check
-    if not isinstance(phase, Starting | Ready | Unready):
+    if life.is_setup or not isinstance(phase, Starting | Ready | Unready):
         return life, []
     process, is_reachable = phase.process, life.is_listening or not life.has_port
     problem = None if check is None else health.problem(check, life.health)
@@ -554,7 +571,7 @@ def _assess(life: Lifecycle, now: Instant, at_utc: float | None = None) -> Step:
 
 def _with_checks(life: Lifecycle, effects: list[msg.ReplicaEffect]) -> Step:
     """Tell the shell when the check to run has changed. No request is sent before the run itself holds the port."""
-    has_begun = life.is_listening or not life.has_port or life.health.stage != "starting"
+    has_begun = not life.is_setup and (life.is_listening or not life.has_port or life.health.stage != "starting")
     wanted = life.spec.check if has_begun and isinstance(life.phase, Starting | Ready | Unready) else None
     if wanted == life.checking:
         return life, effects
@@ -848,8 +865,12 @@ def _shim_died(life: Lifecycle, event: msg.ShimDied, now: Instant) -> Step:
 
 def _exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> Step:
     """Handle the exit of the main process. Precedence: withdrawal, timeout, manual restart, restart policy."""
+    if life.is_setup and exit.succeeded and exit.ended_by == "itself":
+        return _setup_succeeded(life, process, exit, now)
     phase = life.phase
-    life = replace(life, last_exit=exit, exit_warning=reasons.left_in_background(exit, life.spec))
+    life = replace(
+        life, last_exit=exit, exit_warning=None if life.is_setup else reasons.left_in_background(exit, life.spec)
+    )
     stopped_for = phase.reason if isinstance(phase, Stopping) and not phase.cancelled else None
     end = _run_end(life, process, exit, stopped_for, now)
     kind = "replica.supervisor_killed" if end.reason.code == "supervisor_killed" else "replica.exited"
@@ -869,8 +890,28 @@ def _exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> Step
     return _after([announce], _follow(life, end, now))
 
 
+def _setup_succeeded(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> Step:
+    """Start the command once the setup's processes are gone, unless the attempt was withdrawn."""
+    phase, text = life.phase, f"the setup command succeeded after {reasons.seconds(exit.uptime_seconds)}"
+    waiting = BackingOff(
+        until=now,
+        next_start_at_utc=None,
+        gone=process.tree_gone,
+        counts=False,
+        reason=Reason(code="setting_up", text=text),
+        cause="setup succeeded",
+    )
+    life = replace(life, phase=waiting, needs_setup=False, last_exit=None)
+    then = (
+        _withdrawn(life, phase.reason, now) if isinstance(phase, Stopping) and phase.cancelled else _proceed(life, now)
+    )
+    return _after([_announce(life, "replica.setup_succeeded", f"run {life.run}: {text}")], then)
+
+
 def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason | None, now: Instant) -> _RunEnd:
     reason = reasons.reason_for_exit(exit, life.spec, life.order.job_name, life.run_warning)
+    if life.is_setup and reason.code in ("exit_nonzero", "signal"):
+        reason = reasons.setup_failed(exit)
     is_explained = stopped_for is not None and stopped_for.code in ("never_ready", "unhealthy", "interrupted")
     if stopped_for is not None and is_explained and exit.ended_by != "timeout":
         reason = stopped_for
@@ -1059,7 +1100,9 @@ def _as_found(order: msg.Order, last: msg.FoundRun, now: Instant, advertise: str
         serial_wanted=max(wanted, last.restart_serial),
         restarts=min(max(0, last.restarts), restarts_most),
         failures=max(0, last.failures),
-        has_been_ready=last.start_failure is None,
+        has_been_ready=last.start_failure is None and not last.is_setup,
+        needs_setup=last.is_setup,
+        is_setup=last.is_setup,
         health=CheckStatus(stage="starting" if spec.check is None else last.check_stage),
         passed_check=spec.check if last.check_stage in ("healthy", "unhealthy") else None,
     )
@@ -1104,7 +1147,7 @@ def _take_over(life: Lifecycle, last: msg.FoundRun, now: Instant) -> Step:
         else:
             phase = Stopping(process=process, reason=_reason_to_stop(life, last.stopping), cancelled=False)
         return replace(life, phase=phase), [announce]
-    if withdrawn is not None and (seconds := drain.timeout_of(life.order)):
+    if withdrawn is not None and not life.is_setup and (seconds := drain.timeout_of(life.order)):
         draining = drain.begin(seconds, now, elapsed_seconds=last.draining_seconds)
         return _after([announce], _begin_drain(life, process, withdrawn, draining, now))
     if withdrawn is not None:
@@ -1199,6 +1242,8 @@ def _state(life: Lifecycle) -> tuple[ReplicaState, Reason | None, Process | None
                 if life.is_holding
                 else ("stopping", stuck or _requested(life), None)
             )
+        case BackingOff(reason=Reason(code="setting_up") as reason):
+            return "starting", stuck or reason, None
         case BackingOff(gone=gone, counts=counts, reason=reason):
             # Until the process tree is gone, that is what the replica is waiting for.
             is_stopping = not gone and (stuck is not None or not counts)

@@ -164,7 +164,7 @@ ReplicaEvent: TypeAlias = (
 class StartRun(Struct, frozen=True, kw_only=True):
     """Start a shim if needed, allocate a port if the job wants one, and exec.
 
-    `restarts`, `failures` and `restart_serial` are stored in the run's marker, for the next daemon (FoundRun).
+    All fields but `cause` are stored in the run's marker, for the next daemon (FoundRun).
     """
 
     run: int
@@ -172,6 +172,8 @@ class StartRun(Struct, frozen=True, kw_only=True):
     restarts: int
     failures: int
     restart_serial: int
+    is_setup: bool = False
+    """Execute the job's setup command instead of its command, without a port."""
 
 
 class StopRun(Struct, frozen=True, kw_only=True):
@@ -273,6 +275,7 @@ class FoundRun(Struct, frozen=True, kw_only=True):
     stopping: str = ""
     check_stage: CheckStage = "starting"
     """The stage of its health check that the previous daemon saved."""
+    is_setup: bool = False
     draining_seconds: float = 0.0
     """The time since a previous daemon began to drain it."""
 

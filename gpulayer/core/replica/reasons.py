@@ -88,6 +88,12 @@ def told(exit: Exit, reason: Reason) -> str:
             return reason.text
 
 
+def setup_failed(exit: Exit) -> Reason:
+    """Return the reason for a setup command that ended by itself without success."""
+    how = f"exited with code {exit.code}" if exit.signal is None else f"was killed by signal {exit.signal_text}"
+    return Reason(code="setup_failed", text=f"the setup command {how} after {seconds(exit.uptime_seconds)}")
+
+
 def held(replica: str) -> Reason:
     """Return the reason of a held replica, whose name is such as `web.2`."""
     hint = f"debug it with `gpulayer job shell {replica}`; `gpulayer job release {replica}` starts it again"

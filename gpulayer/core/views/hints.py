@@ -16,6 +16,8 @@ HINTS: dict[str, str] = {
     "no_capacity": "wait for other jobs to end, or request less",
     "never_fits": "request resources that a node has; see `gpulayer resources list`",
     "starting": "wait, or check its progress with `gpulayer job logs JOB`",
+    "setting_up": "wait, or check its progress with `gpulayer job logs JOB`",
+    "setup_failed": "see the output of --setup in `gpulayer job logs JOB`",
     "bad_command": (
         "check that the program exists and is executable on the node; a name without / is looked up in the job's "
         "PATH (set it with --env PATH=…)"

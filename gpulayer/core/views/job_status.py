@@ -534,6 +534,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return "starts when capacity is free"
         case "assigned":
             return f"starts on {view.node}"
+        case "starting" if _is_setting_up(view):
+            return "starts its command when the setup has succeeded"
         case "starting" if spec.kind == "batch":
             return "runs to completion"
         case "starting" if spec.port or spec.check is not None:
@@ -609,8 +611,12 @@ def _batch_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
 
 def _has_started(view: ReplicaView) -> bool:
     return view.state in ("ready", "unready", "stopping", "ended") or (
-        view.state == "starting" and view.pid is not None
+        view.state == "starting" and view.pid is not None and not _is_setting_up(view)
     )
+
+
+def _is_setting_up(view: ReplicaView) -> bool:
+    return view.reason is not None and view.reason.code == "setting_up"
 
 
 def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) -> Reason | None:

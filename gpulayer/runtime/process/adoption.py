@@ -215,6 +215,7 @@ def _found(
         start_failure=start_failure,
         gone=gone,
         stopping=stopping,
+        is_setup=counts.get("setup") is True,
     )
 
 

@@ -35,6 +35,7 @@ class RunStarter:
         self._context, self._services, self._log = context, context.services, context.log
         self._tracker, self._connection, self._notes = tracker, tracker.connection, notes
         self._verified: tuple[int, int] | None = None  # inode and mtime of shim.json when it last named this shim
+        self._first_start_at: float | None = None
 
     async def start(self, effect: StartRun, order: Order | None) -> None:
         """Return once the start has been sent to the shim or has failed, so that a stop cannot overtake it."""
@@ -68,8 +69,10 @@ class RunStarter:
             link = await self._ensure_shim(order)
             await self._connection.locks.share(link)
             if order.spec.stop_after_seconds is not None:
-                await self.set_lease(link, order.spec.stop_after_seconds, boottime() if effect.run == 1 else None)
-            port = choose_port(self._services.ports, context.id, order)
+                if effect.run == 1 or order.spec.setup is None:  # the command inherits the first lease of its setup
+                    self._first_start_at = boottime() if effect.run == 1 else None
+                await self.set_lease(link, order.spec.stop_after_seconds, self._first_start_at)
+            port = None if effect.is_setup else choose_port(self._services.ports, context.id, order)
         except NoPort as error:
             return Reason(code=error.reason.code, text=f"{error.reason.text} (on {node})", hint=error.reason.hint)
         except (SpawnFailed, ShimGone, ShimSilent) as error:
@@ -188,13 +191,18 @@ class RunStarter:
                 slow_seconds=START_SECONDS_MAX,
                 on_slow=partial(self._abort, link, run),
                 run=run.number,
-                argv=list(order.spec.argv),
+                argv=["/bin/sh", "-c", order.spec.setup] if effect.is_setup else list(order.spec.argv),
                 env=self.environment(run, order),
                 cwd=self.workdir(order),
                 cause=effect.cause,
                 port=run.port,
                 restart_serial=effect.restart_serial,
-                note={"restarts": effect.restarts, "failures": effect.failures, "run_id": run.run_id},
+                note={
+                    "restarts": effect.restarts,
+                    "failures": effect.failures,
+                    "run_id": run.run_id,
+                    "setup": effect.is_setup,
+                },
             )
         except ShimGone:
             sent()

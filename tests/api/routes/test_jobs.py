@@ -106,6 +106,7 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "gpu_ids": None,
         "node": None,
         "reuse": None,
+        "setup": None,
         "restart": "on_failure",
         "max_restarts": 3,
         "retry_max_attempts": 4,

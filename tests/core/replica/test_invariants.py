@@ -94,6 +94,7 @@ class Host:
     """When the agent learned of a failed start. This is not on disk for the next daemon."""
     stopping: str = ""
     executions: int = 0
+    is_set_up: bool = False
     listed_run: int | None = None
     """The run that the agent last saw listening, unless it has seen otherwise since."""
     draining_since: float | None = None
@@ -143,7 +144,7 @@ class World(RuleBasedStateMachine):
             if isinstance(event, OrdersChanged) and not self.is_current:
                 assert not isinstance(told.effect, StopRun | ReportRefused), "stopped by orders that are not current"
                 # If the policy does not restart it, it has ended, and is found that way.
-                is_over = told.attempt in self.heard and host.executions > 0 and not host.process
+                is_over = told.attempt in self.heard and host.run > 0 and not host.process
                 assert not isinstance(told.effect, Report | Discard) or is_over, "ended by orders that are not current"
             self.obey(told.attempt, host, told.effect)
         self.agent.check()
@@ -208,6 +209,7 @@ class World(RuleBasedStateMachine):
         assert not host.has_sessions, "a new run never meets the sessions of a hold"
         assert not host.is_discarded
         assert start.run > host.run
+        assert start.is_setup == (spec.setup is not None and not host.is_set_up), "the setup runs until it succeeds"
         attempts = [other for id, other in self.hosts.items() if id.replica == attempt.replica]
         executions = sum(other.executions for other in attempts)
         assert spec.kind == "service" or executions == 0, "P4: a batch is executed once, whichever attempt it is"
@@ -219,7 +221,7 @@ class World(RuleBasedStateMachine):
             assert not self.heard[attempt].assignment.held
             assert self.heard[attempt].assignment.withdrawn is None
         else:
-            assert spec.kind == "service", "P4: executed without current orders"
+            assert spec.kind == "service" or host.is_set_up, "P4: executed without current orders"
             assert host.asked is not None, "begun without current orders"
             assert not host.was_dead, "P4: a start of a daemon begins nothing before it has current orders"
         if host.asked is not None and start.restarts > host.asked.restarts:
@@ -247,9 +249,9 @@ class World(RuleBasedStateMachine):
 
     # --- users and the log ---------------------------------------------------------------------------------------
 
-    @initialize()
-    def begins_with_a_service(self) -> None:
-        self.submit("service", "always", None, True, None)
+    @initialize(setup=st.sampled_from([None, None, "make"]))
+    def begins_with_a_service(self, setup: str | None) -> None:
+        self.submit("service", "always", None, True, None, setup)
 
     @precondition(lambda self: self.submitted < REPLICAS_MAX)
     @rule(
@@ -258,9 +260,16 @@ class World(RuleBasedStateMachine):
         max_restarts=st.sampled_from([None, 0, 2]),
         port=st.booleans(),
         start_timeout=st.sampled_from([None, 3.0]),
+        setup=st.sampled_from([None, "make"]),
     )
     def submit(
-        self, kind: Any, restart: Any, max_restarts: int | None, port: bool, start_timeout: float | None
+        self,
+        kind: Any,
+        restart: Any,
+        max_restarts: int | None,
+        port: bool,
+        start_timeout: float | None,
+        setup: str | None = None,
     ) -> None:
         if kind == "batch":
             spec = JobSpec(kind="batch", name="x", argv=("x",), restart="never", port=port)
@@ -276,7 +285,7 @@ class World(RuleBasedStateMachine):
                 drain_timeout_seconds=30.0 if port and self.submitted != 1 else None,
             )
         self.submitted += 1
-        self.place(ReplicaId(JobId(f"j-{self.submitted}"), 0), 1, spec)
+        self.place(ReplicaId(JobId(f"j-{self.submitted}"), 0), 1, replace(spec, setup=setup))
 
     def place(self, replica: ReplicaId, attempt: int, spec: JobSpec) -> None:
         assignment = Assignment(replica=replica, attempt=attempt, node=NODE, revision=1)
@@ -375,7 +384,7 @@ class World(RuleBasedStateMachine):
                 host.marker, host.exit, host.started, host.stopping = request, None, self.now, ""
                 host.shim = host.process = host.tree = True
                 host.is_swept = False
-                host.executions += 1
+                host.executions += not request.is_setup
                 host.events.append(RunStarted(run=run, pid=run, port=20000 + run, at_utc=self.utc))
             case StopRun(run=run, why=why):
                 if run != host.run or not host.tree:
@@ -402,6 +411,7 @@ class World(RuleBasedStateMachine):
             ended_at_utc=self.utc,
             uptime_seconds=self.now - host.started,
         )
+        host.is_set_up |= host.marker is not None and host.marker.is_setup and not code and not host.stopping
         host.events.append(RunExited(exit=host.exit))
         if not leaves:
             self.tree_ends(number)
@@ -438,6 +448,8 @@ class World(RuleBasedStateMachine):
         if picked is None or not (picked[1].process and picked[1].shim):
             return
         host = picked[1]
+        if host.marker is not None and host.marker.is_setup:
+            return  # it has no port
         if is_found:
             host.events.append(ListenerFound(run=host.run, at_utc=self.utc))
         else:
@@ -524,6 +536,7 @@ class World(RuleBasedStateMachine):
                 restarts=host.marker.restarts,
                 failures=host.marker.failures,
                 restart_serial=host.marker.restart_serial,
+                is_setup=host.marker.is_setup,
                 alive=host.process,
                 exit=exit,
                 gone=not host.tree,
