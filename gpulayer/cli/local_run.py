@@ -266,9 +266,10 @@ class _Stopper:
             self.time_is_over = self._timeout()
         elif not _is_output_closed():
             grace = format_duration(self._spec.stop_grace_seconds)
+            first = "" if self._spec.pre_stop is None else "--pre-stop, then "
             with suppress(OSError):  # stderr may be closed
                 note(
-                    f"gpulayer: stopping job {self._job.name} ({self._spec.stop_signal}, KILL after {grace}; a "
+                    f"gpulayer: stopping job {self._job.name} ({first}{self._spec.stop_signal}, KILL after {grace}; a "
                     "second Ctrl-C kills it immediately)"
                 )
         try:

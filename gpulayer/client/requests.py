@@ -31,6 +31,7 @@ from gpulayer.model.ids import name_from_command
 from gpulayer.model.job import (
     LOST_AFTER_SECONDS,
     OPTIONS,
+    PRE_STOP_SECONDS,
     REPLICAS_MAX,
     GpuIds,
     JobKind,
@@ -171,6 +172,8 @@ def service(
     target_concurrency: int | None = None,
     scale_down_after_seconds: float | None = None,
     setup: str | None = None,
+    pre_stop: str | None = None,
+    pre_stop_timeout_seconds: float = PRE_STOP_SECONDS,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -189,7 +192,8 @@ def service(
     - `gpu_ids` selects how CUDA_VISIBLE_DEVICES names the GPUs.
     - `expose`, `model` (one name or several) and `expose_port` put the service on the gateway; see `job.url()`.
     - `max_replicas` turns on autoscaling, which needs an exposed service.
-    - `setup` is a shell command line that runs once per sandbox before the command.
+    - `setup` is a shell command line that runs once per sandbox before the command, and `pre_stop` one that runs
+      before the stop signal.
     - A relative `workdir` is resolved against the current directory.
     """
     return request_of("service", locals())
@@ -231,6 +235,8 @@ def batch(
     stop_grace_seconds: float = 10.0,
     gpu_ids: GpuIds | None = None,
     setup: str | None = None,
+    pre_stop: str | None = None,
+    pre_stop_timeout_seconds: float = PRE_STOP_SECONDS,
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 

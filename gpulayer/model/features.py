@@ -77,6 +77,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=1, name="sandbox reuse", formats=("JobSpec.reuse", "Capabilities.reuse_keys")),
     Feature(level=1, name="holding a replica", formats=("HoldReplica", "Assignment.held")),
     Feature(level=1, name="setup commands", formats=("JobSpec.setup",)),
+    Feature(level=1, name="pre-stop commands", formats=("JobSpec.pre_stop", "JobSpec.pre_stop_timeout_seconds")),
     # Add new features above this line.
 )
 

@@ -53,6 +53,7 @@ RESERVED_ON_NODES = (*RESERVED_WITH_PORT, *RESERVED_ALWAYS, "CUDA_DEVICE_ORDER",
 # Every run's start request carries them, in addition to the job's.
 NODE_ENV_BYTES_MAX = 64 * 1024
 
+PRE_STOP_SECONDS = 30.0
 SIGNALS: tuple[str, ...] = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL")
 
 _ADDED_IN_PLACE: Mapping[str, Any] = {"service_only": True, "in_place": True, "added": True}
@@ -513,6 +514,13 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             added=True,
         ),
     ] = None
+    pre_stop: Annotated[
+        str | None,
+        option("text", "Shell command line that runs before the stop signal is sent.", group="process", added=True),
+    ] = None
+    pre_stop_timeout_seconds: Annotated[
+        float, option("seconds", "Time limit of the pre-stop command.", group="process", least=0.001, added=True)
+    ] = PRE_STOP_SECONDS
 
     def __post_init__(self) -> None:
         checked_name(self.name)
@@ -532,6 +540,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         _validate_reserved(self.env, has_port=self.port)
         _validate_declared(self, _OF_THE_SPEC)
         _validate_shell_line("setup", self.setup)
+        _validate_shell_line("pre_stop", self.pre_stop)
         if self.workdir is not None:
             workdir = OPTIONS["workdir"]
             if not self.workdir.startswith("/"):

@@ -11,6 +11,7 @@ import signal
 from typing import Any, NamedTuple, TypeAlias
 
 from gpulayer.shim import launch
+from gpulayer.shim.pre_stop import PreStop
 
 Json: TypeAlias = dict[str, Any]
 
@@ -81,6 +82,14 @@ def command(request: Json) -> launch.Command:
     if not cwd.startswith("/") or "\0" in cwd:
         raise BadRequest("cwd must be an absolute path")
     return launch.Command(argv, env, cwd)
+
+
+def pre_stop(request: Json) -> PreStop | None:
+    """Return the pre-stop command of a start request. It has the run's environment and directory."""
+    if request.get("pre_stop") is None:
+        return None
+    shell = command({**request, "argv": ["/bin/sh", "-c", field(request, "pre_stop", str)]})
+    return PreStop(shell, seconds(request, "pre_stop_timeout_seconds"))
 
 
 def field(request: Json, key: str, kind: type[Any]) -> Any:

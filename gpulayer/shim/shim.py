@@ -27,6 +27,7 @@ from typing import Any, TypeAlias
 from gpulayer.shim import launch, linux, log_format, notes, requests, tree
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
 from gpulayer.shim.log_writer import LogWriter
+from gpulayer.shim.pre_stop import URGENT_REASONS, PreStop, RunningPreStop
 from gpulayer.shim.requests import BadAttempt, BadRequest
 
 Json: TypeAlias = dict[str, Any]
@@ -77,6 +78,9 @@ class Run:
         self.ended_by = "itself"
         self.stopping: str | None = None
         self.stop_signal = 0
+        """0 until the stop signal has been sent."""
+        self.pre_stop: PreStop | None = None
+        self.running_pre_stop: RunningPreStop | None = None
         self.has_exited = False
 
 
@@ -324,7 +328,7 @@ class Shim:
         }
 
     def _start(self, connection: Connection, request: Json) -> Json | None:
-        command = requests.command(request)
+        command, pre_stop = requests.command(request), requests.pre_stop(request)
         number = requests.field(request, "run", int)
         if self._terminating:
             return failure("stopping", "the shim is shutting down")
@@ -353,6 +357,7 @@ class Shim:
             )
         self._last_run, self._last_exit, self._run = number, None, run
         run.command, run.requester = command, (connection, request.get("id"))
+        run.pre_stop = pre_stop
         self._log.note(log_format.RUN_STARTED, number, json.dumps(_started_for_log(run.marker)))
         return self._execute(run, command)
 
@@ -411,13 +416,12 @@ class Shim:
         except FileNotFoundError:
             return False
 
-    def _execute(self, run: Run, command: launch.Command) -> Json | None:
+    def _launch(self, run: Run, command: launch.Command) -> launch.Launched:
+        """Fork a command whose output goes to the run's log. Raises OSError."""
         pipes: list[int] = []
         try:
             stdout_read, stdout_write = _pipe(pipes)
             stderr_read, stderr_write = _pipe(pipes)
-            if self._attempt.cgroup is not None:
-                tree.renew_cgroup(self._attempt.cgroup)
             launched = launch.launch(
                 command,
                 stdout_fd=stdout_write,
@@ -425,18 +429,27 @@ class Shim:
                 cgroup=self._attempt.cgroup,
                 nofile=self._nofile,
             )
-        except OSError as error:
+        except OSError:
             for fd in pipes:
                 os.close(fd)
+            raise
+        os.close(stdout_write)
+        os.close(stderr_write)
+        for fd, stream in ((stdout_read, log_format.STDOUT), (stderr_read, log_format.STDERR)):
+            run.pipes[fd] = stream
+            self._epoll.register(fd, select.EPOLLIN)
+        return launched
+
+    def _execute(self, run: Run, command: launch.Command) -> Json | None:
+        try:
+            if self._attempt.cgroup is not None:
+                tree.renew_cgroup(self._attempt.cgroup)
+            run.pid, run.report_fd = self._launch(run, command)
+        except OSError as error:
             message = f"cannot start {command.argv[0]!r}: {error.strerror}"
             self._not_executed(run, "spawn_failed", message)
             return failure("spawn_failed", message, error.errno)
-        os.close(stdout_write)
-        os.close(stderr_write)
-        run.pid, run.report_fd = launched
-        run.pipes = {stdout_read: log_format.STDOUT, stderr_read: log_format.STDERR}
-        for fd in (*run.pipes, run.report_fd):
-            self._epoll.register(fd, select.EPOLLIN)
+        self._epoll.register(run.report_fd, select.EPOLLIN)
         stat = tree.process_stat(run.pid)
         run.start_time = stat.start_time if stat is not None else 0
         run.marker.update(pid=run.pid, start_time=run.start_time)
@@ -570,6 +583,8 @@ class Shim:
             run = self._run
             if run is not None and pid == run.pid and not run.has_exited:
                 self._main_ended(run, status)
+            elif run is not None and run.running_pre_stop is not None and pid == run.running_pre_stop.launched.pid:
+                self._end_pre_stop(run, run.running_pre_stop.describe_exit(status), is_reaped=True)
 
     def _main_ended(self, run: Run, status: int) -> None:
         run.has_exited = True
@@ -579,6 +594,7 @@ class Shim:
             self._read_report(run)
         if self._run is not run:
             return  # the exec failed
+        self._end_pre_stop(run, "was ended, because the run has exited")
         left = [stat for stat in self._tree() if not stat.is_zombie]
         self._drain(run)
         is_signal = os.WIFSIGNALED(status)
@@ -593,7 +609,7 @@ class Shim:
         self._channel.tell_all({"event": "exited", **self._last_exit})
         if left and not self._is_killing:
             # During a stop, the main process's group already got the signal, and a second one may force an exit.
-            unsignalled = [stat for stat in left if run.stopping is None or stat.pgrp != run.pid]
+            unsignalled = [stat for stat in left if not run.stop_signal or stat.pgrp != run.pid]
             self._send_signal(run.stop_signal or self._attempt.stop_signal, unsignalled)
             if self._kill_at is None:
                 grace = min(self._attempt.stop_grace_seconds, LEFTOVER_GRACE_SECONDS_MAX)
@@ -663,20 +679,58 @@ class Shim:
     def _stop(self, ended_by: str, signal_number: int, grace_seconds: float, reason: str) -> None:
         """Signal the run's main process and group, and kill the tree after the grace period.
 
-        A second stop can shorten the grace period, but not extend it.
+        The first stop runs the pre-stop command before the signal. A second stop can shorten the grace period, but not
+        extend it.
         """
         self._reap()
         self._settle()
         if self._is_tree_gone():
             return
+        run = self._run
+        if run is not None and not run.has_exited:
+            if run.stopping is None:
+                run.ended_by, run.stopping = ended_by, reason
+                if reason not in URGENT_REASONS:
+                    self._begin_pre_stop(run, signal_number, grace_seconds)
+            if reason in URGENT_REASONS:
+                self._end_pre_stop(run, "was ended, because the stop cannot wait")
+            if run.running_pre_stop is not None:
+                return
+        self._signal_stop(signal_number, grace_seconds)
+
+    def _begin_pre_stop(self, run: Run, signal_number: int, grace_seconds: float) -> None:
+        if run.pre_stop is None or _is_over(self._lease_until_boottime):
+            return
+        self._log.note(log_format.SUPERVISOR, run.number, "running the pre-stop command")
+        try:
+            launched = self._launch(run, run.pre_stop.command)
+        except OSError as error:
+            self._log.note(log_format.SUPERVISOR, run.number, f"the pre-stop command failed to start: {error.strerror}")
+            return
+        until = linux.boot_time() + run.pre_stop.timeout_seconds
+        run.running_pre_stop = RunningPreStop(run.pre_stop, launched, until, signal_number, grace_seconds)
+        self._set_timer()
+
+    def _end_pre_stop(self, run: Run, result: str, *, is_reaped: bool = False) -> None:
+        """End the pre-stop command if it is running, log `result`, and send the stop signal that waited for it."""
+        running, run.running_pre_stop = run.running_pre_stop, None
+        if running is None:
+            return
+        if not is_reaped:
+            running.kill()
+        os.close(running.launched.report_fd)
+        self._drain(run)
+        self._log.note(log_format.SUPERVISOR, run.number, f"the pre-stop command {result}")
+        if not run.has_exited:
+            self._signal_stop(running.stop_signal, running.grace_seconds)
+
+    def _signal_stop(self, signal_number: int, grace_seconds: float) -> None:
         kill_at = time.monotonic() + (0.0 if signal_number == signal.SIGKILL else grace_seconds)
         self._kill_at = kill_at if self._kill_at is None else min(self._kill_at, kill_at)
         run = self._run
         if run is None or run.has_exited:
             self._send_signal(signal_number, [stat for stat in self._tree() if not stat.is_zombie])
             return
-        if run.stopping is None:
-            run.ended_by, run.stopping = ended_by, reason
         if run.stop_signal != signal_number:
             run.stop_signal = signal_number
             _signal_group_of(run.pid, signal_number)
@@ -729,10 +783,11 @@ class Shim:
 
     def _set_timer(self) -> None:
         """Arm the timer for the next deadline. It uses CLOCK_BOOTTIME, so time spent suspended counts."""
-        is_running = self._run is not None and not self._run.has_exited and self._run.stopping is None
-        deadlines = [
-            at for at in (self._deadline_boottime(), self._lease_until_boottime) if at is not None and is_running
-        ]
+        run = self._run
+        is_running = run is not None and not run.has_exited and not run.stop_signal
+        pre_stop = None if run is None else run.running_pre_stop
+        limit = self._deadline_boottime() if pre_stop is None else pre_stop.until_boottime
+        deadlines = [at for at in (limit, self._lease_until_boottime) if at is not None and is_running]
         fraction, whole = math.modf(max(min(deadlines), 0.001)) if deadlines else (0.0, 0.0)
         # struct itimerspec: the interval (none), then the expiry time. All zeros disarm the timer.
         setting = (ctypes.c_long * 4)(0, 0, int(whole), int(fraction * 1e9))
@@ -745,10 +800,10 @@ class Shim:
         except BlockingIOError:
             return  # the timer was rearmed
         run = self._run
-        if run is None or run.has_exited or run.stopping is not None:
+        if run is None or run.has_exited or run.stop_signal:
             return
-        grace_seconds = self._attempt.stop_grace_seconds
-        if _is_over(self._deadline_boottime()):
+        grace_seconds, running = self._attempt.stop_grace_seconds, run.running_pre_stop
+        if running is None and _is_over(self._deadline_boottime()):
             text, ended_by, reason = (
                 f"the attempt's timeout of {self._timeout_seconds:g} s has expired",
                 "timeout",
@@ -759,6 +814,9 @@ class Shim:
             assert self._lease_until_boottime is not None
             # The grace period counts from the lease's end: after a suspension, the replica may be running elsewhere.
             grace_seconds = max(0.0, self._lease_until_boottime + grace_seconds - linux.boot_time())
+        elif running is not None and _is_over(running.until_boottime):
+            self._end_pre_stop(run, f"timed out after {running.pre_stop.timeout_seconds:g} s")
+            return
         else:
             self._set_timer()
             return

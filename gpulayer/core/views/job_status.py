@@ -562,6 +562,9 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return f"continues when its GPUs are confirmed free, within {format_duration(CONFIRM_SECONDS)}"
         case "stopping" if view.reason is not None and view.reason.code == "draining":
             return f"gets SIG{spec.stop_signal} when its connections have closed, or at the drain timeout"
+        case "stopping" if spec.pre_stop is not None:
+            most, grace = format_duration(spec.pre_stop_timeout_seconds), format_duration(spec.stop_grace_seconds)
+            return f"gets SIG{spec.stop_signal} after its pre-stop command (at most {most}), and SIGKILL {grace} later"
         case "stopping":
             return f"killed if still running {format_duration(spec.stop_grace_seconds)} after SIG{spec.stop_signal}"
         case "ready" if spec.kind == "batch":

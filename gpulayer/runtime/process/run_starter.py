@@ -194,6 +194,8 @@ class RunStarter:
                 argv=["/bin/sh", "-c", order.spec.setup] if effect.is_setup else list(order.spec.argv),
                 env=self.environment(run, order),
                 cwd=self.workdir(order),
+                pre_stop=None if effect.is_setup else order.spec.pre_stop,
+                pre_stop_timeout_seconds=order.spec.pre_stop_timeout_seconds,
                 cause=effect.cause,
                 port=run.port,
                 restart_serial=effect.restart_serial,

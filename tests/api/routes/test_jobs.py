@@ -107,6 +107,8 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "node": None,
         "reuse": None,
         "setup": None,
+        "pre_stop": None,
+        "pre_stop_timeout_seconds": 30.0,
         "restart": "on_failure",
         "max_restarts": 3,
         "retry_max_attempts": 4,
