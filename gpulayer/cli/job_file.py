@@ -123,7 +123,7 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
     for key in keys.keys() & FLAGS.keys():
         if FLAGS[key].option.kind in ("version", "capability"):
             keys[key] = str(keys[key])
-        if FLAGS[key].option.kind == "directory" and keys[key]:
+        if FLAGS[key].option.kind in ("directory", "bundle") and keys[key]:
             keys[key] = os.path.join(directory, _with_home(keys[key]))
     return keys
 

@@ -42,6 +42,7 @@ _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "version": (str, "VERSION", ""),
     "capability": (str, "VERSION", ""),
     "directory": (str, "DIR", " Use . for the current one."),
+    "bundle": (str, "DIR", " Use . for the current one."),
     "patterns": (_REPEATED, "PATTERN", " Repeatable."),
     "models": (_REPEATED, "NAME", " Repeatable."),
     "names": (_REPEATED, "NAME", " Repeatable."),
@@ -128,7 +129,7 @@ def request_from_keys(keys: Mapping[str, Any]) -> JobRequest:
     """Return the request that options or a job file describe."""
     if not keys.get("command") or not keys["command"][0]:
         raise InvalidRequest(
-            "no command was given", hint="put it after --, as in: gpulayer submit --workdir . -- python train.py"
+            "no command was given", hint="put it after --, as in: gpulayer submit --bundle . -- python train.py"
         )
     arguments = python_arguments(keys)
     if keys.get("service"):

@@ -22,6 +22,7 @@ from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.private_node import Signals, private_node
 from gpulayer.cli.progress import waiting_line
 from gpulayer.cli.render import clean, note, say
+from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
@@ -60,6 +61,7 @@ def run_locally(connection: Connection, request: JobRequest, wait_seconds: float
         try:
             with private_node(connection, signals, spec.stop_grace_seconds) as client:
                 warn_before_submit(spec, client)
+                client.on_upload = UploadPrinter()
                 answer = client.submit_document(request)
                 job = _LocalJob(client, answer["id"], answer["name"])
                 _refuse_what_never_fits(client, job, answer.get("warning"), wants_gpus=spec.requirements.gpus_milli > 0)

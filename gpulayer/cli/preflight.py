@@ -12,6 +12,7 @@ import termios
 from collections.abc import Iterator
 
 from gpulayer.cli.render import clean, note
+from gpulayer.client.bundle_source import script_source
 from gpulayer.client.sync import Client
 from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.shell_line import read
@@ -49,11 +50,14 @@ def _files_here(spec: JobSpec) -> list[str]:
     """Warn if an argument is a file in the current directory, but the job runs elsewhere."""
     if spec.workdir is not None and os.path.realpath(spec.workdir) == os.path.realpath(os.curdir):
         return []
+    if spec.bundle is not None:
+        return []
+    shipped = script_source(spec.argv) if spec.workdir is None else None
     for path in command_lint.paths(spec.argv):
-        if not os.path.isfile(path):
+        if not os.path.isfile(path) or (shipped is not None and os.path.normpath(path) == shipped.script):
             continue
         if spec.workdir is None:
-            return [f"{path} is in this directory, but the job runs in its own sandbox; add --workdir ."]
+            return [f"{path} is in this directory, but the job runs in its own sandbox; add --bundle . or --workdir ."]
         if not os.path.exists(os.path.join(spec.workdir, path)):
             return [f"{path} is in this directory, but the job runs in {spec.workdir}; add --workdir ."]
     return []

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar,
 from weakref import WeakSet
 
 import anyio
+import anyio.from_thread
 import anyio.to_thread
 
 from gpulayer.client import calls, cluster_calls, hands_on, job_calls
@@ -36,6 +37,7 @@ from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_
 from gpulayer.model.errors import Unreachable, WaitTimeout
 
 if TYPE_CHECKING:
+    from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
 
 __all__ = ["Client", "Job", "connect"]
@@ -87,6 +89,8 @@ class Client:
         self._streams: WeakSet[AsyncGeneratorType[Any, None]] = WeakSet()
         self.absence: OutageReporter | None = None
         """Notified when a stream loses its daemon, and when the daemon is back."""
+        self.on_upload: Callable[[UploadProgress], None] | None = None
+        """Called in a worker thread with the progress of a bundle's upload."""
 
     def __repr__(self) -> str:
         return f"<aio.Client {self.url}>"
@@ -152,7 +156,7 @@ class Client:
 
     async def submit_document(self, request: JobRequest, idempotency_key: str | None = None) -> Document:
         """Submit as `submit` does, and return the API's response: `id`, `name`, `revision`, `replayed`, `warning`."""
-        call, retries = calls.submit(request, idempotency_key), calls.SubmitRetries()
+        call, retries = await self._uploaded(calls.submit(request, idempotency_key)), calls.SubmitRetries()
         while True:
             try:
                 return await self._call(call)
@@ -187,7 +191,17 @@ class Client:
         return await self._transport.peer_pid()
 
     async def _call(self, call: Call[T]) -> T:
-        return await self._transport.call(call)
+        return await self._transport.call(await self._uploaded(call))
+
+    async def _uploaded(self, call: Call[T]) -> Call[T]:
+        if call.bundle is None:
+            return call
+        from gpulayer.client.bundle_upload import with_bundle
+
+        transport, check = self._transport.blocking(), anyio.from_thread.check_cancelled
+        return await anyio.to_thread.run_sync(
+            lambda: with_bundle(call, transport, self.on_upload, check), abandon_on_cancel=True
+        )
 
     def _follow(self, feed: Feed[T]) -> AsyncGenerator[T, None]:
         stream = self._transport.follow(feed, self.absence)

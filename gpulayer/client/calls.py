@@ -21,6 +21,7 @@ from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
 
 if TYPE_CHECKING:
     # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
+    from gpulayer.client.bundle_source import BundleSource
     from gpulayer.client.requests import JobRequest
 
 T = TypeVar("T")
@@ -41,6 +42,8 @@ class Call(Struct, Generic[T], frozen=True, kw_only=True):
     """Converts the JSON response. The transports report its TypeError or LookupError as a malformed response."""
     body: object = None
     headers: Mapping[str, str] = {}
+    bundle: BundleSource | None = None
+    """Files to upload first. Their digest then goes into the specification in `body`."""
 
 
 class Feed(Struct, Generic[T], frozen=True, kw_only=True):
@@ -86,7 +89,22 @@ def find_job(name: str) -> Call[Document]:
 
 def submit(request: JobRequest, idempotency_key: str | None) -> Call[Document]:
     headers = {"Idempotency-Key": _key(idempotency_key)}
-    return Call(method="POST", path="/v1/jobs", body=body_of(request), headers=headers, read=_job_document)
+    return Call(
+        method="POST",
+        path="/v1/jobs",
+        body=body_of(request),
+        headers=headers,
+        read=_job_document,
+        bundle=files_of(request),
+    )
+
+
+def files_of(request: JobRequest) -> BundleSource | None:
+    """Return the files that a request ships: its bundle, or without a working directory the command's script."""
+    from gpulayer.client.bundle_source import script_source
+
+    spec = request.spec
+    return script_source(spec.argv) if spec.bundle is None and spec.workdir is None else request.bundle
 
 
 def warn_if_blocked(response: Document) -> None:

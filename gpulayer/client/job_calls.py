@@ -16,6 +16,7 @@ from gpulayer.client.calls import (
     body_of,
     document,
     event_feed,
+    files_of,
     find_job,
     get,
     job_path,
@@ -211,7 +212,7 @@ def update(
 
     Raises Refused if the job is no longer at `revision`, is a batch, or has ended.
     """
-    from gpulayer.client.requests import changes_of
+    from gpulayer.client.requests import bundle_source, changes_of
 
     changed = changes_of(changes) if changes or request is None else {}
     if request is None and not changed and not renew:
@@ -231,7 +232,9 @@ def update(
         body["renew"] = True
     if revision is not None:
         body["revision"] = _whole(revision, "revision")
-    return post(f"{job_path(self.id)}/update", body | _pace(max_unavailable, min_healthy))
+    bundle = files_of(request) if request else bundle_source(changes["bundle"]) if changed.get("bundle") else None
+    body |= _pace(max_unavailable, min_healthy)
+    return Call(method="POST", path=f"{job_path(self.id)}/update", body=body, read=document, bundle=bundle)
 
 
 def rollback(

@@ -1,6 +1,6 @@
 """Build validated job requests with `service(…)` and `batch(…)`.
 
-The only I/O is resolving a relative `workdir` against the current directory.
+The only I/O is resolving a relative `workdir` or `bundle` against the current directory.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, assert_never
 
 from msgspec import Struct
 
+from gpulayer.client.bundle_source import PENDING_DIGEST, BundleSource
 from gpulayer.client.check import Check, definition_of, patch_of
 from gpulayer.client.validation import (
     flag,
@@ -78,6 +79,8 @@ class JobRequest(Struct, frozen=True, kw_only=True):
     spec: JobSpec
     is_named: bool
     """If false, the name in `spec` was derived from the command, and gets a suffix if it is in use."""
+    bundle: BundleSource | None = None
+    """The directory to upload. `spec` has a placeholder for its digest."""
 
     def __repr__(self) -> str:
         # Omit the environment, which may hold secrets.
@@ -139,6 +142,7 @@ def service(
     env: Mapping[str, str] | None = None,
     workdir: str | os.PathLike[str] | None = None,
     reuse: str | None = None,
+    bundle: str | os.PathLike[str] | None = None,
     port: bool = True,
     restart: RestartWhen = "always",
     max_restarts: int | None = None,
@@ -195,6 +199,9 @@ def service(
     - `setup` is a shell command line that runs once per sandbox before the command, and `pre_stop` one that runs
       before the stop signal.
     - A relative `workdir` is resolved against the current directory.
+    - `setup` is a shell command line that runs once per sandbox before the command.
+    - `bundle` is a local directory that `submit` ships to the nodes as the working directory.
+    - A relative `workdir` or `bundle` is resolved against the current directory.
     """
     return request_of("service", locals())
 
@@ -221,6 +228,7 @@ def batch(
     env: Mapping[str, str] | None = None,
     workdir: str | os.PathLike[str] | None = None,
     reuse: str | None = None,
+    bundle: str | os.PathLike[str] | None = None,
     retry: Retry = RETRY_OF_BATCH,
     spread: Literal["node", "any"] = "node",
     node: str | None = None,
@@ -258,7 +266,8 @@ def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "
         spec = build_spec(kind, values if is_named else values | {"name": name_from_command(values["argv"])})
     except InvalidOption as error:
         raise error.shown_on(surface) from None
-    return JobRequest(spec=spec, is_named=is_named)
+    bundle = None if spec.bundle is None else bundle_source(arguments["bundle"])
+    return JobRequest(spec=spec, is_named=is_named, bundle=bundle)
 
 
 def _read(option: Option, key: str, value: Any) -> Any:
@@ -288,6 +297,9 @@ def _read(option: Option, key: str, value: Any) -> Any:
             return words_of(value)
         case "directory":
             return _absolute(value)
+        case "bundle":
+            bundle_source(value)
+            return PENDING_DIGEST
         case "signal":
             return _signal(value)
         case "patterns":
@@ -317,6 +329,13 @@ def _absolute(workdir: str | os.PathLike[str]) -> str:
     if not given:
         raise InvalidRequest("workdir: the path is empty", hint="omit it to use the replica's sandbox")
     return os.path.abspath(os.path.expanduser(given))
+
+
+def bundle_source(directory: str | os.PathLike[str]) -> BundleSource:
+    given = path("bundle", directory)
+    if not given or "\0" in given:
+        raise InvalidRequest("bundle: the path is empty or contains a NUL byte", hint="use . for the current directory")
+    return BundleSource(os.path.abspath(os.path.expanduser(given)))
 
 
 def _signal(value: str | Signals) -> str:

@@ -28,6 +28,7 @@ from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_
 from gpulayer.model.errors import Unreachable, WaitTimeout
 
 if TYPE_CHECKING:
+    from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
 
 __all__ = ["Client", "Job", "connect"]
@@ -81,6 +82,8 @@ class Client:
         self._transport = transport
         self.absence: OutageReporter | None = None
         """Notified when a stream loses its daemon, and when the daemon is back."""
+        self.on_upload: Callable[[UploadProgress], None] | None = None
+        """Called with the progress of a bundle's upload."""
 
     def __repr__(self) -> str:
         return f"<Client {self.url}>"
@@ -141,7 +144,7 @@ class Client:
 
     def submit_document(self, request: JobRequest, idempotency_key: str | None = None) -> Document:
         """Submit as `submit` does, and return the API's response: `id`, `name`, `revision`, `replayed`, `warning`."""
-        call, retries = calls.submit(request, idempotency_key), calls.SubmitRetries()
+        call, retries = self._uploaded(calls.submit(request, idempotency_key)), calls.SubmitRetries()
         while True:
             try:
                 return self._call(call)
@@ -176,7 +179,14 @@ class Client:
         return self._transport.peer_pid()
 
     def _call(self, call: Call[T]) -> T:
-        return self._transport.call(call)
+        return self._transport.call(self._uploaded(call))
+
+    def _uploaded(self, call: Call[T]) -> Call[T]:
+        if call.bundle is None:
+            return call
+        from gpulayer.client.bundle_upload import with_bundle
+
+        return with_bundle(call, self._transport, self.on_upload)
 
     def _follow(self, feed: Feed[T]) -> Generator[T, None, None]:
         return self._transport.follow(feed, self.absence)

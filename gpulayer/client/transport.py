@@ -107,7 +107,9 @@ class Transport:
             connected = connection.sock
             headers = route.headers | (dict(call.headers) if isinstance(call, Call) else {})
             content = None
-            if call.body is not None:
+            if isinstance(call.body, bytes):
+                content, headers["Content-Type"] = call.body, "application/octet-stream"
+            elif call.body is not None:
                 content = encoded(call.body)
                 headers["Content-Type"] = "application/json"
             try:

@@ -78,6 +78,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=1, name="holding a replica", formats=("HoldReplica", "Assignment.held")),
     Feature(level=1, name="setup commands", formats=("JobSpec.setup",)),
     Feature(level=1, name="pre-stop commands", formats=("JobSpec.pre_stop", "JobSpec.pre_stop_timeout_seconds")),
+    Feature(level=1, name="bundles", formats=("JobSpec.bundle",)),
     # Add new features above this line.
 )
 

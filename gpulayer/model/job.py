@@ -198,6 +198,16 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         str | None,
         option("directory", "Working directory on the node.", group="process", default_text="the replica's sandbox"),
     ] = None
+    bundle: Annotated[
+        str | None,
+        option(
+            "bundle",
+            "Digest of an uploaded bundle, whose files become the working directory.",
+            cli_help="Ship this local directory to the nodes as the working directory.",
+            group="process",
+            added=True,
+        ),
+    ] = None
     port: Annotated[
         bool,
         option(
@@ -547,6 +557,13 @@ class JobSpec(Struct, frozen=True, kw_only=True):
                 hint = "use an absolute path, such as /srv/app"
                 raise InvalidOption(workdir, ": {value!r:.80} is not an absolute path", hint=hint, value=self.workdir)
             _validate_string("workdir", "workdir", self.workdir)
+        if self.bundle is not None:
+            if len(self.bundle) != 64 or self.bundle.strip("0123456789abcdef"):
+                hint = "upload the bundle first, and use its digest"
+                raise InvalidOption(OPTIONS["bundle"], ": {value!r:.80} is not a digest", hint=hint, value=self.bundle)
+            if self.workdir is not None:
+                problem, hint = " cannot be combined with {other}", "remove one of them; in an update, unset it"
+                raise InvalidOption(OPTIONS["bundle"], problem, hint=hint, other=OPTIONS["workdir"])
         if self.on_worker_loss == "service" and self.replicas > TOGETHER_MAX:
             raise InvalidOption(
                 OPTIONS["replicas"],

@@ -33,6 +33,7 @@ Kind: TypeAlias = Literal[
     "name",
     "command",
     "directory",
+    "bundle",  # a local directory for clients, and its digest in JSON
     "signal",
     "patterns",
     "models",  # case-sensitive names, in the order given

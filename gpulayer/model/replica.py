@@ -20,6 +20,7 @@ REASON_CODES: tuple[str, ...] = (
     "setup_failed",
     "bad_command",
     "bad_workdir",
+    "bundle_unavailable",
     "spawn_failed",
     "disk_full",
     "exit_nonzero",

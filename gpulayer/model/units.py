@@ -133,6 +133,14 @@ def format_size(mib: int) -> str:
     return f"{mib}MiB"
 
 
+def format_bytes(count: int) -> str:
+    """Return an approximate size, such as 512 B or 1.5 MiB."""
+    for unit, size in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
+        if count >= size:
+            return f"{count / size:.1f} {unit}"
+    return f"{count} B"
+
+
 def parse_gpus(value: str | int | float, what: str = "gpus") -> int:
     """Parse GPUs per replica as thousandths. The value must be a share below 1 or a whole number."""
     try:

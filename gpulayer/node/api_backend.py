@@ -6,6 +6,7 @@ import secrets
 import time
 from collections.abc import Collection, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.http.backend import AuditReport, LogMember, LogStatus, PeerAnswer
+from gpulayer.api.http.to_leader import ask_node
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.cluster.applied import Accepted
 from gpulayer.core.cluster.commands import Command
@@ -43,9 +45,11 @@ from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.runtime.process.supervisor import Supervisor
+from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.data_dir import DataDir
 from gpulayer.runtime.storage.event_store import EventStore
 from gpulayer.runtime.watch import Watch
@@ -89,6 +93,8 @@ class Facade:
         self.bind_address = config.bind
         self.service_ports = range(config.service_ports[0], config.service_ports[1] + 1)
         self.stop_requested = trio.Event()
+        chunks = ChunkStore(data.path, config.disk_free_min_mib * 2**20)
+        self.bundles = BundleFetcher(chunks, config.name, self.table, partial(ask_node, self))
         self.is_ready = False
         self.has_left = False
         self._config, self._data, self._context = config, data, context

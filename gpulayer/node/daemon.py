@@ -40,6 +40,7 @@ from gpulayer.model.member import Run
 from gpulayer.model.replica import DeviceShare
 from gpulayer.node.api_backend import Facade
 from gpulayer.node.bootstrap import bootstrap, raise_level_if_only_member
+from gpulayer.node.bundle_upkeep import evict_chunks, restore_copies
 from gpulayer.node.config import Config, DeviceOwner
 from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.gateway.supervisor import Gateway
@@ -159,6 +160,7 @@ class Daemon:
             wanted=lambda: self._context.orders,
             is_withdrawn=self._context.is_withdrawn,
             tethered=config.tethered,
+            provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
         )
 
         self._own_record = OwnRecord(
@@ -220,6 +222,7 @@ class Daemon:
             )
             if sockets.port is not None:
                 self._own_record.api_address = Address(self._config.advertise, sockets.port)
+            await nursery.start(self.facade.bundles.run)
             await nursery.start(self._devices.run)
             await self._own_record.check_volumes()
             await self._start_cluster_services(nursery, peers)
@@ -242,6 +245,8 @@ class Daemon:
                 nursery.start_soon(watch_supervision, mesh, self._agent_loop, self._supervisor)
                 nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib)
                 nursery.start_soon(self._run_gateway)
+                nursery.start_soon(restore_copies, self.facade)
+                nursery.start_soon(evict_chunks, self.facade)
             nursery.start_soon(self._own_record.run)
             nursery.start_soon(self._lag.run)
             nursery.start_soon(self._planning.run)

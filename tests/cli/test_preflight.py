@@ -262,9 +262,7 @@ def test_files_of_this_directory_are_pointed_out_however_they_are_named(daemon: 
     for path in ("app.py", "run.sh", "conf.yaml", "pkg/__main__.py"):
         (here / path).write_text("")
     for command, path in (
-        ("python3 app.py", "app.py"),
-        ("./run.sh", "./run.sh"),
-        ("bash run.sh", "run.sh"),
+        ("python3 app.py conf.yaml", "conf.yaml"),
         ("python3 -m pkg", "pkg/__main__.py"),
         ("python3 -m app", "app.py"),
         ("uvicorn app:app", "app.py"),
@@ -274,6 +272,8 @@ def test_files_of_this_directory_are_pointed_out_however_they_are_named(daemon: 
         (note,) = notes(daemon, "--dry-run", "--", *command.split())
         assert note.startswith(f"note: {path} ")
         assert "--workdir ." in note
+    for shipped in ("python3 app.py", "./run.sh", "bash run.sh"):
+        assert "note:" not in submit(daemon, "--dry-run", "--", *shipped.split())
     assert "app.py" in pinned_note(daemon, "--dry-run", "--", "sh", "-c", "exec python3 app.py --port 1")
     elsewhere = here / "elsewhere"
     elsewhere.mkdir()

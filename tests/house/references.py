@@ -116,7 +116,7 @@ def _inputs_and_outputs(described: Json) -> Iterator[str]:
         if parameter["in"] != "path":
             yield f"{parameter['in'].capitalize()} {_field(parameter['name'], parameter['schema'])}"
     for content in described.get("requestBody", {}).get("content", {}).values():
-        if not content["schema"]["$ref"].endswith("/Nothing"):
+        if not content["schema"].get("$ref", "").endswith("/Nothing"):
             yield f"Body: {_type(content['schema'])}"
     for status, response in described["responses"].items():
         forms = [

@@ -22,12 +22,13 @@ from gpulayer.api.http.auth import ADMIN, NODE, Caller, TokenValidator, caller_o
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.feature_gate import require_leader_support
 from gpulayer.api.http.openapi import describe
-from gpulayer.api.http.operations import Operation, operation, operations_in
+from gpulayer.api.http.operations import BINARY, Operation, operation, operations_in
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
 from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.routes import (
     audit,
+    bundles,
     ca,
     cluster,
     connectivity,
@@ -67,6 +68,7 @@ OPERATIONS = operations_in(
     urls,
     sessions,
     holds,
+    bundles,
     logs,
     events,
     audit,
@@ -197,7 +199,7 @@ class _Application:
         check_role(caller, operation)
         if int(length := headers.get("content-length", "0")) > BODY_BYTES_MAX:
             raise _too_large(length)
-        body, has_more = await _read_body(scope, receive, is_duplex=operation.is_duplex)
+        body, has_more = await _read_body(scope, receive, operation)
         if operation.is_duplex:
             body, _, rest = body.partition(b"\n")
             receive = _after({"type": "http.request", "body": rest, "more_body": has_more}, receive)
@@ -330,7 +332,7 @@ def _after(first: Message, receive: Receive) -> Receive:
     return receive_all
 
 
-async def _read_body(scope: Scope, receive: Receive, *, is_duplex: bool) -> tuple[bytes, bool]:
+async def _read_body(scope: Scope, receive: Receive, operation: Operation) -> tuple[bytes, bool]:
     """Read the whole body, or at least the first line of a duplex one. Also return whether more follows."""
     parts: list[bytes] = []
     size = 0
@@ -345,24 +347,27 @@ async def _read_body(scope: Scope, receive: Receive, *, is_duplex: bool) -> tupl
                 raise _too_large(f"more than {BODY_BYTES_MAX}")
             parts.append(part)
             has_more = message.get("more_body", False)
-            if not has_more or (is_duplex and b"\n" in part):
+            if not has_more or (operation.is_duplex and b"\n" in part):
                 body = b"".join(parts)
                 if body:
-                    _check_media_type(Headers(scope=scope).get("content-type", ""))
+                    _check_media_type(
+                        Headers(scope=scope).get("content-type", ""),
+                        BINARY if operation.raw_body == BINARY else "application/json",
+                    )
                 return body, has_more
     raise InvalidRequest(
         f"the body did not arrive within {BODY_SECONDS_MAX:g}s", hint="send the request again", code="request_timeout"
     )
 
 
-def _check_media_type(content_type: str) -> None:
-    """Require JSON. This also prevents cross-site form posts, because browsers preflight this content type."""
+def _check_media_type(content_type: str, expected: str) -> None:
+    """Require the operation's media type. This also prevents cross-site form posts: browsers preflight both types."""
     media_type, _, parameters = content_type.partition(";")
     charset = parameters.strip().lower().removeprefix("charset=").strip('"')
-    if media_type.strip().lower() != "application/json" or charset not in ("", "utf-8"):
+    if media_type.strip().lower() != expected or charset not in ("", "utf-8"):
         raise InvalidRequest(
             f"Content-Type {shown(content_type)} is not supported",
-            hint="send Content-Type: application/json",
+            hint=f"send Content-Type: {expected}",
             code="unsupported_media_type",
         )
 

@@ -22,6 +22,7 @@ from gpulayer.model.gateway import Catalog
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.model.replica import ReplicaStatus, SandboxState
+from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -303,6 +304,8 @@ class NodeFacade(Protocol):
         """Add an event about an attempt. With `is_frequent`, repetitions within a minute are dropped."""
         ...
 
+    @property
+    def bundles(self) -> BundleFetcher: ...
     def sandbox(self, attempt: AttemptId) -> Path: ...
     def sandbox_state(self, attempt: AttemptId) -> SandboxState | None: ...
     def log_dir(self, attempt: AttemptId) -> Path: ...

@@ -182,6 +182,8 @@ def _accepted(option: Option) -> Json:
             return text(pattern=f"^{RANGE_PATTERN if option.kind == 'version' else CAPABILITY_PATTERN}$")
         case "command":
             return array(_WORD, minItems=1, prefixItems=[_WORD | {"minLength": 1}])
+        case "bundle":
+            return text(pattern="^[0-9a-f]{64}$")
         case "directory":
             return text(pattern=r"^/[^\u0000]*$")
         case "patterns":

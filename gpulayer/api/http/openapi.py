@@ -11,7 +11,7 @@ from msgspec import inspect
 from gpulayer import __version__
 from gpulayer.api.http.job_schemas import JOB_SCHEMAS
 from gpulayer.api.http.ndjson import NDJSON, SSE
-from gpulayer.api.http.operations import Content, Operation
+from gpulayer.api.http.operations import BINARY, Content, Operation
 from gpulayer.api.http.problems import JSON
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.schema import Schemas, doc, ref, without_none
@@ -124,6 +124,8 @@ def _parameters(operation: Operation, schemas: Schemas) -> list[Json]:
 
 
 def _request_body(operation: Operation, schemas: Schemas) -> Json | None:
+    if operation.raw_body == BINARY:
+        return {"required": True, "content": {BINARY: {"schema": {"type": "string", "format": "binary"}}}}
     if operation.raw_body:
         return {"required": True, "content": {JSON: {"schema": ref(operation.raw_body)}}}
     if operation.types["body"] is None:

@@ -27,6 +27,7 @@ from gpulayer.model.cluster import Role
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.request_structs import NothingBody, parse_body, parse_query
 
+BINARY = "application/octet-stream"
 Access: TypeAlias = Role | Literal["public", "peer"]
 """The least role of a token. `public` needs no token, and `peer` is only for other nodes."""
 ServedBy: TypeAlias = Literal[
@@ -66,7 +67,7 @@ class Operation:
     headers: Mapping[str, Json] = field(default_factory=dict)
     """The schemas of the request headers that the handler reads."""
     raw_body: str = ""
-    """The name of the body's schema, if the handler parses the body itself."""
+    """The name of the body's schema, if the handler parses the body itself; BINARY if it is not JSON."""
     ignores_query: bool = False
     is_duplex: bool = False
     """The JSON body is one line, after which the handler reads the rest (model/session.py)."""

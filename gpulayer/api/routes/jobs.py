@@ -24,6 +24,7 @@ from gpulayer.api.http.request_context import (
     view_of,
     views_of,
 )
+from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.routes.explain import DryRunJson, dry_run, require_pinned_node
 from gpulayer.core.cluster.applied import name_in_use
@@ -159,6 +160,9 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
             raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
         require_level(node, asked.spec, node.state.feature_level)
         return dry_run(node, asked.spec)
+    if asked.spec.bundle is not None:
+        require_level(node, asked.spec, node.state.feature_level)
+        await require_stored(node, asked.spec.bundle)
     command = SubmitJob(
         job=node.new_job_id(),
         spec=asked.spec,

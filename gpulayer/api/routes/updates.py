@@ -7,8 +7,10 @@ from msgspec import Meta
 from msgspec.structs import replace
 from starlette.requests import Request
 
+from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
+from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.jobs import SpecificationInForce, warning_of
 from gpulayer.core.cluster.commands import UpdateJob
@@ -103,6 +105,10 @@ async def _updated(
     node = node_of(request)
     if spec.node != job.spec.node:
         require_pinned_node(node.state, spec)
+    if spec.bundle is not None and spec.bundle != job.spec.bundle:
+        require_level(node, spec, node.state.feature_level)
+        # A rollback must also work while a holder is down.
+        await require_stored(node, spec.bundle, copies=1 if back_to else None)
     await node.propose(
         UpdateJob(
             job=job.id,

@@ -14,6 +14,7 @@ from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import add_job_options, given_keys, request_from_keys
 from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.render import clean, note, pairs, refusal_lines, say, say_json
+from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import JobRequest
@@ -78,6 +79,7 @@ def submit(
         if _is_local(target, connection, detach=detach):
             return _submit_locally(request, connection, wait_seconds, dry_run=dry_run, json=json)
         client = connection.client()
+        client.on_upload = UploadPrinter()
         _check_workdir(request, is_local=client.is_local)
         warn_before_submit(request.spec, client)
         if dry_run:
@@ -208,6 +210,10 @@ def _say_dry_run(found: Document, *, json: bool) -> int:
 
 
 def _check_workdir(request: JobRequest, *, is_local: bool) -> None:
+    if request.bundle is not None and not os.path.isdir(request.bundle.directory):
+        raise InvalidRequest(
+            f"bundle: {request.bundle.directory} is not a directory", hint="check the path", field="bundle"
+        )
     workdir = request.spec.workdir
     if workdir is not None and is_local and not os.path.isdir(workdir):
         what = "is not a directory" if os.path.exists(workdir) else "does not exist"

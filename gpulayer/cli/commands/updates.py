@@ -12,6 +12,7 @@ from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
 from gpulayer.cli.render import Row, ago, clean, fitted_table, note, reason_sentence, say_json
+from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
 from gpulayer.client.calls import Document
 from gpulayer.client.requests import changes_of
@@ -83,7 +84,9 @@ def job_update(
         )
     if request is not None and unset:
         raise InvalidRequest("--unset and --file cannot be combined", hint="remove the key from the file instead")
-    handle = connection.client().job(job)
+    client = connection.client()
+    client.on_upload = UploadPrinter()
+    handle = client.job(job)
     before = handle.status()
     if changes.get("check"):
         validate_change(changes["check"], handle.spec().get("check"))

@@ -28,7 +28,7 @@ from gpulayer.model.replica import Assignment, Reason
 # Per replica, within FAILED_PLACEMENTS_SECONDS.
 MOVES_MAX = 3
 # A start that fails with one of these codes has executed nothing.
-_NEVER_EXECUTED = ("bad_command", "bad_workdir", "spawn_failed", "disk_full", "no_gpu_index")
+_NEVER_EXECUTED = ("bad_command", "bad_workdir", "bundle_unavailable", "spawn_failed", "disk_full", "no_gpu_index")
 
 
 def permit_restart(state: ClusterState, command: PermitRestart) -> Applied:

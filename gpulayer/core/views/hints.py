@@ -23,6 +23,7 @@ HINTS: dict[str, str] = {
         "PATH (set it with --env PATH=…)"
     ),
     "bad_workdir": "use a --workdir that exists and is accessible on the node, or omit it to use the sandbox",
+    "bundle_unavailable": "start the nodes that are down, or upload the same files again with --bundle",
     "spawn_failed": "check the node's log for an exhausted limit (processes, open files, memory)",
     "disk_full": "free space in the node's data directory; the start is retried automatically",
     "exit_nonzero": "see `gpulayer job logs JOB`",

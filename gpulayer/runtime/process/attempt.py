@@ -55,6 +55,8 @@ class AttemptShell:
         self._sessions = Watch(0)
 
     def enqueue(self, effect: ReplicaEffect, order: Order | None) -> None:
+        if isinstance(effect, StopRun):
+            self._starter.bundle.stopped_run = effect.run
         try:
             self._mail.send_nowait((effect, order))
         except trio.WouldBlock:

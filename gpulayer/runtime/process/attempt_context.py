@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Container, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeAlias
 
 import structlog
 import trio
 
 from gpulayer.core.replica.messages import ReplicaEvent
+from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import GpuIds
 from gpulayer.model.replica import DeviceShare
@@ -18,6 +21,13 @@ from gpulayer.runtime.process.cgroups import CgroupBase
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import Json, Spawner
+
+ProvideBundle: TypeAlias = Callable[[str, Path | None], Awaitable[None]]
+"""Fetches the bundle with a digest, and unpacks it into a directory if one is given. Raises GpulayerError."""
+
+
+async def no_bundles(digest: str, work: Path | None) -> None:
+    raise GpulayerError("this supervisor has no chunk store")
 
 
 @dataclass(slots=True)
@@ -43,6 +53,7 @@ class Services:
     log: Json
     nofile: tuple[int, int] | None
     boot_id: str
+    provide_bundle: ProvideBundle
     cgroup_base: CgroupBase | None = None
     leased_since: float = 0.0  # when the last granted lease renewal was requested (CLOCK_BOOTTIME)
     # Limits concurrent scans of /proc when many shims die together.

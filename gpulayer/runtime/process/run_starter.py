@@ -20,6 +20,7 @@ from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.environment import run_environment
 from gpulayer.runtime.process.ports import NoPort, choose_port
 from gpulayer.runtime.process.reused_directories import link_in
+from gpulayer.runtime.process.run_bundle import RunBundle
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, ShimGone, ShimLink, ShimSilent, SpawnFailed
@@ -34,6 +35,7 @@ class RunStarter:
     def __init__(self, context: AttemptContext, tracker: RunTracker, notes: RunNotes) -> None:
         self._context, self._services, self._log = context, context.services, context.log
         self._tracker, self._connection, self._notes = tracker, tracker.connection, notes
+        self.bundle = RunBundle(context)
         self._verified: tuple[int, int] | None = None  # inode and mtime of shim.json when it last named this shim
         self._first_start_at: float | None = None
 
@@ -51,6 +53,8 @@ class RunStarter:
 
     async def _start(self, effect: StartRun, order: Order) -> Reason | None:
         context, devices, node = self._context, self._services.devices, self._services.node_name
+        if failure := await self.bundle.fetch(order.spec.bundle, effect.run):
+            return failure
         context.shares = order.assignment.devices
         fds_before = devices.shared_fds(context.id)
         refused = await devices.take(context.id, context.shares)
@@ -67,6 +71,8 @@ class RunStarter:
             return gpus.error
         try:
             link = await self._ensure_shim(order)
+            if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
+                return failure
             await self._connection.locks.share(link)
             if order.spec.stop_after_seconds is not None:
                 if effect.run == 1 or order.spec.setup is None:  # the command inherits the first lease of its setup

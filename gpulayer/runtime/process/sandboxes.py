@@ -1,6 +1,7 @@
 """Create, read and prune the directories that replicas run in: `<data>/sandboxes/<job>.<replica>.<attempt>/`.
 
     attempt.json   the attempt's settings; written by the daemon before the shim starts
+    bundle.done    the bundle that has been unpacked into work/; written by the daemon
     check.json     the stage of the newest run's health check; written by the daemon
     shim.json, shim.sock, runs/, logs/   written by the shim
     work/          the default working directory; with --reuse, a link (reused_directories.py)

@@ -41,7 +41,7 @@ from gpulayer.runtime.process import cgroups, orphans
 from gpulayer.runtime.process.abandoned_shims import abandoned_shims
 from gpulayer.runtime.process.adoption import OnDisk, found_dead_run, found_run
 from gpulayer.runtime.process.attempt import AttemptShell
-from gpulayer.runtime.process.attempt_context import Services
+from gpulayer.runtime.process.attempt_context import ProvideBundle, Services, no_bundles
 from gpulayer.runtime.process.environment import with_user
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.sandboxes import Sandboxes
@@ -100,6 +100,7 @@ class Supervisor:
         wanted: Callable[[], Mapping[AttemptId, Order]] = dict,
         is_withdrawn: Callable[[AttemptId], bool] = lambda _: False,
         tethered: bool = False,
+        provide_bundle: ProvideBundle = no_bundles,
     ) -> None:
         """Configure the supervisor.
 
@@ -137,6 +138,7 @@ class Supervisor:
             log={"max_bytes": log_max_bytes, "keep": log_keep},
             nofile=nofile,
             boot_id=boot_id(),
+            provide_bundle=provide_bundle,
         )
         devices.renewed = self._share_locks_again
         devices.find_misuse = self._find_gpu_misuse

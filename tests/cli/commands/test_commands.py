@@ -628,8 +628,8 @@ def test_a_job_that_never_fits_warns_when_detached_too(daemon: Daemon) -> None:
 @pytest.mark.full
 def test_a_local_file_outside_the_sandbox_gets_a_note(daemon: Daemon) -> None:
     (daemon.home / "train.py").write_text("print('trained')\n")
-    done = daemon.cli("submit", "--", "python3", "train.py")
-    assert done.returncode == 2
+    done = daemon.cli("submit", "--", "cat", "train.py")
+    assert done.returncode == 1
     (note,) = (line for line in done.stderr.splitlines() if line.startswith("note: train.py "))
     pin(note)
     done = daemon.cli("submit", "--workdir", ".", "--", "python3", "train.py")

@@ -1,0 +1,100 @@
+"""Count the nodes that hold a bundle, and have more nodes fetch it until it survives the loss of one."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+
+import trio
+
+from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.to_leader import ask_node
+from gpulayer.core.bundle_holders import copies_required, ranked_nodes
+from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.ids import NodeId
+from gpulayer.wire.peer.messages import RequestHead
+
+BUNDLE_PATH = "/v1/local/bundles/{digest}"
+# A request waits this long for a transfer, and then reports that it is still in progress.
+TRANSFER_WAIT_SECONDS = 3.0
+# These two keep the response to a client within its timeout of 30 s.
+PEER_SECONDS_MAX = 8.0
+SEARCH_SECONDS_MAX = 20.0
+NODES_AT_A_TIME = 8
+
+
+async def is_held_here(node: NodeFacade, digest: str, *, fetch: bool, source: NodeId | None = None) -> bool:
+    """Return whether this node holds the bundle. With `fetch`, False means that the transfer is in progress."""
+    if not fetch:
+        return not await node.bundles.missing(digest)
+    with trio.move_on_after(TRANSFER_WAIT_SECONDS):
+        await node.bundles.fetch(digest, source)
+        return True
+    return False
+
+
+async def _is_held(node: NodeFacade, holder: NodeId, digest: str, *, fetch: bool) -> bool:
+    if holder == node.node_id:
+        return await is_held_here(node, digest, fetch=fetch)
+    path = BUNDLE_PATH.format(digest=digest)
+    head = RequestHead(method="POST" if fetch else "GET", path=path, query="", headers=(), role="node")
+    with trio.move_on_after(PEER_SECONDS_MAX):
+        return bool(json.loads(await ask_node(node, holder, head))["held"])
+    raise GpulayerError(f"no response within {PEER_SECONDS_MAX:g}s")
+
+
+async def find_holders(node: NodeFacade, digest: str, enough: int) -> set[NodeId]:
+    """Return nodes that hold the whole bundle durably. The search ends when it has found `enough`."""
+    holders: set[NodeId] = set()
+    candidates = ranked_nodes(node.table(), digest)
+
+    async def search() -> None:
+        while candidates:
+            candidate = candidates.pop(0)
+            try:
+                if await _is_held(node, candidate, digest, fetch=False):
+                    holders.add(candidate)
+            except GpulayerError:
+                continue  # a node that cannot confirm its copy does not count
+            if len(holders) >= enough:
+                nursery.cancel_scope.cancel()
+
+    with trio.move_on_after(SEARCH_SECONDS_MAX):
+        async with trio.open_nursery() as nursery:
+            for _ in range(NODES_AT_A_TIME):
+                nursery.start_soon(search)
+    return holders
+
+
+async def replicate(node: NodeFacade, digest: str, holders: Collection[NodeId]) -> bool:
+    """Have one more node fetch the bundle if `holders` are too few. Returns False while that is in progress.
+
+    Raises Refused if no other node can take it.
+    """
+    table = node.table()
+    if len(holders) >= copies_required(table):
+        return True
+    problems = []
+    with trio.move_on_after(SEARCH_SECONDS_MAX):
+        for candidate in ranked_nodes(table, digest):
+            if candidate not in holders:
+                try:
+                    return await _is_held(node, candidate, digest, fetch=True)
+                except GpulayerError as error:
+                    problems.append(f"{table.nodes[candidate].name}: {error.message}")
+    raise Refused(
+        f"cannot copy the bundle to a second node: {'; '.join(problems[:3]) or 'no other node is reachable'}",
+        hint="see gpulayer node list; start or fix another node, or remove nodes that are permanently gone",
+        code="bundle_not_stored",
+    )
+
+
+async def require_stored(node: NodeFacade, digest: str, *, copies: int | None = None) -> None:
+    """Raise Refused unless enough nodes hold the bundle."""
+    copies = copies or copies_required(node.table())
+    if (found := len(await find_holders(node, digest, copies))) < copies:
+        raise Refused(
+            f"bundle {digest[:12]} is stored on {found} of the required {copies} reachable nodes",
+            hint="upload it again with --bundle, or start the nodes that are down",
+            code="bundle_not_stored",
+        )

@@ -1,0 +1,62 @@
+"""Decide which local files a job request ships: a directory, the command's script, or none."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+# Stands for the bundle in a specification until the upload has computed the real digest.
+PENDING_DIGEST = "0" * 64
+
+_INTERPRETER = re.compile(r"(python|pypy)[0-9.]*|bash|sh|dash|zsh|node|ruby|perl|julia|Rscript|torchrun")
+_LAUNCHERS = (("uv", "run"), ("accelerate", "launch"), ("streamlit", "run"))
+# Options that take no separate value, and after which the next argument is still the script.
+_PLAIN_OPTION = re.compile(r"-[uBOEIqx]+|--standalone|--(nproc.per.node|nnodes|num.processes)=.*")
+
+
+class BundleSource(Struct, frozen=True):
+    directory: str
+    script: str | None = None
+    """If set, only this file is shipped, because the command names it."""
+
+
+class UploadProgress(Struct, frozen=True, kw_only=True):
+    """The state of a bundle's upload, as `Client.on_upload` receives it."""
+
+    stage: str
+    """reading, sending, replicating or done."""
+    files: int
+    size_bytes: int
+    done_bytes: int
+    """The bytes read so far, or in later stages the bytes sent."""
+    total_bytes: int
+    script: str | None = None
+
+
+def script_source(argv: Sequence[str]) -> BundleSource | None:
+    """Return the script that the command executes, if it is a file below the current directory.
+
+    Such a command cannot run in an empty sandbox. Other arguments are never shipped: they may name an output.
+    """
+    path = script_in(argv)
+    if path is None or os.path.isabs(path) or ".." in path.split("/") or not os.path.isfile(path):
+        return None
+    return BundleSource(os.getcwd(), os.path.normpath(path))
+
+
+def script_in(argv: Sequence[str]) -> str | None:
+    """Return the argument that a command executes as a script, if that is certain."""
+    program, *rest = argv
+    if "/" in program and not os.path.isabs(program):
+        return None if _INTERPRETER.fullmatch(os.path.basename(program)) else program
+    if (os.path.basename(program), *rest[:1]) in _LAUNCHERS:
+        rest = rest[1:]
+        if rest and _INTERPRETER.fullmatch(rest[0]):
+            rest = rest[1:]
+    elif not _INTERPRETER.fullmatch(os.path.basename(program)):
+        return None
+    first = next((word for word in rest if not _PLAIN_OPTION.fullmatch(word)), "-")
+    return None if first.startswith("-") else first

@@ -1,0 +1,113 @@
+"""Upload the bundle of a submit or an update, and wait until the cluster holds it durably. Blocks."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar, cast
+
+from msgspec.structs import replace
+
+from gpulayer.client.bundle_source import BundleSource, UploadProgress
+from gpulayer.client.calls import Call, Document, SubmitRetries
+from gpulayer.client.transport import Transport
+from gpulayer.files.bundle_pack import PackedBundle
+from gpulayer.files.bundle_scan import scan
+from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
+
+T = TypeVar("T")
+
+_CONNECTIONS = 4
+# A node that keeps asking for the same chunk has a faulty disk.
+_SENDS_PER_CHUNK_MAX = 3
+# Allows the largest bundle at about 1 MB/s between two nodes.
+_REPLICATION_SECONDS_MAX = 3600.0
+
+
+def with_bundle(
+    call: Call[T],
+    transport: Transport,
+    report: Callable[[UploadProgress], None] | None,
+    check_cancelled: Callable[[], None] = lambda: None,
+) -> Call[T]:
+    """Upload `call.bundle`, and return the call with the bundle's digest in its specification."""
+    assert call.bundle is not None
+
+    def on_progress(progress: UploadProgress) -> None:
+        check_cancelled()
+        if report is not None:
+            report(progress)
+        elif progress.script and progress.stage == "done":
+            logging.getLogger("gpulayer").warning("shipped only %s; bundle='.' ships its directory", progress.script)
+
+    try:
+        digest = upload(call.bundle, transport, on_progress)
+    except (NotFound, Refused) as error:
+        if call.bundle.script is not None and (isinstance(error, NotFound) or error.code == "feature_level_too_low"):
+            return replace(call, bundle=None)  # an older cluster gets the request that an older client would send
+        if isinstance(error, NotFound):
+            raise Refused(f"the daemon at {transport.address} does not support bundles", hint="upgrade it") from error
+        raise
+    body = cast(Document, call.body)
+    part = next((key for key in ("spec", "changes") if key in body), None)
+    body = body | ({"bundle": digest} if part is None else {part: body[part] | {"bundle": digest}})
+    return replace(call, body=body, bundle=None)
+
+
+def upload(source: BundleSource, transport: Transport, report: Callable[[UploadProgress], None]) -> str:
+    """Send the chunks that the node lacks, and return the bundle's digest."""
+    entries = scan(source.directory, source.script)
+    size, files = sum(entry.size for entry in entries), sum(entry.kind != "directory" for entry in entries)
+    progress = UploadProgress(
+        stage="reading", files=files, size_bytes=size, done_bytes=0, total_bytes=size, script=source.script
+    )
+
+    def advance(count: int, **changes: Any) -> None:
+        nonlocal progress
+        progress = replace(progress, **{"done_bytes": progress.done_bytes + count} | changes)
+        report(progress)
+
+    def send(digest: str) -> int:
+        content = packed.chunk(digest)
+        _retried(transport, Call(method="POST", path=f"/v1/chunks/{digest}", body=content, read=lambda _: None))
+        return len(content)
+
+    def read_state(found: Any) -> tuple[dict[str, int], bool]:
+        return {digest: packed.size_of(digest) for digest in found["missing"]}, found["durable"]
+
+    packed = PackedBundle(source.directory, entries, advance)
+    progress = replace(progress, done_bytes=0, total_bytes=0)
+    store = Call(method="POST", path=f"/v1/bundles/{packed.digest}", body={}, read=read_state)
+    sends: dict[str, int] = {}
+    deadline = time.monotonic() + _REPLICATION_SECONDS_MAX
+    while time.monotonic() < deadline:
+        missing, is_durable = _retried(transport, store)
+        if is_durable:
+            advance(0, stage="done")
+            return packed.digest
+        advance(
+            0, stage="sending" if missing else "replicating", total_bytes=progress.total_bytes + sum(missing.values())
+        )
+        sends |= {digest: sends.get(digest, 0) + 1 for digest in missing}
+        if max(sends.values(), default=0) > _SENDS_PER_CHUNK_MAX:
+            raise GpulayerError("the node keeps losing chunks of the bundle", hint="check its disk and its log")
+        pool = ThreadPoolExecutor(_CONNECTIONS)
+        try:
+            for count in pool.map(send, missing):
+                advance(count)
+                deadline = time.monotonic() + _REPLICATION_SECONDS_MAX
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+    raise Unreachable("the bundle did not reach a second node within an hour", hint="see gpulayer node list")
+
+
+def _retried(transport: Transport, call: Call[T]) -> T:
+    """Send an idempotent request, also across a restart of the daemon."""
+    retries = SubmitRetries()
+    while True:
+        try:
+            return transport.call(call)
+        except Unreachable as error:
+            time.sleep(retries.pause_after(error))

@@ -1,0 +1,139 @@
+"""List the entries of a directory that belong in its bundle, and refuse what a bundle cannot hold."""
+
+from __future__ import annotations
+
+import heapq
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from pathspec import GitIgnoreSpec
+
+from gpulayer.model.bundle import BUNDLE_BYTES_MAX, ENTRIES_MAX, PATH_BYTES_MAX, Entry, stays_inside
+from gpulayer.model.errors import InvalidRequest, escaped
+from gpulayer.model.units import format_bytes
+
+_IGNORE_FILES = (".gitignore", ".gpulayerignore")
+_IGNORE_BYTES_MAX = 2**20
+_ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
+_EXCLUDE = "list it in .gpulayerignore"
+
+
+class _Rules(NamedTuple):
+    base: str
+    """The directory of the ignore file, with a trailing slash."""
+    patterns: GitIgnoreSpec
+
+
+def scan(directory: str, only: str | None = None) -> list[Entry]:
+    """Return the entries, parents first. `only` selects one file by its relative path. Raises InvalidRequest."""
+    root = os.path.realpath(directory)
+    entries: list[Entry] = []
+    try:
+        for entry in _walk(root, _inherited_rules(root)) if only is None else _single(root, only):
+            entries.append(entry)
+            if len(entries) > ENTRIES_MAX:
+                where = entry.path.partition("/")[0]
+                problem = f"{directory} has more than {ENTRIES_MAX} entries; the limit was reached in {where}"
+                raise refusal(problem, "list directories that the job does not need in .gpulayerignore")
+    except OSError as error:
+        raise unreadable(error) from error
+    if (size := sum(entry.size for entry in entries)) > BUNDLE_BYTES_MAX:
+        largest = heapq.nlargest(5, entries, key=lambda entry: entry.size)
+        raise refusal(
+            f"{directory} has {format_bytes(size)}, and the limit is {format_bytes(BUNDLE_BYTES_MAX)}; the largest "
+            f"files are {', '.join(f'{each.path} ({format_bytes(each.size)})' for each in largest if each.size)}",
+            "list them in .gpulayerignore, and keep models and data sets in a volume",
+        )
+    return entries
+
+
+def _single(root: str, path: str) -> Iterator[Entry]:
+    for parent in reversed(Path(path).parents[:-1]):
+        yield Entry(str(parent), "directory")
+    yield _file(path, os.stat(os.path.join(root, path)))
+
+
+def _walk(root: str, inherited: list[_Rules]) -> Iterator[Entry]:
+    unvisited = [("", inherited)]
+    while unvisited:
+        prefix, rules = unvisited.pop()
+        directory = os.path.join(root, prefix)
+        with os.scandir(directory) as listing:
+            children = sorted(listing, key=lambda child: child.name)
+        rules = rules + _rules_in(directory)
+        for child in children:
+            path, is_directory = prefix + child.name, child.is_dir(follow_symlinks=False)
+            if child.name == ".git" or _is_ignored(child.path + "/" * is_directory, rules):
+                continue
+            if child.is_dir() and any(os.path.exists(f"{child.path}/{name}") for name in _ENVIRONMENT_MARKERS):
+                continue
+            _check_name(path)
+            if is_directory:
+                unvisited.append((path + "/", rules))
+                yield Entry(path, "directory")
+            elif child.is_symlink():
+                _check_name(target := os.readlink(child.path))
+                if not stays_inside(path, target):
+                    hint = f"use a relative link to a file in the bundle, copy the target, or {_EXCLUDE}"
+                    raise refusal(f"the link {path} leads outside the bundle, to {target}", hint)
+                yield Entry(path, "link", target=target)
+            else:
+                yield _file(path, child.stat(follow_symlinks=False))
+
+
+def _file(path: str, found: os.stat_result) -> Entry:
+    if not stat.S_ISREG(found.st_mode):
+        raise refusal(f"{path} is a device, socket or named pipe", f"remove it, or {_EXCLUDE}")
+    return Entry(path, "executable" if found.st_mode & stat.S_IXUSR else "file", found.st_size)
+
+
+def _check_name(path: str) -> None:
+    try:
+        if len(path.encode()) > PATH_BYTES_MAX:
+            raise refusal(f"the path {path[:200]}… exceeds {PATH_BYTES_MAX} bytes", f"shorten it, or {_EXCLUDE}")
+    except UnicodeEncodeError:
+        raise refusal(f"the name {path} is not valid UTF-8", f"rename it, or {_EXCLUDE}") from None
+
+
+def _inherited_rules(root: str) -> list[_Rules]:
+    """Return the rules of the parent directories in the same Git repository, unless they exclude `root` itself."""
+    rules: list[_Rules] = []
+    for below, parent in zip((Path(root), *Path(root).parents), Path(root).parents, strict=False):
+        if os.path.exists(below / ".git"):
+            return [] if _is_ignored(root + "/", rules) else rules
+        rules = _rules_in(os.path.join(parent, "")) + rules
+    return []
+
+
+def _rules_in(directory: str) -> list[_Rules]:
+    found = []
+    for name in _IGNORE_FILES:
+        if os.path.isfile(path := directory + name):
+            with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:
+                text = file.read(_IGNORE_BYTES_MAX + 1)
+            if len(text) > _IGNORE_BYTES_MAX:
+                raise refusal(f"{path} exceeds {format_bytes(_IGNORE_BYTES_MAX)}", "use fewer patterns")
+            try:
+                found.append(_Rules(directory, GitIgnoreSpec.from_lines(text.split("\n"))))
+            except ValueError as error:
+                raise refusal(f"{path} has an invalid pattern: {error}", "fix or remove that line") from None
+    return found
+
+
+def _is_ignored(path: str, rules: list[_Rules]) -> bool:
+    """Apply the innermost ignore file that has a matching pattern, as Git does."""
+    for base, patterns in reversed(rules):
+        if (verdict := patterns.check_file(path[len(base) :]).include) is not None:
+            return verdict
+    return False
+
+
+def unreadable(error: OSError) -> InvalidRequest:
+    return refusal(f"cannot read {error.filename or 'a file'}: {error.strerror}", "check the path and its permissions")
+
+
+def refusal(problem: str, hint: str) -> InvalidRequest:
+    return InvalidRequest(f"bundle: {escaped(problem)}", hint=hint, field="bundle")

@@ -1,0 +1,71 @@
+"""Bound this node's chunk cache, and on the leader restore the second copy of bundles after a node is lost."""
+
+from __future__ import annotations
+
+import json
+
+import structlog
+import trio
+
+from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.to_leader import ask_leader
+from gpulayer.api.remote.bundle_copies import find_holders, replicate
+from gpulayer.api.routes.bundles import NEEDED_PATH
+from gpulayer.core.bundle_holders import COPIES, needed_bundles
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import NodeId
+from gpulayer.runtime.ticks import next_tick
+from gpulayer.wire.peer.messages import RequestHead
+
+log = structlog.get_logger()
+
+POLL_SECONDS = 5.0
+EVICTION_SECONDS = 300.0
+# Copies are counted whenever the set of live nodes changes, and otherwise this often.
+RECOUNT_SECONDS = 600.0
+RETRY_SECONDS = 30.0
+
+
+async def evict_chunks(node: NodeFacade) -> None:
+    """Evict periodically. Without a leader, nothing is evicted."""
+    head = RequestHead(method="GET", path=NEEDED_PATH, query="", headers=(), role="node")
+    while True:
+        await trio.sleep(EVICTION_SECONDS)
+        try:
+            if not await node.bundles.in_thread(node.bundles.store.root.exists):
+                continue
+            if node.leads:
+                await node.read()
+                needed = needed_bundles(node.state)
+            else:
+                needed = json.loads(await ask_leader(node, head))["bundles"]
+            if removed := await node.bundles.in_thread(node.bundles.store.evict, needed):
+                log.info("chunks.evicted", count=removed)
+        except GpulayerError as error:
+            log.info("chunks.not_evicted", reason=error.message)
+
+
+async def restore_copies(node: NodeFacade) -> None:
+    counted_with: set[tuple[NodeId, int]] = set()
+    due = 0.0
+    while True:
+        await next_tick(POLL_SECONDS)
+        if not node.leads or not (needed := needed_bundles(node.state)):
+            counted_with = set()
+            continue
+        alive = {(each.id, each.epoch) for each in node.table().nodes.values() if each.state == "alive"}
+        if alive != counted_with or trio.current_time() >= due:
+            pauses = [await _restore(node, digest) for digest in needed]
+            counted_with, due = alive, trio.current_time() + min(pauses)
+
+
+async def _restore(node: NodeFacade, digest: str) -> float:
+    """Add a copy of a bundle if it needs one, and return the seconds until the next count."""
+    if not (holders := await find_holders(node, digest, COPIES)):
+        log.warning("bundle.unavailable", digest=digest)
+        return RETRY_SECONDS
+    try:
+        return RECOUNT_SECONDS if await replicate(node, digest, holders) else 0.0
+    except GpulayerError as error:
+        log.warning("bundle.not_replicated", digest=digest, reason=error.message)
+        return RETRY_SECONDS

@@ -1,0 +1,82 @@
+"""Get an attempt's bundle to this node and into its working directory before the first run."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from gpulayer.model.errors import GpulayerError, StorageFailed, Unreachable
+from gpulayer.model.replica import Reason
+from gpulayer.runtime.process.attempt_context import AttemptContext
+
+# A holder's daemon may be restarting, and a batch that fails to start is not tried again.
+UNAVAILABLE_SECONDS_MAX = 60.0
+RETRY_SECONDS = 2.0
+STOP_POLL_SECONDS = 0.1
+
+
+class RunBundle:
+    """Both steps return the reason why the run cannot start, or None. A stop interrupts them."""
+
+    def __init__(self, context: AttemptContext) -> None:
+        self._context = context
+        self._marker = context.directory / "bundle.done"
+        self._work = context.services.sandboxes.work(context.id)
+        self.stopped_run = 0
+        """The latest run for which a stop has been queued."""
+
+    async def fetch(self, digest: str | None, run: int) -> Reason | None:
+        if digest is None or await trio.to_thread.run_sync(self._is_unpacked, digest):
+            return None
+        return await self._until_stopped(run, partial(self._context.services.provide_bundle, digest, None))
+
+    async def unpack(self, digest: str | None, run: int) -> Reason | None:
+        """Raises OSError if the result cannot be recorded."""
+        if digest is None or await trio.to_thread.run_sync(self._is_unpacked, digest):
+            return None
+        failure = await self._until_stopped(run, partial(self._context.services.provide_bundle, digest, self._work))
+        if failure is None:
+            await trio.to_thread.run_sync(self._marker.write_text, self._stamp(digest))
+        return failure
+
+    def _stamp(self, digest: str) -> str:
+        # The files are not synced, so they are written again after a reboot.
+        return f"{digest} {self._context.services.boot_id}\n"
+
+    def _is_unpacked(self, digest: str) -> bool:
+        with suppress(OSError, ValueError):
+            return self._marker.read_text() == self._stamp(digest) and any(self._work.iterdir())
+        return False
+
+    async def _until_stopped(self, run: int, step: Callable[[], Awaitable[None]]) -> Reason | None:
+        context = self._context
+        result: Reason | None = Reason(code="cancelled", text="it was stopped while its bundle was being fetched")
+
+        async def work() -> None:
+            nonlocal result
+            result = await self._with_retries(step)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(work)
+            while self.stopped_run < run and not context.services.is_withdrawn(context.id):  # noqa: ASYNC110
+                await trio.sleep(STOP_POLL_SECONDS)
+            nursery.cancel_scope.cancel()
+        return result
+
+    async def _with_retries(self, step: Callable[[], Awaitable[None]]) -> Reason | None:
+        for retries_left in reversed(range(int(UNAVAILABLE_SECONDS_MAX / RETRY_SECONDS))):
+            try:
+                await step()
+                break
+            except StorageFailed as error:
+                code = "disk_full" if error.code == "disk_full" else "spawn_failed"
+                return Reason(code=code, text=error.message, hint=error.hint)
+            except GpulayerError as error:
+                if not retries_left or not isinstance(error, Unreachable):
+                    return Reason(code="bundle_unavailable", text=error.message, hint=error.hint)
+            await trio.sleep(RETRY_SECONDS)
+        return None

@@ -1,0 +1,83 @@
+"""Write a bundle's files into a sandbox's working directory. Blocks.
+
+The tree is built beside the working directory and then moved in, so a failure leaves none of it in use.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from gpulayer.model.bundle import CHUNK_BYTES, Group, malformed
+from gpulayer.runtime.storage.chunk_store import ChunkStore
+
+
+def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable[[], None] = lambda: None) -> None:
+    """Raises ChunksMissing, InvalidRequest or OSError. Files in `work` that the bundle does not have are kept."""
+    _, groups = store.manifest(digest)
+    staged = work.with_name("bundle.new")
+    shutil.rmtree(staged, ignore_errors=True)
+    store.require_space(sum(group.size for group in groups))
+    staged.mkdir(mode=0o700)
+    try:
+        for group in groups:
+            _write(group, _contents(store, group, check_cancelled), staged)
+        work.mkdir(mode=0o700, exist_ok=True)
+        _move_into(staged, work)
+    finally:
+        shutil.rmtree(staged, ignore_errors=True)
+
+
+def _contents(store: ChunkStore, group: Group, check_cancelled: Callable[[], None]) -> Iterator[memoryview]:
+    left = group.size
+    for digest in group.chunks:
+        check_cancelled()
+        content = store.read(digest)
+        if len(content) != min(left, CHUNK_BYTES):
+            raise malformed(f"the content of {group.entries[0].path[:200]!r} does not have its stated size")
+        left -= len(content)
+        yield memoryview(content)
+
+
+def _write(group: Group, contents: Iterator[memoryview], root: Path) -> None:
+    """Create a group's entries. The manifest was validated, so every parent is a directory that this call made."""
+    rest = memoryview(b"")
+    for entry in group.entries:
+        path = f"{root}/{entry.path}"
+        if entry.kind == "directory":
+            os.mkdir(path, 0o755)
+        elif entry.kind == "link":
+            os.symlink(entry.target, path)
+        else:
+            fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o755 if entry.kind == "executable" else 0o644)
+            try:
+                left = entry.size
+                while left:
+                    rest = rest or next(contents)
+                    written = os.write(fd, rest[:left])
+                    rest, left = rest[written:], left - written
+            finally:
+                os.close(fd)
+
+
+def _move_into(source: Path, target: Path) -> None:
+    """Merge one tree into another. A link in the target is replaced, never followed."""
+    unvisited = [(source, target)]
+    while unvisited:
+        source, target = unvisited.pop()
+        for name in os.listdir(source):
+            new, old = source / name, target / name
+            if _is_directory(new) and _is_directory(old):
+                unvisited.append((new, old))
+                continue
+            if _is_directory(old):
+                shutil.rmtree(old)
+            else:
+                old.unlink(missing_ok=True)
+            new.rename(old)
+
+
+def _is_directory(path: Path) -> bool:
+    return not path.is_symlink() and path.is_dir()

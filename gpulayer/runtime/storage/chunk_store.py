@@ -1,0 +1,164 @@
+"""Store the chunks of bundles as `<data>/chunks/<digest>`. All methods block, and threads may share the store.
+
+A chunk is synced before it gets its name, and verified on every read. Its modification time is that of its last use.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import tempfile
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+
+from gpulayer.model import bundle
+from gpulayer.model.bundle import Group, Root, checked_digest, digest_of
+from gpulayer.model.errors import InvalidRequest
+
+log = structlog.get_logger()
+
+# Chunks that no live job needs may take this much space.
+CACHE_BYTES_MAX = 10 * 2**30
+CACHE_FRACTION_OF_DISK = 0.05
+# Protects an upload in progress, whose job has not been submitted yet.
+RECENT_SECONDS = 900.0
+
+
+class ChunksMissing(Exception):
+    def __init__(self, digests: list[str]) -> None:
+        self.digests = digests
+
+
+class ChunkStore:
+    def __init__(self, data_dir: Path, reserve_bytes: int = 0) -> None:
+        """`reserve_bytes` of the disk stay free for the Raft log and the replicas' output."""
+        self.root = data_dir / "chunks"
+        self._reserve_bytes = reserve_bytes
+        self._eviction = threading.Lock()
+
+    def write(self, digest: str, content: bytes) -> None:
+        """Raises InvalidRequest if the content has another digest, and OSError."""
+        if digest_of(content) != digest:
+            raise InvalidRequest(f"the content of chunk {digest[:12]} does not match its digest", hint="send it again")
+        self.require_space(len(content))
+        self.root.mkdir(mode=0o700, exist_ok=True)
+        fd, temporary = tempfile.mkstemp(dir=self.root, prefix="new.")
+        try:
+            with open(fd, "wb") as file:
+                file.write(content)
+                file.flush()
+                os.fsync(fd)
+            os.rename(temporary, self.root / digest)
+        except BaseException:
+            os.unlink(temporary)
+            raise
+
+    def require_space(self, size: int) -> None:
+        if shutil.disk_usage(self.root.parent).free < size + self._reserve_bytes:
+            raise OSError(errno.ENOSPC, "the disk is full, or would have less than storage.free_min left")
+
+    def read(self, digest: str) -> bytes:
+        """Return a verified chunk. A corrupt one is deleted. Raises ChunksMissing."""
+        path = self.root / checked_digest(digest)
+        try:
+            with open(path, "rb") as file:
+                content = file.read(bundle.CHUNK_BYTES)
+            if digest_of(content) == digest:
+                return content
+        except FileNotFoundError:
+            raise ChunksMissing([digest]) from None
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+        log.warning("chunk.corrupt", digest=digest)
+        path.unlink(missing_ok=True)
+        raise ChunksMissing([digest])
+
+    def manifest(self, digest: str) -> tuple[tuple[str, ...], list[Group]]:
+        """Return a bundle's pages and its validated groups. Raises ChunksMissing or InvalidRequest."""
+        pages = bundle.decoded(self.read(digest), Root).pages
+        if absent := [page for page in pages if not (self.root / page).exists()]:
+            raise ChunksMissing(absent)
+        groups: list[Group] = []
+        size = 0
+        for page in pages:
+            content = self.read(page)
+            if (size := size + len(content)) > bundle.MANIFEST_BYTES_MAX:
+                raise bundle.malformed(f"its manifest exceeds {bundle.MANIFEST_BYTES_MAX} bytes")
+            groups += bundle.decoded(content, tuple[Group, ...])
+        bundle.validate(groups)
+        return pages, groups
+
+    def missing(self, digest: str) -> list[str]:
+        """Return the chunks to get next: the root, pages or data. If there are none, the bundle is durable here.
+
+        Marks the bundle's chunks as used.
+        """
+        try:
+            absent = [each for each in self._chunks_of(digest) if not self._touch(each)]
+        except ChunksMissing as error:
+            return error.digests
+        for directory in () if absent else (self.root, self.root.parent):
+            fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+        return absent
+
+    def verify(self, digest: str) -> int:
+        """Read all of a bundle, which deletes its corrupt chunks. Returns the number of chunks known to be missing."""
+        try:
+            chunks = self._chunks_of(digest)
+        except ChunksMissing as error:
+            return len(error.digests)
+        missing = 0
+        for each in chunks:
+            try:
+                self.read(each)
+            except ChunksMissing:
+                missing += 1
+        return missing
+
+    def _chunks_of(self, digest: str) -> Iterable[str]:
+        pages, groups = self.manifest(digest)
+        return dict.fromkeys((digest, *pages, *(chunk for group in groups for chunk in group.chunks)))
+
+    def _touch(self, digest: str) -> bool:
+        with self._eviction, suppress(FileNotFoundError):
+            os.utime(f"{self.root}/{digest}")
+            return True
+        return False
+
+    def evict(self, needed: Iterable[str], *, cache_bytes: int | None = None) -> int:
+        """Delete the least recently used chunks outside `needed` that exceed the cache size, and count them."""
+        if not self.root.exists():
+            return 0
+        if cache_bytes is None:
+            disk = shutil.disk_usage(self.root)
+            is_low = disk.free < self._reserve_bytes + bundle.CHUNK_BYTES
+            cache_bytes = 0 if is_low else min(CACHE_BYTES_MAX, int(disk.total * CACHE_FRACTION_OF_DISK))
+        kept: set[str] = set()
+        for digest in needed:
+            with suppress(ChunksMissing, InvalidRequest):  # this node is not one of the bundle's holders
+                kept.update(self._chunks_of(digest))
+        cached = []
+        for name in set(os.listdir(self.root)) - kept:
+            with suppress(FileNotFoundError):
+                found = os.stat(self.root / name)
+                cached.append((found.st_mtime, name, max(found.st_size, found.st_blocks * 512)))
+        excess, removed = sum(size for _, _, size in cached) - cache_bytes, 0
+        for _, name, size in sorted(cached):
+            if excess <= 0:
+                break
+            with self._eviction, suppress(FileNotFoundError):
+                if abs(time.time() - os.stat(self.root / name).st_mtime) > RECENT_SECONDS:
+                    os.unlink(self.root / name)
+                    excess, removed = excess - size, removed + 1
+        return removed
