@@ -100,3 +100,14 @@ def test_a_queued_job_gets_the_directory_of_the_job_that_it_waited_for(hosts):
     jobs = [first.batch(["sh", "-c", "echo >> n; wc -l < n"], reuse="q", node=first.name, cpus=cpus) for _ in range(4)]
     first.wait_ended(jobs[-1])
     assert [first.replica(job)["sandbox_state"] for job in jobs] == ["fresh", "reused", "reused", "reused"]
+
+
+def test_a_bundle_overwrites_its_files_in_a_reused_sandbox_and_setup_runs_again(hosts, tmp_path):
+    first, second = hosts.all
+    for version in ("one", "two"):
+        (tmp_path / "code").write_text(f"{version}\n")
+        options = {"bundle": tmp_path, "setup": "cat code >> history", "reuse": "code", "node": second.name}
+        job = first.client().submit(gl.batch(["cp", "history", "result"], **options))
+        assert first.wait_ended(job.id)["state"] == "succeeded"
+    assert first.cli("job", "cp", f"{job.id}:result", str(tmp_path / "result")).returncode == 0
+    assert (tmp_path / "result").read_text() == "one\ntwo\n"
