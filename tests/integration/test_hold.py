@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.integration.daemon import SECONDS_MAX, wait_for
+from tests.integration.daemon import SECONDS_MAX, read, wait_for
 from tests.integration.test_sessions import GPU, STUBBORN, session_pids, start
 
 pytestmark = pytest.mark.full
@@ -51,8 +51,10 @@ def test_a_held_replica_is_fixed_by_hand_across_daemon_restarts(make_daemon, tmp
     assert daemon.cli("job", "release", "web").returncode == 5
 
     # This stop needs SIGKILL, after which the cgroup must still accept processes.
+    cgroups = read(f"/proc/{after['pid']}/cgroup")
     daemon.client().job("web").hold(0)
     daemon.wait_replica("web", is_held)
+    assert daemon.client().job("web").exec(["cat", "/proc/self/cgroup"]).stdout == cgroups
     session = open_session(daemon)
     assert daemon.cli("job", "cancel", "web", "--wait", "60s").returncode == 0
     assert session_pids(daemon) == []

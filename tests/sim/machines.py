@@ -29,6 +29,7 @@ from gpulayer.core.replica.messages import (
     RunExited,
     RunStarted,
     SetCheck,
+    SetHold,
     StartFailed,
     StartRefused,
     StartRun,
@@ -222,6 +223,8 @@ class Machine:
             case StopRun():
                 self._check_drained(attempt, order)
                 self._stop(attempt, effect)
+            case SetHold(run=run, held=False):
+                self._say(attempt, TreeGone(run=run))
             case SetCheck():
                 self._set_check(attempt, effect)
             case WatchConnections():

@@ -405,7 +405,7 @@ def _launch(life: Lifecycle, cause: str, *, counts: bool = False) -> Step:
         passed_check=None,
         is_setup=life.needs_setup,
     )
-    cause = f"setup ({cause})" if life.is_setup else cause
+    cause = f"setup: {cause}" if life.is_setup else cause
     start = msg.StartRun(
         run=life.run,
         cause=cause,
