@@ -18,6 +18,21 @@ def test_a_failed_setup_and_a_missing_program_have_their_own_reasons(daemon, set
     assert daemon.wait_ended(daemon.batch(["./missing"], setup=setup))["reason"]["code"] == code
 
 
+def test_a_setup_sees_the_bundle_and_runs_again_in_a_reused_sandbox(daemon, tmp_path):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code" / "line").write_text("set up\n")
+    options = ["--bundle", str(tmp_path / "code"), "--reuse", "key", "--setup", "cat line >> lines"]
+    for count in (1, 2):
+        assert daemon.cli("submit", *options, "--", "cat", "lines").stdout == "set up\n" * count
+        daemon.wait_nothing_left()
+
+
+def test_an_update_removes_the_setup(daemon):
+    daemon.wait_ready(job := daemon.submit(SERVER, setup="true", pre_stop="true"))
+    done = daemon.cli("job", "update", job, "--unset", "setup", "--unset", "pre-stop", "--min-healthy", "0s")
+    assert (done.returncode, daemon.replica(job)["attempt"], daemon.replica(job)["run"]) == (0, 2, 1)
+
+
 def test_a_setup_survives_a_daemon_restart_and_runs_once(make_daemon, tmp_path):
     daemon = make_daemon().start()
     job = daemon.submit(SERVER, setup=f"echo >> {tmp_path}/count; until test -e {tmp_path}/go; do sleep 0.1; done")
