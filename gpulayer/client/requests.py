@@ -198,8 +198,6 @@ def service(
     - `max_replicas` turns on autoscaling, which needs an exposed service.
     - `setup` is a shell command line that runs once per sandbox before the command, and `pre_stop` one that runs
       before the stop signal.
-    - A relative `workdir` is resolved against the current directory.
-    - `setup` is a shell command line that runs once per sandbox before the command.
     - `bundle` is a local directory that `submit` ships to the nodes as the working directory.
     - A relative `workdir` or `bundle` is resolved against the current directory.
     """

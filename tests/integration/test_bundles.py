@@ -115,6 +115,15 @@ def test_a_replica_that_waits_for_its_bundle_can_be_cancelled_or_repaired(hosts,
     assert client.submit(request).wait(SECONDS_MAX)["state"] == "succeeded"
 
 
+def test_setup_and_a_reused_sandbox_see_the_new_files(hosts, tmp_path):
+    client = hosts[1].client()
+    for version in ("a", "b"):
+        source = tree(tmp_path, {"version": version})
+        job = client.submit(gl.batch(["cat", "seen"], bundle=source, setup="cat version >> seen", reuse="k", node="n1"))
+        assert job.wait(SECONDS_MAX)["state"] == "succeeded"
+    assert hosts[1].output(job.id) == ["ab"]
+
+
 def test_a_second_copy_is_restored_after_a_holder_is_lost(hosts, tmp_path):
     leader = hosts.leader()
     entry = next(node for node in hosts.all if node is not leader)

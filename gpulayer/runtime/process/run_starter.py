@@ -108,6 +108,8 @@ class RunStarter:
             await self._notes.write(None, f"warning: the hold could not lock its GPUs: {refused.reason.text}")
         try:
             await self._connection.locks.share(await self._ensure_shim(order))
+            if failure := await self.bundle.unpack(order.spec.bundle, number + 1):  # run `number` has been stopped
+                await self._notes.write(self._connection.link, f"warning: the hold has no bundle: {failure.text}")
         except (SpawnFailed, ShimGone, ShimSilent, OSError) as error:
             self._log.warning("hold.no_shim", error=str(error))
 
