@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -315,3 +316,15 @@ def test_a_run_lives_in_a_cgroup_that_was_killed_before(new_attempt: Any, cgroup
     assert started["pid"] in tree.cgroup_pids(cgroup)
     attempt.client.ask("stop", signal="KILL", grace_seconds=0, reason="test")
     assert attempt.client.wait_for("exited")["ended_by"] == "stop:test"
+
+
+def test_a_new_daemon_that_saw_a_session_between_two_runs_learns_of_its_end(new_attempt: Any, cgroup: str) -> None:
+    """Without the event, a held replica that was adopted while a shell was still ending would stay in `stopping`."""
+    attempt = new_attempt(cgroup=cgroup)
+    attempt.start("/bin/true")
+    attempt.client.wait_for("gone")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as session:
+        Path(cgroup, "cgroup.procs").write_text(str(session.pid))
+        assert attempt.client.ask("hello")["gone"] is False
+    os.kill(attempt.spawned["pid"], signal.SIGCHLD)  # as the session's keeper does
+    assert attempt.client.wait_for("gone")["run"] == 1
