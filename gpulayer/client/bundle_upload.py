@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar, cast
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from gpulayer.client.bundle_source import BundleSource, UploadProgress
 from gpulayer.client.calls import Call, Document, SubmitRetries
-from gpulayer.client.transport import Transport
+from gpulayer.client.transport import IdleConnections, Transport
 from gpulayer.files.bundle_pack import PackedBundle
 from gpulayer.files.bundle_scan import scan
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
@@ -69,11 +69,6 @@ def upload(source: BundleSource, transport: Transport, report: Callable[[UploadP
         progress = replace(progress, **{"done_bytes": progress.done_bytes + count} | changes)
         report(progress)
 
-    def send(digest: str) -> int:
-        content = packed.chunk(digest)
-        _retried(transport, Call(method="POST", path=f"/v1/chunks/{digest}", body=content, read=lambda _: None))
-        return len(content)
-
     def read_state(found: Any) -> tuple[dict[str, int], bool]:
         return {digest: packed.size_of(digest) for digest in found["missing"]}, found["durable"]
 
@@ -83,7 +78,7 @@ def upload(source: BundleSource, transport: Transport, report: Callable[[UploadP
     sends: dict[str, int] = {}
     deadline = time.monotonic() + _REPLICATION_SECONDS_MAX
     while time.monotonic() < deadline:
-        missing, is_durable = _retried(transport, store)
+        missing, is_durable = _retried(lambda: transport.call(store))
         if is_durable:
             advance(0, stage="done")
             return packed.digest
@@ -93,21 +88,37 @@ def upload(source: BundleSource, transport: Transport, report: Callable[[UploadP
         sends |= {digest: sends.get(digest, 0) + 1 for digest in missing}
         if max(sends.values(), default=0) > _SENDS_PER_CHUNK_MAX:
             raise GpulayerError("the node keeps losing chunks of the bundle", hint="check its disk and its log")
-        pool = ThreadPoolExecutor(_CONNECTIONS)
-        try:
-            for count in pool.map(send, missing):
-                advance(count)
-                deadline = time.monotonic() + _REPLICATION_SECONDS_MAX
-        finally:
-            pool.shutdown(wait=False, cancel_futures=True)
+        if missing:
+            _send_chunks(packed, missing, transport, advance)
+            deadline = time.monotonic() + _REPLICATION_SECONDS_MAX
     raise Unreachable("the bundle did not reach a second node within an hour", hint="see gpulayer node list")
 
 
-def _retried(transport: Transport, call: Call[T]) -> T:
+def _send_chunks(
+    packed: PackedBundle, digests: Iterable[str], transport: Transport, on_sent: Callable[[int], None]
+) -> None:
+    idle: IdleConnections = []
+
+    def send(digest: str) -> int:
+        content = packed.chunk(digest)
+        _retried(lambda: transport.post_bytes(f"/v1/chunks/{digest}", content, idle))
+        return len(content)
+
+    pool = ThreadPoolExecutor(_CONNECTIONS)
+    try:
+        for count in pool.map(send, digests):
+            on_sent(count)
+    finally:
+        pool.shutdown(cancel_futures=True)
+        for connection, _ in idle:
+            connection.close()
+
+
+def _retried(request: Callable[[], T]) -> T:
     """Send an idempotent request, also across a restart of the daemon."""
     retries = SubmitRetries()
     while True:
         try:
-            return transport.call(call)
+            return request()
         except Unreachable as error:
             time.sleep(retries.pause_after(error))

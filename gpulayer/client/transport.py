@@ -13,7 +13,7 @@ import struct
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
-from typing import Any, TypeVar, assert_never
+from typing import Any, TypeAlias, TypeVar, assert_never
 
 from msgspec import Struct
 
@@ -37,6 +37,7 @@ from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamStat
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")
+IdleConnections: TypeAlias = list[tuple[http.client.HTTPConnection, Route]]
 
 _READ_BYTES = 256 * 1024
 
@@ -107,9 +108,7 @@ class Transport:
             connected = connection.sock
             headers = route.headers | (dict(call.headers) if isinstance(call, Call) else {})
             content = None
-            if isinstance(call.body, bytes):
-                content, headers["Content-Type"] = call.body, "application/octet-stream"
-            elif call.body is not None:
+            if call.body is not None:
                 content = encoded(call.body)
                 headers["Content-Type"] = "application/json"
             try:
@@ -125,6 +124,25 @@ class Transport:
             raise
         connection.close()
         raise error_in(content, response.status)
+
+    def post_bytes(self, path: str, content: bytes, idle: IdleConnections) -> None:
+        """Send a binary body on a connection from `idle` or a new one, and leave the connection there for reuse."""
+        try:
+            connection, route = idle.pop()
+        except IndexError:
+            connection, route = self._connected()
+        try:
+            connection.sock.settimeout(ANSWER_SECONDS_MAX)
+            connection.request("POST", path, content, route.headers | {"Content-Type": "application/octet-stream"})
+            response = connection.getresponse()
+            answer = _whole(response)
+        except (OSError, http.client.HTTPException) as error:
+            connection.close()
+            raise self._no_answer(error) from error
+        if not response.will_close:
+            idle.append((connection, route))
+        if response.status >= 400:
+            raise error_in(answer, response.status)
 
     def connect(self) -> tuple[socket.socket, Mapping[str, str]]:
         """Return a new connection to the daemon, and the headers that a request on it needs."""

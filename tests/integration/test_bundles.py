@@ -124,6 +124,22 @@ def test_setup_and_a_reused_sandbox_see_the_new_files(hosts, tmp_path):
     assert hosts[1].output(job.id) == ["ab"]
 
 
+def test_an_interrupted_upload_resumes(hosts, tmp_path):
+    request = gl.batch(["wc", "-c", "data"], bundle=tree(tmp_path, {"data": os.urandom(16 * 2**20)}))
+    client, seen = hosts[1].client(), []
+
+    def interrupt(progress):
+        if progress.stage == "sending" and progress.done_bytes > 4 * 2**20:
+            raise InterruptedError
+
+    client.on_upload = interrupt
+    with pytest.raises(InterruptedError):
+        client.submit(request)
+    client.on_upload = seen.append
+    assert client.submit(request).wait(SECONDS_MAX)["state"] == "succeeded"
+    assert seen[-1].done_bytes <= 12 * 2**20
+
+
 def test_a_second_copy_is_restored_after_a_holder_is_lost(hosts, tmp_path):
     leader = hosts.leader()
     entry = next(node for node in hosts.all if node is not leader)
