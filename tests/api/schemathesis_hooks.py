@@ -53,6 +53,8 @@ def filter_failure(
     context: schemathesis.HookContext, failure: Failure, case: schemathesis.Case, response: schemathesis.Response
 ) -> bool:
     """A word that is right in itself may be the beginning of several jobs' names by now, and is refused then."""
+    if isinstance(failure, RejectedPositiveData) and case.operation.label == "POST /v1/chunks/{digest}":
+        return False  # no schema can require that the body has the digest in the path
     return not (isinstance(failure, RejectedPositiveData) and b"is the beginning of" in response.content)
 
 

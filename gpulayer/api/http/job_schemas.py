@@ -115,9 +115,10 @@ _WITH_OR_WITHOUT_GPUS: list[Json] = [
         },
     },
 ]
-_REUSED_WORKDIR: Json = {
-    "required": ["reuse", "workdir"],
-    "properties": {"reuse": {"type": "string"}, "workdir": {"type": "string"}},
+_CONFLICTING_WORKDIR: Json = {
+    "required": ["workdir"],
+    "properties": {"workdir": {"type": "string"}},
+    "anyOf": [{"required": [key], "properties": {key: {"type": "string"}}} for key in ("reuse", "bundle")],
 }
 _ALONE_OR_TOGETHER: list[Json] = [
     {"title": "placed independently", "properties": {"on_worker_loss": {"const": "replica"}}},
@@ -247,7 +248,7 @@ def _returned(option: Option) -> Json:
 
 def _request(kind: JobKind, required: list[str], kind_schema: Json) -> Json:
     properties = {each.json: _property(each, kind) for each in OPTIONS.values()}
-    return closed(required, kind=kind_schema, **properties) | {"anyOf": _WITH_OR_WITHOUT_GPUS, "not": _REUSED_WORKDIR}
+    return closed(required, kind=kind_schema, **properties) | {"anyOf": _WITH_OR_WITHOUT_GPUS, "not": _CONFLICTING_WORKDIR}
 
 
 JOB_SCHEMAS: dict[str, Json] = {

@@ -20,6 +20,7 @@ _TEXT = {"type": "string"}
 _PREFIX = "A name, an id, or an unambiguous prefix of either"
 _PATH_PARAMETERS: dict[str, Json] = {
     "job": {"description": f"{_PREFIX}. JOB.2 selects a replica.", "pattern": r"^[a-z0-9-]+(?:\.[0-9]{1,6})?$"},
+    "digest": {"description": "A SHA-256 digest.", "pattern": "^[0-9a-f]{64}$", "minLength": 64, "maxLength": 64},
     "node": {"description": f"{_PREFIX}.", "pattern": r"^[a-z0-9-]+$"},
 }
 _STALE = {
