@@ -248,7 +248,10 @@ def _returned(option: Option) -> Json:
 
 def _request(kind: JobKind, required: list[str], kind_schema: Json) -> Json:
     properties = {each.json: _property(each, kind) for each in OPTIONS.values()}
-    return closed(required, kind=kind_schema, **properties) | {"anyOf": _WITH_OR_WITHOUT_GPUS, "not": _CONFLICTING_WORKDIR}
+    return closed(required, kind=kind_schema, **properties) | {
+        "anyOf": _WITH_OR_WITHOUT_GPUS,
+        "not": _CONFLICTING_WORKDIR,
+    }
 
 
 JOB_SCHEMAS: dict[str, Json] = {
