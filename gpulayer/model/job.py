@@ -551,6 +551,9 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         _validate_declared(self, _OF_THE_SPEC)
         _validate_shell_line("setup", self.setup)
         _validate_shell_line("pre_stop", self.pre_stop)
+        if self.pre_stop is None and self.pre_stop_timeout_seconds != PRE_STOP_SECONDS:
+            problem, hint = " has no effect without {other}", "add {other}, or remove {field}; in an update, unset both"
+            raise InvalidOption(OPTIONS["pre_stop_timeout_seconds"], problem, hint=hint, other=OPTIONS["pre_stop"])
         if self.workdir is not None:
             workdir = OPTIONS["workdir"]
             if not self.workdir.startswith("/"):

@@ -164,3 +164,9 @@ def test_a_job_is_named_after_its_program(argv: tuple[str, ...], name: str) -> N
 def test_job_ids_are_ten_base32_letters() -> None:
     assert checked_name(job_id(b"\xff" * 8)) == "j-" + "7" * 10
     assert job_id(b"\x00" * 8) == "j-aaaaaaaaaa"
+
+
+def test_a_pre_stop_timeout_needs_a_pre_stop_command():
+    with pytest.raises(InvalidRequest) as raised:
+        JobSpec(kind="service", name="job", argv=("true",), pre_stop_timeout_seconds=5)
+    assert raised.value.field == "pre-stop-timeout"
