@@ -197,6 +197,8 @@ def _moves(source: str, target: str) -> Iterator[tuple[str, str]]:
     if is_directory and os.path.lexists(target):
         for name in os.listdir(source):
             yield from _moves(f"{source}/{name}", f"{target}/{name}")
+    elif not os.access(parent := os.path.dirname(target), os.W_OK | os.X_OK, effective_ids=True):
+        raise Refused(f"the directory {parent!r} is not writable", hint="change its permissions; nothing was changed")
     else:
         yield source, target
 

@@ -13,7 +13,6 @@ import errno
 import fcntl
 import os
 import re
-import shutil
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -21,6 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from gpulayer.files.removal import remove_tree
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.replica import SandboxState
 
@@ -78,7 +78,7 @@ class ReusedDirectories:
                 with suppress(OSError):
                     key.rmdir()  # only if it is empty
         for directory in unowned:
-            shutil.rmtree(directory, ignore_errors=True)
+            remove_tree(directory)
 
     def _links(self) -> list[Link]:
         return [link for sandbox in self._sandboxes.iterdir() if (link := link_in(sandbox)) is not None]

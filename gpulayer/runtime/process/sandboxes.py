@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias, cast, get_args
 
+from gpulayer.files.removal import remove_tree
 from gpulayer.model.check import CheckStage
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
@@ -173,8 +174,7 @@ class Sandboxes:
         for ended_at_utc, attempt in ended:
             if now_utc - ended_at_utc <= kept_seconds and total <= kept_bytes:
                 break  # the rest are newer
-            # rmtree does not follow symlinks (avoids_symlink_attacks), so a replica cannot redirect it.
-            shutil.rmtree(self.path(attempt), ignore_errors=True)
+            remove_tree(self.path(attempt))
             if not self.path(attempt).exists():
                 total -= sizes[attempt]
                 removed.append(attempt)
