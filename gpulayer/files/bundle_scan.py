@@ -9,8 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from pathspec import GitIgnoreSpec
-
+from gpulayer.files.ignore_patterns import IgnorePatterns
 from gpulayer.model.bundle import BUNDLE_BYTES_MAX, ENTRIES_MAX, PATH_BYTES_MAX, Entry, stays_inside
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.units import format_bytes
@@ -24,7 +23,7 @@ _EXCLUDE = "list it in .gpulayerignore"
 class _Rules(NamedTuple):
     base: str
     """The directory of the ignore file, with a trailing slash."""
-    patterns: GitIgnoreSpec
+    patterns: IgnorePatterns
 
 
 def scan(directory: str, only: str | None = None) -> list[Entry]:
@@ -103,9 +102,15 @@ def _inherited_rules(root: str) -> list[_Rules]:
     rules: list[_Rules] = []
     for below, parent in zip((Path(root), *Path(root).parents), Path(root).parents, strict=False):
         if os.path.exists(below / ".git"):
-            return [] if _is_ignored(root + "/", rules) else rules
+            return [] if _is_excluded_by_parents(Path(root), rules) else rules
         rules = _rules_in(os.path.join(parent, "")) + rules
     return []
+
+
+def _is_excluded_by_parents(root: Path, rules: list[_Rules]) -> bool:
+    """Return whether the rules exclude `root` or a directory above it."""
+    paths = (os.path.join(each, "") for each in (root, *root.parents))
+    return any(_is_ignored(path, [each for each in rules if len(each.base) < len(path)]) for path in paths)
 
 
 def _rules_in(directory: str) -> list[_Rules]:
@@ -117,7 +122,7 @@ def _rules_in(directory: str) -> list[_Rules]:
             if len(text) > _IGNORE_BYTES_MAX:
                 raise refusal(f"{path} exceeds {format_bytes(_IGNORE_BYTES_MAX)}", "use fewer patterns")
             try:
-                found.append(_Rules(directory, GitIgnoreSpec.from_lines(text.split("\n"))))
+                found.append(_Rules(directory, IgnorePatterns(text)))
             except ValueError as error:
                 raise refusal(f"{path} has an invalid pattern: {error}", "fix or remove that line") from None
     return found
@@ -126,7 +131,7 @@ def _rules_in(directory: str) -> list[_Rules]:
 def _is_ignored(path: str, rules: list[_Rules]) -> bool:
     """Apply the innermost ignore file that has a matching pattern, as Git does."""
     for base, patterns in reversed(rules):
-        if (verdict := patterns.check_file(path[len(base) :]).include) is not None:
+        if (verdict := patterns.excludes(path[len(base) :])) is not None:
             return verdict
     return False
 
