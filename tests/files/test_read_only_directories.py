@@ -6,7 +6,9 @@ import pytest
 
 from gpulayer.model.errors import Refused
 from gpulayer.runtime.process.reused_directories import ReusedDirectories
-from tests.files.test_bundles import tree
+from gpulayer.runtime.storage.bundle_unpack import unpack
+from gpulayer.runtime.storage.chunk_store import ChunkStore
+from tests.files.test_bundles import pack, stored, tree
 from tests.files.test_tree_copy import copy
 
 CAPABILITY_VERSION_3 = 0x20080522
@@ -46,3 +48,13 @@ def test_a_copy_that_meets_a_read_only_directory_changes_nothing(tmp_path):
             copy(source, target.parent)
         assert [(target / name).read_text() for name in names] == ["old"] * 3
         assert str(target / read_only) in raised.value.message
+
+
+def test_a_bundle_is_unpacked_over_the_read_only_directories_of_a_reused_sandbox(tmp_path):
+    store, packed = ChunkStore(tmp_path), pack(tree(tmp_path / "source", {"src/file": "new", "was-directory": "new"}))
+    stored(store, packed)
+    work = tree(tmp_path / "work", {"src/file": "old", "was-directory/file": "old"})
+    for directory in (work / "src", work / "was-directory", work):
+        directory.chmod(0o555)
+    unpack(store, packed.digest, work)
+    assert (work / "src/file").read_text() == (work / "was-directory").read_text() == "new"

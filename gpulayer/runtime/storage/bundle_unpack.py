@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from gpulayer.files.removal import make_writable, remove_tree
 from gpulayer.model.bundle import CHUNK_BYTES, Group, malformed
 from gpulayer.runtime.storage.chunk_store import ChunkStore
 
@@ -67,13 +68,14 @@ def _move_into(source: Path, target: Path) -> None:
     unvisited = [(source, target)]
     while unvisited:
         source, target = unvisited.pop()
+        make_writable(target.resolve())  # the working directory may be a link
         for name in os.listdir(source):
             new, old = source / name, target / name
             if _is_directory(new) and _is_directory(old):
                 unvisited.append((new, old))
                 continue
             if _is_directory(old):
-                shutil.rmtree(old)
+                remove_tree(old)
             else:
                 old.unlink(missing_ok=True)
             new.rename(old)
