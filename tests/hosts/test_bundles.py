@@ -39,6 +39,7 @@ def test_a_full_disk_refuses_the_upload_or_fails_the_start_with_a_reason(cluster
         job = cluster[1].client().submit(request)
         cluster.wait_for(lambda: "disk_full" in str(job.status()) + str(list(job.events())))
         assert not list(cluster[3].data_dir.glob("sandboxes/*/work/*"))
+        assert sum(chunk.stat().st_size for chunk in cluster[3].data_dir.glob("chunks/*")) < 2**20
     finally:
         filler.unlink()
 

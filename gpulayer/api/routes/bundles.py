@@ -42,7 +42,7 @@ async def store_bundle(request: Request) -> BundleJson:
     require_level(
         node, JobSpec(kind="service", name="job", argv=("true",), bundle=digest), min(levels, default=SUPPORTED_LEVEL)
     )
-    if not (missing := await node.bundles.missing(digest)):
+    if not (missing := await node.bundles.missing(digest, needs_space=True)):
         try:
             return {"missing": [], "durable": await replicate(node, digest, {node.node_id})}
         except Refused:

@@ -67,8 +67,8 @@ class BundleFetcher:
         except OSError as error:
             raise self._storage_error(error) from error
 
-    async def missing(self, digest: str) -> list[str]:
-        return await self.in_thread(self.store.missing, digest)
+    async def missing(self, digest: str, *, needs_space: bool = False) -> list[str]:
+        return await self.in_thread(self.store.missing, digest, needs_space)
 
     async def fetch(self, digest: str, source: NodeId | None = None) -> None:
         """Return when this node holds the whole bundle. The transfer continues if the caller is cancelled."""
@@ -127,7 +127,7 @@ class BundleFetcher:
                 errors.append(error)
 
         for _ in range(ROUNDS_MAX):
-            if not (wanted := await self.missing(digest)):
+            if not (wanted := await self.missing(digest, needs_space=True)):
                 return
             async with trio.open_nursery() as nursery:
                 for order in orders:

@@ -95,15 +95,18 @@ class ChunkStore:
         bundle.validate(groups)
         return pages, groups
 
-    def missing(self, digest: str) -> list[str]:
+    def missing(self, digest: str, needs_space: bool = False) -> list[str]:
         """Return the chunks to get next: the root, pages or data. If there are none, the bundle is durable here.
 
-        Marks the bundle's chunks as used.
+        Marks the bundle's chunks as used. With `needs_space`, raises OSError unless all the missing data would fit.
         """
         try:
-            absent = [each for each in self._chunks_of(digest) if not self._touch(each)]
+            sizes = self._chunks_of(digest)
         except ChunksMissing as error:
             return error.digests
+        absent = [each for each in sizes if not self._touch(each)]
+        if absent and needs_space:
+            self.require_space(sum(sizes[each] for each in absent))
         for directory in () if absent else (self.root, self.root.parent):
             fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
             try:
@@ -126,9 +129,14 @@ class ChunkStore:
                 missing += 1
         return missing
 
-    def _chunks_of(self, digest: str) -> Iterable[str]:
+    def _chunks_of(self, digest: str) -> dict[str, int]:
+        """Return a bundle's chunks with their sizes. The manifest's chunks count as 0."""
         pages, groups = self.manifest(digest)
-        return dict.fromkeys((digest, *pages, *(chunk for group in groups for chunk in group.chunks)))
+        sizes = dict.fromkeys((digest, *pages), 0)
+        for group in groups:
+            for chunk, offset in zip(group.chunks, range(0, group.size, bundle.CHUNK_BYTES), strict=False):
+                sizes[chunk] = min(group.size - offset, bundle.CHUNK_BYTES)
+        return sizes
 
     def _touch(self, digest: str) -> bool:
         with self._eviction, suppress(FileNotFoundError):
