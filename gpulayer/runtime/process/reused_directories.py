@@ -20,9 +20,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from gpulayer.files.removal import remove_tree
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.replica import SandboxState
+from gpulayer.runtime.storage.removal import remove_tree
 
 # The keys are part of the node's record and of the replicated state. Other keys are still reused, but not preferred.
 KEYS_REPORTED_MAX = 32

@@ -23,12 +23,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias, cast, get_args
 
-from gpulayer.files.removal import remove_tree
 from gpulayer.model.check import CheckStage
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
+from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.shim import linux, notes
 
 Json: TypeAlias = dict[str, Any]

@@ -10,9 +10,9 @@ import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from gpulayer.files.removal import make_writable, remove_tree
 from gpulayer.model.bundle import CHUNK_BYTES, Group, malformed
 from gpulayer.runtime.storage.chunk_store import ChunkStore
+from gpulayer.runtime.storage.removal import make_writable, remove_tree
 
 
 def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable[[], None] = lambda: None) -> None:
