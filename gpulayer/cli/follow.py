@@ -97,7 +97,7 @@ def _rolled_back(job: Job, status: Document) -> JobEnded:
     else:
         serves = all(replica["state"] == "ready" for replica in status["replicas"])
         hint = (
-            f"the previous revision is {'still serving' if serves else 'being restarted'}; "
+            f"the previous revision is {'still serving' if serves else 'restored'}; "
             f"see gpulayer job history {job.name} and gpulayer job logs --previous {job.name}"
         )
     return JobEnded(

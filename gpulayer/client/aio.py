@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import wraps
 from types import AsyncGeneratorType
@@ -35,6 +35,7 @@ from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait
 from gpulayer.model.errors import Unreachable, WaitTimeout
+from gpulayer.model.session import Copied
 
 if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
@@ -281,19 +282,34 @@ class Job:
         return await self._in_thread(lambda opener: hands_on.execute(opener, command, replica, input, timeout))
 
     async def copy_from(
-        self, path: str | os.PathLike[str], destination: str | os.PathLike[str] = ".", *, replica: int | None = None
-    ) -> dict[str, int]:
+        self,
+        path: str | os.PathLike[str],
+        destination: str | os.PathLike[str] = ".",
+        *,
+        replica: int | None = None,
+        attempt: int | None = None,
+        exclude: str | Iterable[str] = (),
+        overwrite: bool = False,
+    ) -> Copied:
         """Copy a file or directory from a replica's working directory, also after the job has ended.
 
-        If `destination` is a directory, the copy goes into it. Returns the number of `files` and `bytes`.
+        If `destination` is a directory, the copy goes into it. The keyword arguments are the options of `job cp`.
+        Returns the number of `files` and `bytes`, and the `skipped` paths.
         """
-        return await self._in_thread(lambda opener: hands_on.copy_from(opener, path, destination, replica))
+        return await self._in_thread(
+            lambda opener: hands_on.copy_from(opener, path, destination, replica, attempt, exclude, overwrite)
+        )
 
     async def copy_to(
-        self, source: str | os.PathLike[str], path: str | os.PathLike[str] = ".", *, replica: int | None = None
-    ) -> dict[str, int]:
-        """Copy a local file or directory to a replica's working directory. Returns the `files` and `bytes`."""
-        return await self._in_thread(lambda opener: hands_on.copy_to(opener, source, path, replica))
+        self,
+        source: str | os.PathLike[str],
+        path: str | os.PathLike[str] = ".",
+        *,
+        replica: int | None = None,
+        exclude: str | Iterable[str] = (),
+    ) -> Copied:
+        """Copy a local file or directory to a replica's working directory. The result is that of `copy_from`."""
+        return await self._in_thread(lambda opener: hands_on.copy_to(opener, source, path, replica, exclude))
 
     async def _in_thread(self, work: Callable[[hands_on.Opener], T]) -> T:
         """Run a blocking session in a thread. Cancelling the task closes the session, which ends the thread."""

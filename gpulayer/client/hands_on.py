@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 from gpulayer.client import validation
 from gpulayer.client.exec_result import ExecResult
@@ -14,7 +14,7 @@ from gpulayer.client.session import Session
 from gpulayer.client.waits import seconds_at_most
 from gpulayer.files.tree_copy import TreeReceiver, frames_of, name_of
 from gpulayer.model.errors import Refused, WaitTimeout
-from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, Kind, malformed
+from gpulayer.model.session import PAYLOAD_BYTES_MAX, Copied, Frame, Kind, malformed
 
 OUTPUT_BYTES_MAX = 256 * 2**20
 
@@ -49,21 +49,40 @@ def execute(
     return ExecResult(session.result["exit_code"], bytes(output[Kind.DATA]), bytes(output[Kind.STDERR]))
 
 
-def copy_from(open_session: Opener, path: Path, destination: Path, replica: int | None) -> dict[str, int]:
+def copy_from(
+    open_session: Opener,
+    path: Path,
+    destination: Path,
+    replica: int | None,
+    attempt: int | None,
+    exclude: str | Iterable[str],
+    overwrite: bool,
+) -> Copied:
     remote, local = validation.path("path", path), validation.path("destination", destination)
-    receiver, is_complete = TreeReceiver(local, must_be_directory=local.endswith("/"), name=name_of(remote)), False
-    with closing(receiver), closing(open_session("download", {"path": remote, "replica": replica})) as session:
+    body = {"path": remote, "replica": replica, "attempt": attempt, "exclude": _patterns(exclude)}
+    # The working directory holds the code as it was submitted, with the time at which it was unpacked.
+    is_everything = os.path.normpath(remote) == "."
+    receiver = TreeReceiver(
+        local,
+        must_be_directory=local.endswith("/"),
+        name=name_of(remote),
+        protect="none" if overwrite else "all" if is_everything else "newer",
+    )
+    is_complete = False
+    with closing(receiver), closing(open_session("download", body)) as session:
         while session.result is None:
             for frame in session.poll()[0]:
                 is_complete = receiver.take(frame)
     if not is_complete:
         raise malformed("the copy ended early")
-    return {"files": receiver.files, "bytes": receiver.size}
+    return receiver.result
 
 
-def copy_to(open_session: Opener, source: Path, path: Path, replica: int | None) -> dict[str, int]:
+def copy_to(
+    open_session: Opener, source: Path, path: Path, replica: int | None, exclude: str | Iterable[str]
+) -> Copied:
     local, remote = validation.path("source", source), validation.path("path", path)
-    with closing(frames_of(local, name_of(local), may_grow=False)) as frames:
+    with closing(frames_of(local, name_of(local), may_grow=False, exclude=_patterns(exclude))) as frames:
         frame = next(frames, None)  # a missing source fails before anything is sent
         with closing(open_session("upload", {"path": remote, "replica": replica})) as session:
             while session.result is None:
@@ -71,4 +90,8 @@ def copy_to(open_session: Opener, source: Path, path: Path, replica: int | None)
                     session.send(frame)
                     frame = next(frames, None)
                 session.poll()
-    return session.result
+    return cast(Copied, session.result)
+
+
+def _patterns(exclude: str | Iterable[str]) -> tuple[str, ...]:
+    return validation.texts("exclude", exclude, "a pattern", '"*.tmp"')

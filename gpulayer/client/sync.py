@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar
@@ -30,6 +30,7 @@ from gpulayer.model.errors import Unreachable, WaitTimeout
 if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
+    from gpulayer.model.session import Copied
 
 __all__ = ["Client", "Job", "connect"]
 
@@ -266,23 +267,38 @@ class Job:
         return execute(partial(open_session, self._client, self.id), command, replica, input, timeout)
 
     def copy_from(
-        self, path: str | os.PathLike[str], destination: str | os.PathLike[str] = ".", *, replica: int | None = None
-    ) -> dict[str, int]:
+        self,
+        path: str | os.PathLike[str],
+        destination: str | os.PathLike[str] = ".",
+        *,
+        replica: int | None = None,
+        attempt: int | None = None,
+        exclude: str | Iterable[str] = (),
+        overwrite: bool = False,
+    ) -> Copied:
         """Copy a file or directory from a replica's working directory, also after the job has ended.
 
-        If `destination` is a directory, the copy goes into it. Returns the number of `files` and `bytes`.
+        If `destination` is a directory, the copy goes into it. The keyword arguments are the options of `job cp`.
+        Returns the number of `files` and `bytes`, and the `skipped` paths.
         """
         from gpulayer.client.hands_on import copy_from
 
-        return copy_from(partial(open_session, self._client, self.id), path, destination, replica)
+        return copy_from(
+            partial(open_session, self._client, self.id), path, destination, replica, attempt, exclude, overwrite
+        )
 
     def copy_to(
-        self, source: str | os.PathLike[str], path: str | os.PathLike[str] = ".", *, replica: int | None = None
-    ) -> dict[str, int]:
-        """Copy a local file or directory to a replica's working directory. Returns the `files` and `bytes`."""
+        self,
+        source: str | os.PathLike[str],
+        path: str | os.PathLike[str] = ".",
+        *,
+        replica: int | None = None,
+        exclude: str | Iterable[str] = (),
+    ) -> Copied:
+        """Copy a local file or directory to a replica's working directory. The result is that of `copy_from`."""
         from gpulayer.client.hands_on import copy_to
 
-        return copy_to(partial(open_session, self._client, self.id), source, path, replica)
+        return copy_to(partial(open_session, self._client, self.id), source, path, replica, exclude)
 
     def _watch_until(
         self, until: UntilReady | UntilEnded, result_of: Callable[[Document], T | None], seconds: float | None

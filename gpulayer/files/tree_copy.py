@@ -7,19 +7,23 @@ whole tree has arrived and no link leaves it.
 from __future__ import annotations
 
 import errno
+import filecmp
 import os
 import shutil
 import stat
 import tempfile
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import BinaryIO
+from fnmatch import fnmatchcase
+from typing import BinaryIO, Literal
 
+from gpulayer.files.environments import is_environment
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, StorageFailed
-from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, Kind, malformed
+from gpulayer.model.session import PAYLOAD_BYTES_MAX, Copied, Frame, Kind, malformed
 
 ENTRIES_MAX = 1_000_000
 DEPTH_MAX = 200
+SKIPPED_LISTED_MAX = 100
 
 
 def inside(root: str, path: str) -> str:
@@ -41,23 +45,48 @@ def name_of(path: str) -> str:
     return "." if name in ("", "..") else name
 
 
-def frames_of(source: str, name: str, *, may_grow: bool) -> Generator[Frame, None, None]:
-    """Yield a tree. With `may_grow`, a file that is being appended to is sent up to its initial size."""
+def frames_of(source: str, name: str, *, may_grow: bool, exclude: Sequence[str] = ()) -> Generator[Frame, None, None]:
+    """Yield a tree. With `may_grow`, a file that is being appended to is sent up to its initial size.
+
+    Below the top, it skips virtual environments, entries that have vanished, and names or paths that match `exclude`.
+    """
     with _explained("read", source):
         source = os.path.realpath(source)
         pending = [(source, name)]
         while pending:
             path, sent_as = pending.pop()
-            found = os.lstat(path)
-            if stat.S_ISDIR(found.st_mode):
-                yield _entry(sent_as, "directory", found)
-                pending += [(f"{path}/{each}", f"{sent_as}/{each}") for each in sorted(os.listdir(path), reverse=True)]
-            elif stat.S_ISLNK(found.st_mode):
-                _check_link(source, path, sent_as)
-                yield _entry(sent_as, "link", found, os.readlink(path))
-            else:
-                yield from _file_frames(path, sent_as, may_grow)
+            names = (os.path.basename(path), sent_as.partition("/")[2])
+            is_excluded = any(fnmatchcase(each, pattern.rstrip("/")) for each in names for pattern in exclude)
+            if path != source and (is_excluded or is_environment(path)):
+                yield _skipped(sent_as)
+                continue
+            try:
+                found = os.lstat(path)
+                if stat.S_ISDIR(found.st_mode):
+                    pending += [(f"{path}/{each}", f"{sent_as}/{each}") for each in sorted(os.listdir(path))[::-1]]
+                    yield _entry(sent_as, "directory", found)
+                elif stat.S_ISLNK(found.st_mode):
+                    yield _entry(sent_as, "link", found, _portable_target(source, path, sent_as))
+                else:
+                    yield from _file_frames(path, sent_as, may_grow)
+            except FileNotFoundError:
+                if path == source:
+                    raise
+                yield _skipped(sent_as)
     yield Frame(Kind.EOF)
+
+
+def _skipped(path: str) -> Frame:
+    return _entry(path, "skipped", os.stat_result((0,) * 10, {"st_mtime_ns": 0}))
+
+
+def _portable_target(root: str, path: str, shown: str) -> str:
+    """Return a link's target, made relative if it is an absolute path within the tree."""
+    target = os.readlink(path)
+    if target.startswith("/"):
+        target = os.path.relpath(os.path.realpath(target), os.path.dirname(path))
+    _check_link(root, path, shown, target)
+    return target
 
 
 def _file_frames(path: str, sent_as: str, may_grow: bool) -> Iterator[Frame]:
@@ -84,26 +113,37 @@ def _entry(path: str, kind: str, found: os.stat_result, target: str = "") -> Fra
 
 def _check_regular(found: os.stat_result, path: str) -> None:
     if not stat.S_ISREG(found.st_mode):
-        raise Refused(f"{path!r} is a device, a socket or a pipe", hint="only files, directories and links are copied")
+        raise Refused(f"{path!r} is a device, a socket or a pipe", hint="skip it with --exclude NAME")
 
 
-def _check_link(root: str, path: str, shown: str) -> None:
-    target = os.readlink(path)
+def _check_link(root: str, path: str, shown: str, target: str) -> None:
     # The text matters too: a link that leaves the tree and comes back by its name would break in the copy.
     climbs_out = os.path.normpath(os.path.join(os.path.relpath(os.path.dirname(path), root), target)).split("/")[0]
     if target.startswith("/") or climbs_out == ".." or os.path.commonpath((root, os.path.realpath(path))) != root:
         raise Refused(
-            f"the link {shown!r} points to {target!r}, which is outside the copied directory",
-            hint="remove the link, or copy a directory that does not contain it",
+            f"the link {shown!r} leads to {os.path.realpath(path)!r}, which is outside the copied directory",
+            hint="skip it with --exclude NAME",
         )
 
 
 class TreeReceiver:
     """Writes a tree into `destination` if that is a directory, and otherwise as `destination`. Call `close`."""
 
-    def __init__(self, destination: str, *, must_be_directory: bool = False, name: str | None = None) -> None:
-        """`name` is the only name that the sender may give the tree."""
+    def __init__(
+        self,
+        destination: str,
+        *,
+        must_be_directory: bool = False,
+        name: str | None = None,
+        protect: Literal["none", "newer", "all"] = "none",
+    ) -> None:
+        """`name` is the only name that the sender may give the tree.
+
+        `protect` selects the existing files that the files of a directory may not replace if they differ.
+        """
         self.files = self.size = 0
+        self.skipped: list[str] = []
+        self._protect = protect
         self._destination = os.path.abspath(destination)
         self._is_into = os.path.isdir(destination)
         parent = self._destination if self._is_into else os.path.dirname(self._destination)
@@ -151,6 +191,9 @@ class TreeReceiver:
         # Only directories that this copy has created are parents, so no path leads through a link.
         if not is_plain or first != self._name or os.path.dirname(path) not in self._directories:
             raise malformed(f"the path {name!r:.200} leaves the copied directory")
+        if kind == "skipped":
+            self.skipped += [name][: SKIPPED_LISTED_MAX - len(self.skipped)]
+            return
         self.files += kind != "directory"
         if len(parts) > DEPTH_MAX or self.files + len(self._directories) > ENTRIES_MAX:
             raise Refused(f"a copy may have {ENTRIES_MAX} entries in {DEPTH_MAX} levels", hint="pack it with tar first")
@@ -180,12 +223,29 @@ class TreeReceiver:
 
     def _commit(self, name: str) -> None:
         for path, shown in self._links:
-            _check_link(self._tree, path, shown)
+            _check_link(self._tree, path, shown, os.readlink(path))
         destination = os.path.normpath(f"{self._destination}/{name}") if self._is_into else self._destination
         if name == ".":
             destination = os.path.realpath(destination)
-        for source, target in list(_moves(self._tree, destination)):
+        moves = list(_moves(self._tree, destination))
+        if edited := [target for source, target in moves if self._is_protected(source, target)]:
+            more = f" and {len(edited) - 3} more" if len(edited) > 3 else ""
+            raise Refused(
+                f"the copy would replace local files that differ: {', '.join(map(repr, sorted(edited)[:3]))}{more}",
+                hint="copy to a new directory, skip them with --exclude, or add --overwrite; nothing was changed",
+            )
+        for source, target in moves:
             os.replace(source, target)
+
+    def _is_protected(self, source: str, target: str) -> bool:
+        if self._protect == "none" or source == self._tree or not os.path.isfile(target):
+            return False
+        is_covered = self._protect == "all" or os.stat(target).st_mtime_ns > os.lstat(source).st_mtime_ns
+        return is_covered and not (os.path.isfile(source) and filecmp.cmp(source, target, shallow=False))
+
+    @property
+    def result(self) -> Copied:
+        return {"files": self.files, "bytes": self.size, "skipped": self.skipped}
 
 
 def _moves(source: str, target: str) -> Iterator[tuple[str, str]]:
@@ -214,4 +274,5 @@ def _explained(action: str, path: str) -> Iterator[None]:
         text = f"cannot {action} {named!r}: {error.strerror}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise StorageFailed(text, hint="free up disk space there; nothing was changed", code="disk_full") from error
-        raise (NotFound if error.errno == errno.ENOENT else Refused)(text, hint="check the path") from error
+        hint = "patterns are not expanded; copy the directory" if "*" in named else "check the path"
+        raise (NotFound if error.errno == errno.ENOENT else Refused)(text, hint=hint) from error

@@ -43,7 +43,7 @@ class Replica(Struct, frozen=True, kw_only=True):
     """Set when it has ended permanently. Its capacity stays reserved while it has an assignment."""
     restart_serial: int = 0
     last_node: NodeId | None = None
-    """The node of its newest attempt. Kept after the release, because the logs are there."""
+    """The node of its latest own assignment. Kept after the release, because the logs are there."""
     others: tuple[Assignment, ...] = ()
     """Other instances that hold capacity until released: those that are stopping, and those that may take over."""
     lost: tuple[Assignment, ...] = ()
@@ -59,6 +59,8 @@ class Replica(Struct, frozen=True, kw_only=True):
     failed_placements: tuple[FailedPlacement, ...] = ()
     carried_restarts: int = 0
     """Restarts so far of a replica that is being moved for failing; its next assignment takes them over."""
+    last_attempt: int = 0
+    """Its attempt on `last_node`, which is not the newest after a failed update. 0 until it has had a successor."""
 
     def failed_nodes(self, time_utc: float) -> list[NodeId]:
         """Return the nodes that it recently left for failing, one entry per move."""
@@ -92,8 +94,13 @@ class Replica(Struct, frozen=True, kw_only=True):
 
     @property
     def current_attempt(self) -> int:
-        """The attempt that commands use by default."""
+        """The attempt that reports in the Raft log must name."""
         return self.attempts if self.assignment is None else self.assignment.attempt
+
+    @property
+    def shown_attempt(self) -> int:
+        """The attempt whose status, logs and files users see by default."""
+        return (self.assignment is None and self.last_attempt) or self.current_attempt
 
     def copy(self, attempt: int) -> Assignment | None:
         return next((copy for copy in self.copies if copy.attempt == attempt), None)

@@ -72,7 +72,7 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=1, name="parking a service", formats=("ParkJob",)),
-    Feature(level=1, name="sessions", formats=("RequestPart",)),
+    Feature(level=1, name="sessions", formats=("RequestPart", "Replica.last_attempt")),
     Feature(level=1, name="pinning a job to a node", formats=("JobSpec.node",)),
     Feature(level=1, name="sandbox reuse", formats=("JobSpec.reuse", "Capabilities.reuse_keys")),
     Feature(level=1, name="holding a replica", formats=("HoldReplica", "Assignment.held")),

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import struct
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from gpulayer.model.errors import InvalidRequest
 
@@ -30,7 +30,7 @@ class Kind(IntEnum):
     EOF = 2
     """No more DATA or ENTRY follows in this direction."""
     ENTRY = 3
-    """JSON: the next file, directory or link of a copy."""
+    """JSON: the next file, directory or link of a copy, or a path that it skips."""
     RESIZE = 4
     """JSON: the terminal's `rows` and `columns`. It is not counted in the window."""
     ACK = 5
@@ -63,6 +63,15 @@ class Frame(NamedTuple):
         if [type(value) for value in values] != list(types.values()):
             raise malformed(f"a frame of kind {self.kind.name} needs {', '.join(types)}")
         return values
+
+
+class Copied(TypedDict):
+    """The result of a copy."""
+
+    files: int
+    bytes: int
+    skipped: list[str]
+    """The first paths that were excluded, were virtual environments or had vanished."""
 
 
 class FrameReader:

@@ -1,7 +1,7 @@
 """A copied tree arrives whole or not at all, and never reaches outside its destination."""
 
 import os
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 
@@ -147,3 +147,43 @@ def test_a_missing_source_or_destination_is_named(source, into):
         copy(source / "nope", into)
     with pytest.raises(NotFound, match="nope"):
         copy(source, into / "nope" / "x")
+
+
+def download(source, destination, name, **options):
+    frames = frames_of(str(source), name, may_grow=True, exclude=options.pop("exclude", ()))
+    return receive(frames, destination, **options)
+
+
+def test_excluded_names_and_virtual_environments_are_skipped_and_listed(source, into):
+    (source / "venv").mkdir()
+    (source / "venv" / "pyvenv.cfg").touch()
+    (source / "venv" / "python").symlink_to("/usr/bin/python3")
+    (source / "sub" / "data").symlink_to("/mnt/data")
+    received = download(source, into, ".", exclude=["sub/data", "run*"])
+    assert sorted(listing(into)) == ["link", "sub", "sub/big"]
+    assert received.skipped == ["./run\udcff\n", "./sub/data", "./venv"]
+
+
+def test_an_absolute_link_within_the_tree_arrives_as_a_relative_one(source, into):
+    (source / "sub" / "latest").symlink_to(source / "sub" / "big")
+    download(source, into, ".")
+    assert os.readlink(into / "sub" / "latest") == "big"
+
+
+def test_a_file_that_vanishes_from_a_directory_is_skipped(source, into):
+    frames = frames_of(str(source), ".", may_grow=True)
+    first = [next(frames), next(frames)]  # the directory has been listed
+    (source / os.fsdecode(b"run\xff\n")).unlink()
+    assert receive([*first, *frames], into).skipped == ["./run\udcff\n"]
+
+
+@pytest.mark.parametrize(("protect", "age", "is_kept"), [("newer", 9, True), ("newer", -9, False), ("all", -9, True)])
+def test_a_directory_does_not_replace_a_local_edit(source, into, protect, age, is_kept):
+    download(source, into, ".")
+    download(source, into, ".", protect=protect)  # identical files are no conflict
+    edited, modified = into / "sub" / "big", (source / "sub" / "big").stat().st_mtime + age
+    edited.write_text("edit")
+    os.utime(edited, (modified, modified))
+    with pytest.raises(Refused, match="sub/big") if is_kept else nullcontext():
+        download(source, into, ".", protect=protect)
+    assert (edited.read_bytes() == b"edit") == is_kept

@@ -80,7 +80,7 @@ def test_files_are_copied_in_both_directions_and_stay_inside(entry, tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "blob").write_bytes(content := os.urandom(9 * 2**20))
     job = entry.client().job("web")
-    assert job.copy_to(tmp_path / "data") == {"files": 1, "bytes": len(content)}
+    assert job.copy_to(tmp_path / "data") == {"files": 1, "bytes": len(content), "skipped": []}
     assert job.copy_from("data", tmp_path / "back")["files"] == 1
     assert (tmp_path / "back" / "blob").read_bytes() == content
     for outside in (lambda: job.copy_from("../attempt.json", tmp_path), lambda: job.copy_to(tmp_path / "data", "..")):
@@ -164,7 +164,11 @@ def test_a_session_ends_with_its_replica_and_results_can_be_copied_afterwards(ho
     ended = job.wait(SECONDS_MAX)
     assert (ended["state"], "background" in json.dumps(ended["replicas"][0]["reason"])) == ("succeeded", False)
     for number, node in enumerate(hosts.all):
-        assert node.cli_json("job", "cp", "train:out/a", str(tmp_path / str(number))) == {"files": 1, "bytes": 7}
+        assert node.cli_json("job", "cp", "train:out/a", str(tmp_path / str(number))) == {
+            "files": 1,
+            "bytes": 7,
+            "skipped": [],
+        }
         assert (tmp_path / str(number)).read_text() == "result\n"
         assert "has ended" in node.cli("job", "exec", "train", "--", "true").stderr
         assert node.cli("job", "cp", "train.1:out", ".").returncode == 4
@@ -240,3 +244,27 @@ def test_the_examples_of_the_debugging_page_work(make_daemon, tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
     assert "0 b'new page\\n'" in done.stdout
     assert (tmp_path / "all-files" / "index.html").read_text() == "hello\n"
+
+
+@full
+def test_files_and_logs_are_found_after_a_failed_update_and_in_a_replaced_instance(hosts, entry, tmp_path):
+    def serving(text):
+        return ["sh", "-c", f"echo {text} | tee out; exec sleep 300"]
+
+    job = entry.client().submit(gl.service(serving("first"), name="keeper", port=False, node=hosts[1].name))
+    entry.wait_ready(job.id)
+    update = ("job", "update", "keeper", "--min-healthy", "0s", "--node")
+    assert entry.cli(*update, hosts[2].name, "--", *serving("second")).returncode == 0
+    assert entry.cli(*update, hosts[1].name, "--", "false").returncode != 0
+    assert entry.cli("job", "cancel", "keeper", "--wait", "1m").returncode == 0
+    logs = entry.cli("job", "logs", "keeper", "--tail", "9")
+    assert (logs.returncode, "second" in logs.stdout) == (0, True), logs.stderr
+    job.copy_from("out", tmp_path / "last")
+    job.copy_from("out", tmp_path / "earlier", attempt=1)
+    assert [(tmp_path / name).read_text() for name in ("earlier", "last")] == ["first\n", "second\n"]
+    with pytest.raises(gl.NotFound, match="attempt 9"):
+        job.copy_from("out", tmp_path, attempt=9)
+    (tmp_path / "out").write_text("edited")
+    assert entry.cli("job", "cp", "keeper:.", str(tmp_path)).returncode == 5
+    assert entry.cli("job", "cp", "-r", "--overwrite", "keeper:.", str(tmp_path)).returncode == 0
+    assert (tmp_path / "out").read_text() == "second\n"

@@ -338,7 +338,10 @@ class _Stream:
         # A cancel scope cannot be reused, so each send gets a new one.
         self._sending = trio.CancelScope()
         with self._sending as scope:
-            await self._channel.send_all(data)
+            try:
+                await self._channel.send_all(data)
+            except trio.BusyResourceError as error:  # hypercorn locks its sends, but not its `send_eof`
+                raise trio.BrokenResourceError from error
         if scope.cancelled_caught:
             raise trio.BrokenResourceError
 

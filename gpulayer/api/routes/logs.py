@@ -171,7 +171,7 @@ def _running(
     found: dict[tuple[int, int], int] = {}
     for index in replicas:
         replica = job.replicas[index]
-        for attempt in {replica.current_attempt, *(copy.attempt for copy in replica.copies)}:
+        for attempt in {replica.shown_attempt, *(copy.attempt for copy in replica.copies)}:
             status = statuses.get(AttemptId(ReplicaId(job.id, index), attempt))
             if status is not None and (status.pid is not None or status.state in ("starting", "ready", "unready")):
                 found[index, attempt] = status.run
@@ -180,7 +180,7 @@ def _running(
 
 def _on(replica: Replica) -> set[int]:
     """Return the running attempts (several during an update or a move), or else the last one."""
-    return {replica.current_attempt, *(copy.attempt for copy in replica.copies)} - {0}
+    return {replica.shown_attempt, *(copy.attempt for copy in replica.copies)} - {0}
 
 
 def _numbers(replica: Replica, asked: _Selection) -> set[int]:
@@ -223,7 +223,7 @@ async def _find(
             each, copy = AttemptId(ReplicaId(job.id, index), attempt), replica.copy(attempt)
             if copy is not None:
                 where[each] = copy.node
-            elif attempt == replica.current_attempt:
+            elif attempt == replica.shown_attempt:
                 where[each] = replica.last_node or node.node_id
             else:
                 others.append(each)

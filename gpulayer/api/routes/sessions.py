@@ -14,6 +14,7 @@ from typing import Annotated, TypeAlias
 import msgspec
 import trio
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -69,6 +70,17 @@ class CopyBody(Struct, frozen=True):
     replica: _Replica = None
 
 
+class DownloadBody(CopyBody, frozen=True):
+    attempt: Annotated[
+        Annotated[int, Meta(ge=1, le=2**31)] | None, doc("An earlier attempt, such as one that an update has replaced.")
+    ] = None
+    exclude: Annotated[
+        tuple[Annotated[str, Meta(max_length=256)], ...],
+        Meta(min_length=0, max_length=64),
+        doc("Patterns of names or paths to skip."),
+    ] = ()
+
+
 class ForwardBody(Struct, frozen=True):
     port: Annotated[Annotated[int, Meta(ge=1, le=65535)] | None, doc("Default: the replica's $PORT.")] = None
     replica: _Replica = None
@@ -106,15 +118,15 @@ async def exec_in_replica(request: Request, body: ExecBody) -> Response:
 
 
 @_session("/v1/jobs/{job}/download")
-async def download_files(request: Request, body: CopyBody) -> Response:
+async def download_files(request: Request, body: DownloadBody) -> Response:
     """Copy a file or directory from a replica, also after it has ended."""
 
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
         root = await _directory(request, place)
         _announce(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
-        return partial(_copy, work.download, root, body.path)
+        return partial(_copy, partial(work.download, body.exclude), root, body.path)
 
-    return await _on_its_node(request, body.replica, begin, needs_workdir=True)
+    return await _on_its_node(request, body.replica, begin, needs_workdir=True, attempt=body.attempt)
 
 
 @_session("/v1/jobs/{job}/upload")
@@ -145,13 +157,15 @@ async def forward_port(request: Request, body: ForwardBody) -> Response:
 
 
 async def _on_its_node(
-    request: Request, replica: int | None, begin: _Begin, *, needs_workdir: bool = False
+    request: Request, replica: int | None, begin: _Begin, *, needs_workdir: bool = False, attempt: int | None = None
 ) -> Response:
     node = node_of(request)
     if PEER_REQUEST in request.scope:
         return SessionResponse(await begin(msgspec.json.decode(request.headers[_PLACE_HEADER], type=_Place)))
     current = views_of(request).now()
     place = await _locate(current, request.path_params["job"], replica, request.scope[CALLER], needs_workdir)
+    if attempt is not None and attempt != place.attempt.attempt:
+        place = await _other_attempt(current, place, attempt)
     if place.node == node.node_id:
         return SessionResponse(await begin(place))
     seen = current.table.nodes[place.node]
@@ -198,6 +212,17 @@ async def _locate(current: ClusterView, text: str, index: int | None, token: str
         raise Refused(f"{name}.{index} is not on any node of the cluster", hint=hint)
     attempt_id = AttemptId(ReplicaId(job_id, index), attempt)
     return _Place(attempt=attempt_id, name=f"{name}.{index}", node=node, token=token, workdir=workdir)
+
+
+async def _other_attempt(current: ClusterView, place: _Place, number: int) -> _Place:
+    """Ask every node for the sandbox, because the replicated state does not record where earlier attempts ran."""
+    attempt = AttemptId(place.attempt.replica, number)
+    alive = (each.id for each in current.table.nodes.values() if each.state in ("alive", "suspect"))
+    kept, _ = await current.owners.kept(dict.fromkeys(alive, (attempt,)))
+    if attempt not in kept:
+        hint = f"gpulayer job events {place.name.rpartition('.')[0]} --json shows each attempt and its node"
+        raise NotFound(f"no reachable node has a sandbox of attempt {number} of {place.name}", hint=hint)
+    return replace(place, attempt=attempt, node=kept[attempt].node)
 
 
 def _surroundings(request: Request, place: _Place) -> Surroundings:

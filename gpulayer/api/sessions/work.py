@@ -13,7 +13,7 @@ from gpulayer.api.sessions.duplex import Duplex
 from gpulayer.files.tree_copy import TreeReceiver, frames_of, inside, name_of
 from gpulayer.model.errors import Refused, Unreachable
 from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, Kind
-from gpulayer.runtime.process.session_command import Surroundings, run_command
+from gpulayer.runtime.process.session_command import Surroundings, run_command, run_has_ended
 from gpulayer.wire.api.fields import Json
 
 POLL_SECONDS = 0.25
@@ -29,7 +29,7 @@ async def execute(
     async def end_with_the_replica() -> None:
         while not where.is_over():  # noqa: ASYNC110
             await trio.sleep(POLL_SECONDS)
-        raise Refused("the replica's run has ended", hint="see gpulayer job status", code="replica_ended")
+        raise run_has_ended()
 
     async def pass_input() -> None:
         await _to_stream(duplex, command.stdin)
@@ -76,9 +76,9 @@ async def forward(hosts: Sequence[str], port: int, duplex: Duplex) -> Json:
     return {}
 
 
-async def download(root: str, path: str, duplex: Duplex) -> Json:
+async def download(exclude: Sequence[str], root: str, path: str, duplex: Duplex) -> Json:
     source = await trio.to_thread.run_sync(inside, root, path, limiter=_threads)
-    with closing(frames_of(source, name_of(path), may_grow=True)) as frames:
+    with closing(frames_of(source, name_of(path), may_grow=True, exclude=exclude)) as frames:
         while batch := await trio.to_thread.run_sync(_next_batch, frames, limiter=_threads):
             await duplex.send(*batch)
     return {}
@@ -94,7 +94,7 @@ async def upload(root: str, path: str, duplex: Duplex) -> Json:
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(receiver.close, limiter=_threads)
-    return {"files": receiver.files, "bytes": receiver.size}
+    return dict(receiver.result)
 
 
 def _next_batch(frames: Iterator[Frame]) -> list[Frame]:

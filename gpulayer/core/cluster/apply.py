@@ -54,6 +54,7 @@ from gpulayer.core.cluster.termination import (
 from gpulayer.model.autoscaling import within_range
 from gpulayer.model.cluster import ClusterState, IdempotentResult, Job, Replica
 from gpulayer.model.event import Event
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, ReplicaId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Accelerator, Node, excluded_by
@@ -379,7 +380,8 @@ def _commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
         if replica.assignment is None:
             replica = with_primary(replica, assignment)
         else:  # a move: the old instance keeps running until the new one is ready
-            replica = replace(replica, others=(*replica.others, assignment))
+            last_attempt = replica.assignment.attempt if state.feature_level >= level_of("Replica.last_attempt") else 0
+            replica = replace(replica, others=(*replica.others, assignment), last_attempt=last_attempt)
         replicas[placement.replica] = replica
         changed[job.id] = replicas
         events.append(_assigned_event(state, job, assignment, node))

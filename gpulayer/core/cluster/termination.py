@@ -20,6 +20,8 @@ from gpulayer.model.units import counted
 def with_primary(replica: Replica, copy: Assignment) -> Replica:
     """Make `copy` the replica's primary instance. The previous primary is dropped."""
     others = tuple(other for other in replica.others if other.attempt != copy.attempt)
+    if replica.last_attempt:
+        replica = replace(replica, last_attempt=copy.attempt)
     return replace(replica, assignment=copy, others=others, restart_serial=copy.restart_serial, last_node=copy.node)
 
 

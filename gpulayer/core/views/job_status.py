@@ -260,7 +260,7 @@ def _replica_view(
         reason=None,
         node=node_names.get(node_id, node_id) if node_id is not None else "",
         node_id=node_id,
-        attempt=replica.current_attempt,
+        attempt=replica.shown_attempt,
         devices=assignment.devices if assignment is not None else (),
         revision=assignment.revision if assignment is not None else 0,
         is_surplus=replica.retired,

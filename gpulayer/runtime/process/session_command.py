@@ -67,6 +67,11 @@ class SessionCommand(Struct, frozen=True, kw_only=True):
         return int(result["exit_code"])
 
 
+def run_has_ended() -> Refused:
+    hint = "see gpulayer job status; to debug a service that keeps restarting, use gpulayer job hold"
+    return Refused("the replica's run has ended", hint=hint, code="replica_ended")
+
+
 @asynccontextmanager
 async def run_command(
     argv: Sequence[str], where: Surroundings, *, terminal: tuple[str, int, int] | None
@@ -74,7 +79,7 @@ async def run_command(
     """Start a command, and end all its processes on exit. `terminal` is TERM, rows and columns. Raises OSError."""
     env = {**where.env, SESSION_VARIABLE: "1", **({"TERM": terminal[0]} if terminal else {})}
     if where.is_over():
-        raise Refused("the replica's run has ended", hint="see gpulayer job status", code="replica_ended")
+        raise run_has_ended()
     async with AsyncExitStack() as ours:
         where.sessions.set(where.sessions.value + 1)
         ours.callback(lambda: where.sessions.set(where.sessions.value - 1))
