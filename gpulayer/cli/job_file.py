@@ -65,7 +65,13 @@ def with_file(path: str, flags: Mapping[str, Any]) -> dict[str, Any]:
             merged[key] = [*from_file[key], *flags[key]]
     if flags.keys() & {"env", "env_file"}:
         merged |= {"inherited": from_file, "env": flags.get("env", []), "env_file": flags.get("env_file", [])}
+    if merged.get("command") and "command" not in flags:
+        merged["script_directory"] = _directory_of(path)
     return merged
+
+
+def _directory_of(path: str) -> str:
+    return os.path.dirname(os.path.abspath(os.path.expanduser(path)))
 
 
 def _read(path: str) -> dict[str, Any]:
@@ -102,7 +108,7 @@ def _as_options(keys: dict[str, Any], path: str) -> dict[str, Any]:
     """Convert a file's values to the form that options have. Relative paths count from the file's directory."""
     from gpulayer.files.toml import scalar_text
 
-    directory = os.path.dirname(os.path.abspath(os.path.expanduser(path)))
+    directory = _directory_of(path)
     if isinstance(keys.get("check"), dict):
         table = options_of_table(keys.pop("check"), path)
         for option in table.keys() & keys.keys():

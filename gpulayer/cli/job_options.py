@@ -12,9 +12,11 @@ from typing import Annotated, Any, Literal
 
 from cyclopts import CoercionError, Group, Parameter, Token
 from msgspec import NODEFAULT, Struct
+from msgspec.structs import replace
 
 from gpulayer.cli.check_options import CHECK_FLAGS, CHECK_OPTIONS, whole_check
 from gpulayer.cli.options import key_value
+from gpulayer.client.bundle_source import script_source
 from gpulayer.client.requests import JobRequest, Retry, request_of
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.job import OPTIONS
@@ -43,6 +45,7 @@ _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "capability": (str, "VERSION", ""),
     "directory": (str, "DIR", " Use . for the current one."),
     "bundle": (str, "DIR", " Use . for the current one."),
+    "shell": (str, "CMD", ""),
     "patterns": (_REPEATED, "PATTERN", " Repeatable."),
     "models": (_REPEATED, "NAME", " Repeatable."),
     "names": (_REPEATED, "NAME", " Repeatable."),
@@ -126,7 +129,14 @@ def given_keys(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def request_from_keys(keys: Mapping[str, Any]) -> JobRequest:
-    """Return the request that options or a job file describe."""
+    """Return the request that options or a job file describe. A job file's script is looked up beside the file."""
+    request = _request(keys)
+    if "script_directory" in keys and request.bundle is None and request.spec.workdir is None:
+        return replace(request, bundle=script_source(request.spec.argv, keys["script_directory"]))
+    return request
+
+
+def _request(keys: Mapping[str, Any]) -> JobRequest:
     if not keys.get("command") or not keys["command"][0]:
         raise InvalidRequest(
             "no command was given", hint="put it after --, as in: gpulayer submit --bundle . -- python train.py"

@@ -40,7 +40,8 @@ LOG_END_SECONDS_MAX = 2.0
 # The node's own hint refers to the daemon's PATH.
 _BAD_COMMAND_HINT = (
     "check the command after --; a name without / is looked up in your PATH unless you set --env PATH, and a relative "
-    "path starts at --workdir"
+    "path starts in the job's directory: --workdir, or the files of --bundle, which excludes virtual environments "
+    "(use --setup)"
 )
 
 
@@ -60,7 +61,7 @@ def run_locally(connection: Connection, request: JobRequest, wait_seconds: float
     with Signals() as signals:
         try:
             with private_node(connection, signals, spec.stop_grace_seconds) as client:
-                warn_before_submit(spec, client)
+                warn_before_submit(request, client)
                 client.on_upload = UploadPrinter()
                 answer = client.submit_document(request)
                 job = _LocalJob(client, answer["id"], answer["name"])

@@ -1,6 +1,6 @@
 """Warn before a submit about likely mistakes in the command, and about files and programs that only this shell has.
 
-The warnings go to stderr, and nothing is refused. For a remote daemon, only the command itself is checked.
+The warnings go to stderr, and nothing is refused. Paths on the node are checked only for a local daemon.
 """
 
 from __future__ import annotations
@@ -10,9 +10,12 @@ import os
 import stat
 import termios
 from collections.abc import Iterator
+from itertools import islice
 
 from gpulayer.cli.render import clean, note
-from gpulayer.client.bundle_source import script_source
+from gpulayer.client.bundle_source import BundleSource, script_in
+from gpulayer.client.calls import files_of
+from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client
 from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.shell_line import read
@@ -20,11 +23,15 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.job import JobSpec
 
 
-def warn_before_submit(spec: JobSpec, client: Client) -> None:
+def warn_before_submit(request: JobRequest, client: Client) -> None:
     """Print one note for each likely mistake."""
+    spec = request.spec
     said = [str(trap) for trap in command_lint.at_submit(spec)]
+    if spec.workdir is None:
+        said += islice(_files_not_shipped(spec, files_of(request)), 1)
+    elif client.is_local:
+        said += islice(_files_not_in_workdir(spec, spec.workdir), 1)
     if client.is_local:
-        said += _files_here(spec)
         said += _programs_here(spec, client)
     if _has_waiting_input():
         said.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
@@ -46,21 +53,44 @@ def _has_waiting_input() -> bool:
         return False
 
 
-def _files_here(spec: JobSpec) -> list[str]:
-    """Warn if an argument is a file in the current directory, but the job runs elsewhere."""
-    if spec.workdir is not None and os.path.realpath(spec.workdir) == os.path.realpath(os.curdir):
-        return []
-    if spec.bundle is not None:
-        return []
-    shipped = script_source(spec.argv) if spec.workdir is None else None
+def _files_not_shipped(spec: JobSpec, shipped: BundleSource | None) -> Iterator[str]:
+    """Warn if the command names a local file that its sandbox will lack."""
+    is_bundle = shipped is not None and shipped.script is None
+    directory = os.curdir if shipped is None else shipped.directory
+    # A setup command or an earlier replica may create the program.
+    program, may_appear = spec.argv[0], spec.setup is not None or spec.reuse is not None
+    scripts = {script_in(step.words) for step in read(spec.argv).steps if step.words} | {program}
     for path in command_lint.paths(spec.argv):
-        if not os.path.isfile(path) or (shipped is not None and os.path.normpath(path) == shipped.script):
+        is_here = os.path.isfile(os.path.join(directory, path))
+        if not is_here or (shipped is not None and os.path.normpath(path) == shipped.script):
             continue
-        if spec.workdir is None:
-            return [f"{path} is in this directory, but the job runs in its own sandbox; add --bundle . or --workdir ."]
-        if not os.path.exists(os.path.join(spec.workdir, path)):
-            return [f"{path} is in this directory, but the job runs in {spec.workdir}; add --workdir ."]
-    return []
+        if os.path.normpath(path).startswith("../"):
+            if path in scripts or not is_bundle:
+                yield f"{path} is not shipped; use --bundle with a directory that contains it, and a path inside that"
+            continue
+        if path == program and may_appear:
+            continue
+        if path in scripts and not may_appear and (problem := _exclusion(directory, path, is_bundle=is_bundle)):
+            yield problem
+        elif not is_bundle:
+            yield f"{path} is in this directory, but the job runs in its own sandbox; add --bundle . or --workdir ."
+
+
+def _exclusion(directory: str, path: str, *, is_bundle: bool) -> str | None:
+    from gpulayer.files.bundle_scan import excluded_part, is_environment
+
+    if is_environment(os.path.join(directory, os.path.dirname(os.path.dirname(path)))) and path.count("/") > 1:
+        return f"{path} is in a virtual environment, which is not shipped; create it with --setup, such as 'uv sync'"
+    if is_bundle and (part := excluded_part(directory, os.path.normpath(path))):
+        return f"{path} is not shipped, because the bundle excludes {part}; add !{part} to .gpulayerignore"
+    return None
+
+
+def _files_not_in_workdir(spec: JobSpec, workdir: str) -> Iterator[str]:
+    """Warn if an argument is a file in the current directory, but not in the job's."""
+    for path in command_lint.paths(spec.argv):
+        if os.path.isfile(path) and not os.path.exists(os.path.join(workdir, path)):
+            yield f"{path} is in this directory, but the job runs in {workdir}; add --workdir ."
 
 
 # These are in every PATH, so programs in them need no check.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
+from itertools import dropwhile
 
 from msgspec import Struct
 
@@ -12,6 +13,7 @@ from msgspec import Struct
 PENDING_DIGEST = "0" * 64
 
 _INTERPRETER = re.compile(r"(python|pypy)[0-9.]*|bash|sh|dash|zsh|node|ruby|perl|julia|Rscript|torchrun")
+_ASSIGNMENT = re.compile(r"\w+=")
 _LAUNCHERS = (("uv", "run"), ("accelerate", "launch"), ("streamlit", "run"))
 # Options that take no separate value, and after which the next argument is still the script.
 _PLAIN_OPTION = re.compile(r"-[uBOEIqx]+|--standalone|--(nproc.per.node|nnodes|num.processes)=.*")
@@ -36,27 +38,33 @@ class UploadProgress(Struct, frozen=True, kw_only=True):
     script: str | None = None
 
 
-def script_source(argv: Sequence[str]) -> BundleSource | None:
-    """Return the script that the command executes, if it is a file below the current directory.
+def script_source(argv: Sequence[str], directory: str = os.curdir) -> BundleSource | None:
+    """Return the script that the command executes, if it is a file below `directory`.
 
     Such a command cannot run in an empty sandbox. Other arguments are never shipped: they may name an output.
     """
     path = script_in(argv)
-    if path is None or os.path.isabs(path) or ".." in path.split("/") or not os.path.isfile(path):
+    if path is None or os.path.isabs(path) or ".." in path.split("/"):
         return None
-    return BundleSource(os.getcwd(), os.path.normpath(path))
+    if not os.path.isfile(os.path.join(directory, path)):
+        return None
+    return BundleSource(os.path.abspath(directory), os.path.normpath(path))
 
 
 def script_in(argv: Sequence[str]) -> str | None:
     """Return the argument that a command executes as a script, if that is certain."""
     program, *rest = argv
-    if "/" in program and not os.path.isabs(program):
-        return None if _INTERPRETER.fullmatch(os.path.basename(program)) else program
+    if program in ("env", "/bin/env", "/usr/bin/env"):
+        # An option such as -C may change the directory.
+        command = list(dropwhile(_ASSIGNMENT.match, rest)) or ["-"]
+        if command[0].startswith("-"):
+            return None
+        program, *rest = command
     if (os.path.basename(program), *rest[:1]) in _LAUNCHERS:
         rest = rest[1:]
         if rest and _INTERPRETER.fullmatch(rest[0]):
             rest = rest[1:]
     elif not _INTERPRETER.fullmatch(os.path.basename(program)):
-        return None
+        return program if "/" in program and not os.path.isabs(program) else None
     first = next((word for word in rest if not _PLAIN_OPTION.fullmatch(word)), "-")
     return None if first.startswith("-") else first

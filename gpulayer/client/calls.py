@@ -103,8 +103,9 @@ def files_of(request: JobRequest) -> BundleSource | None:
     """Return the files that a request ships: its bundle, or without a working directory the command's script."""
     from gpulayer.client.bundle_source import script_source
 
-    spec = request.spec
-    return script_source(spec.argv) if spec.bundle is None and spec.workdir is None else request.bundle
+    if request.bundle is None and request.spec.bundle is None and request.spec.workdir is None:
+        return script_source(request.spec.argv)
+    return request.bundle
 
 
 def warn_if_blocked(response: Document) -> None:

@@ -80,7 +80,7 @@ class JobRequest(Struct, frozen=True, kw_only=True):
     is_named: bool
     """If false, the name in `spec` was derived from the command, and gets a suffix if it is in use."""
     bundle: BundleSource | None = None
-    """The directory to upload. `spec` has a placeholder for its digest."""
+    """The files to upload. For a whole directory, `spec` has a placeholder for its digest."""
 
     def __repr__(self) -> str:
         # Omit the environment, which may hold secrets.
@@ -271,7 +271,7 @@ def request_of(kind: JobKind, arguments: Mapping[str, Any], surface: Surface = "
 def _read(option: Option, key: str, value: Any) -> Any:
     """Return an argument as the model stores it. The model validates choices and bounds."""
     match option.kind:
-        case "text" | "name":
+        case "text" | "shell" | "name":
             return text(key, value)
         case "choice":
             return option.choice(text(key, value))

@@ -17,6 +17,8 @@ from gpulayer.model.units import format_bytes
 _IGNORE_FILES = (".gitignore", ".gpulayerignore")
 _IGNORE_BYTES_MAX = 2**20
 _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
+# A log that grows beside the code would fail every upload. An ignore file can override this.
+_IGNORED_BY_DEFAULT = "nohup.out"
 _EXCLUDE = "list it in .gpulayerignore"
 
 
@@ -40,13 +42,36 @@ def scan(directory: str, only: str | None = None) -> list[Entry]:
     except OSError as error:
         raise unreadable(error) from error
     if (size := sum(entry.size for entry in entries)) > BUNDLE_BYTES_MAX:
-        largest = heapq.nlargest(5, entries, key=lambda entry: entry.size)
         raise refusal(
             f"{directory} has {format_bytes(size)}, and the limit is {format_bytes(BUNDLE_BYTES_MAX)}; the largest "
-            f"files are {', '.join(f'{each.path} ({format_bytes(each.size)})' for each in largest if each.size)}",
+            f"files are {largest_files(entries)}",
             "list them in .gpulayerignore, and keep models and data sets in a volume",
         )
     return entries
+
+
+def largest_files(entries: list[Entry]) -> str:
+    largest = heapq.nlargest(5, entries, key=lambda entry: entry.size)
+    return ", ".join(f"{each.path} ({format_bytes(each.size)})" for each in largest if each.size)
+
+
+def is_environment(directory: str) -> bool:
+    return any(os.path.exists(f"{directory}/{name}") for name in _ENVIRONMENT_MARKERS)
+
+
+def excluded_part(directory: str, path: str) -> str | None:
+    """Return the outermost part of a relative path that the bundle of `directory` excludes. Raises InvalidRequest."""
+    current = root = os.path.realpath(directory)
+    try:
+        rules = _inherited_rules(root)
+        for name in Path(path).parts:
+            rules = rules + _rules_in(os.path.join(current, ""))
+            current = os.path.join(current, name)
+            if name == ".git" or is_environment(current) or _is_ignored(current + "/" * os.path.isdir(current), rules):
+                return os.path.relpath(current, root)
+    except OSError as error:
+        raise unreadable(error) from error
+    return None
 
 
 def _single(root: str, path: str) -> Iterator[Entry]:
@@ -67,7 +92,7 @@ def _walk(root: str, inherited: list[_Rules]) -> Iterator[Entry]:
             path, is_directory = prefix + child.name, child.is_dir(follow_symlinks=False)
             if child.name == ".git" or _is_ignored(child.path + "/" * is_directory, rules):
                 continue
-            if child.is_dir() and any(os.path.exists(f"{child.path}/{name}") for name in _ENVIRONMENT_MARKERS):
+            if child.is_dir() and is_environment(child.path):
                 continue
             _check_name(path)
             if is_directory:
@@ -133,7 +158,7 @@ def _is_ignored(path: str, rules: list[_Rules]) -> bool:
     for base, patterns in reversed(rules):
         if (verdict := patterns.excludes(path[len(base) :])) is not None:
             return verdict
-    return False
+    return os.path.basename(path) == _IGNORED_BY_DEFAULT
 
 
 def unreadable(error: OSError) -> InvalidRequest:

@@ -518,7 +518,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     setup: Annotated[
         str | None,
         option(
-            "text",
+            "shell",
             "Shell command line that runs once per sandbox before the command, such as 'uv sync'.",
             group="process",
             added=True,
@@ -526,7 +526,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     ] = None
     pre_stop: Annotated[
         str | None,
-        option("text", "Shell command line that runs before the stop signal is sent.", group="process", added=True),
+        option("shell", "Shell command line that runs before the stop signal is sent.", group="process", added=True),
     ] = None
     pre_stop_timeout_seconds: Annotated[
         float, option("seconds", "Time limit of the pre-stop command.", group="process", least=0.001, added=True)

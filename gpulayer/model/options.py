@@ -21,6 +21,7 @@ from gpulayer.model.units import DURATION_MAX, MIB_MAX
 
 Kind: TypeAlias = Literal[
     "text",
+    "shell",
     "choice",  # one of the field's Literal values, or of `choices`
     "flag",
     "count",

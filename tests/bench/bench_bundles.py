@@ -1,11 +1,11 @@
 """Measure bundles with hosts in network namespaces: `python -m tests.bench.bench_bundles [--only ROW]`. Needs root.
 
-    fanout    200 MiB to 8 hosts, until a batch has run on each; beside 8 parallel rsync runs, without and with --fsync
+    fanout    200 MiB to 8 hosts, until a batch has run on each; beside 8 parallel rsync runs, plain and over ssh
     resubmit  `submit --detach` after changing one of 10,000 files of 2 KiB
     memory    the peak memory of the client and of each daemon, for 20 MiB and then 2 GiB
 
-The client is a host of its own that connects over TLS. Its bytes are counted at its network interface. The baseline
-uses rsync daemons, so it encrypts nothing. All hosts share one disk and the machine's cores.
+The client is a host of its own that connects over TLS. Its bytes are counted at its network interface. The baselines
+need rsync and sshd, and sync nothing to disk. All hosts share one disk and the machine's cores.
 """
 
 import argparse
@@ -17,6 +17,8 @@ import statistics
 import subprocess
 import tempfile
 import time
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -75,36 +77,90 @@ def spread(seconds):
     return f"median {statistics.median(seconds):.2f} s ({min(seconds):.2f} to {max(seconds):.2f})"
 
 
-def fanout(options):
-    with laptop_of(8, options.mbit) as (laptop, source):
-        nodes = laptop.cluster.nodes[:8]
+@contextmanager
+def rsync_servers(nodes, directory):
+    """Run an rsync daemon and an sshd on each host, and yield the rsync arguments that reach one, by method."""
+    key = directory / "ssh_key"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    (directory / "known_hosts").write_text(f"* {key.with_suffix('.pub').read_text()}")
+    Path("/run/sshd").mkdir(exist_ok=True)
+    ssh = f"ssh -F none -i {key} -o BatchMode=yes -o UserKnownHostsFile={directory}/known_hosts"
+    servers = []
+    try:
         for node in nodes:
             (config := node.home / "rsyncd.conf").write_text(f"[to]\npath = {node.home}\nread only = no\nuid = root\n")
-            node.host.run(
-                "sh", "-c", 'rsync --daemon --config "$0" --address "$1" </dev/null', str(config), node.address
+            settings = (
+                f"ListenAddress={node.address}",
+                f"AuthorizedKeysFile={key}.pub",
+                "StrictModes=no",
+                "PidFile=none",
             )
-            wait_for(lambda node=node: ":873" in node.host.run("ss", "-ltn"))
-        times, copies = {"bundle": [], "rsync": [], "rsync --fsync": []}, []
-        for _ in range(options.samples):
-            fill(source, 200)
-            seconds, sent, _ = laptop.submit(source, "--replicas", "8")
-            times["bundle"].append(seconds)
-            copies.append(sent / (200 * MIB))
-            for name in ("rsync", "rsync --fsync"):
-                os.sync()
-                began = time.perf_counter()
-                commands = [(*name.split(), "-a", f"{source}/", f"rsync://{each.address}/to/copy") for each in nodes]
-                runs = [subprocess.Popen(laptop.host.inside(*command)) for command in commands]
-                assert [run.wait() for run in runs] == [0] * 8
-                times[name].append(time.perf_counter() - began)
+            for command in (
+                ("rsync", "--daemon", "--no-detach", "--config", str(config), "--address", node.address),
+                ("/usr/sbin/sshd", "-D", "-f", "/dev/null", "-h", str(key), *(f"-o{each}" for each in settings)),
+            ):
+                servers.append(subprocess.Popen(node.host.inside(*command), stdin=subprocess.DEVNULL))
+            wait_for(lambda node=node: all(port in node.host.run("ss", "-ltn") for port in (":873 ", ":22 ")))
+        yield {
+            "rsync, unencrypted": lambda node: (f"rsync://{node.address}/to/copy",),
+            "rsync over ssh": lambda node: ("-e", ssh, f"{node.address}:{node.home}/copy"),
+        }
+    finally:
+        for server in servers:
+            server.kill()
+            server.wait()
+
+
+def cpu_seconds(node):
+    ticks = Path(f"/proc/{node.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+
+
+def commit_seconds(node):
+    """Time one submit, of a job that never starts because no host has such GPUs."""
+    began = time.perf_counter()
+    job = node.batch(["true"], gpus=64)
+    seconds = time.perf_counter() - began
+    node.call("POST", f"/v1/jobs/{job}/cancel", {})
+    time.sleep(0.25)
+    return seconds
+
+
+def fanout(options):
+    with laptop_of(8, options.mbit) as (laptop, source), ThreadPoolExecutor(1) as pool:
+        nodes = laptop.cluster.nodes[:8]
+        times, copies, cpu = defaultdict(list), [], []
+        commits = {"idle": [commit_seconds(nodes[0]) for _ in range(12)], "during the transfer": []}
+        with rsync_servers(nodes, source.parent) as methods:
+            for _ in range(options.samples):
+                fill(source, 200)
+                before = list(map(cpu_seconds, nodes))
+                transfer = pool.submit(laptop.submit, source, "--replicas", "8")
+                while not transfer.done():
+                    commits["during the transfer"].append(commit_seconds(nodes[0]))
+                seconds, sent, _ = transfer.result()
+                cpu.append([round(cpu_seconds(node) - was, 1) for node, was in zip(nodes, before, strict=True)])
+                times["bundle"].append(seconds)
+                copies.append(sent / (200 * MIB))
                 for node in nodes:
-                    shutil.rmtree(node.home / "copy")
-            for node in nodes:
-                for directory in (node.data_dir / "chunks", *node.data_dir.glob("sandboxes/*/work")):
-                    shutil.rmtree(directory)
+                    for directory in (node.data_dir / "chunks", *node.data_dir.glob("sandboxes/*/work")):
+                        shutil.rmtree(directory)
+                for name, arguments in methods.items():
+                    os.sync()
+                    began = time.perf_counter()
+                    commands = [laptop.host.inside("rsync", "-a", f"{source}/", *arguments(node)) for node in nodes]
+                    runs = [subprocess.Popen(command, stdin=subprocess.DEVNULL) for command in commands]
+                    assert [run.wait() for run in runs] == [0] * 8
+                    times[name].append(time.perf_counter() - began)
+                    for node in nodes:
+                        shutil.rmtree(node.home / "copy")
     print(f"fanout: the client sent at most {max(copies):.3f} copies")
     for name, seconds in times.items():
         print(f"fanout: {name}: {spread(seconds)}")
+    print(f"fanout: CPU seconds of each daemon in the last sample: {cpu[-1]}")
+    for name, seconds in commits.items():
+        median, most = statistics.median(seconds) * 1000, max(seconds) * 1000
+        print(f"fanout: submit latency, {name}: median {median:.0f} ms, at most {most:.0f} ms ({len(seconds)} submits)")
 
 
 def resubmit(options):

@@ -254,7 +254,7 @@ def test_programs_that_detach_get_a_note(daemon: Daemon, tmp_path: Path) -> None
 # --- files and environment ------------------------------------------------------------------------------------------
 
 
-@row("`python serve.py` without `--workdir`")
+@row("`python serve.py` without `--bundle`")
 @pytest.mark.full
 def test_files_of_this_directory_are_pointed_out_however_they_are_named(daemon: Daemon) -> None:
     here = daemon.home

@@ -84,6 +84,11 @@ def test_ignore_files_git_and_virtual_environments_are_excluded(tmp_path):
     assert files_in(tmp_path / "out") == {"x"}
 
 
+def test_nohup_out_is_excluded_unless_an_ignore_file_includes_it(tmp_path):
+    assert files_in(tree(tmp_path, {"nohup.out": "", "a/nohup.out": "", "b": ""})) == {"b"}
+    assert files_in(tree(tmp_path, {".gpulayerignore": "!/nohup.out"})) == {"b", ".gpulayerignore", "nohup.out"}
+
+
 @pytest.mark.parametrize("target", ["/etc/passwd", "../outside", "self/../outside", None])
 def test_an_escaping_link_or_a_special_file_is_refused_by_name(tmp_path, target):
     os.mkfifo(tmp_path / "culprit") if target is None else (tmp_path / "culprit").symlink_to(target)
@@ -163,6 +168,11 @@ def test_eviction_spares_needed_and_recent_bundles_and_takes_the_oldest_first(tm
         ("./serve.py", "serve.py"),
         ("uv run python serve.py", "serve.py"),
         ("torchrun --nproc-per-node=2 serve.py", "serve.py"),
+        (".venv/bin/python serve.py", "serve.py"),
+        ("env A=1 python3 serve.py", "serve.py"),
+        ("/usr/bin/env A=1 B=2 ./serve.py", "serve.py"),
+        ("env -C bin python3 serve.py", None),
+        ("env A=1", None),
         ("python absent.py serve.py", None),
         ("python -c serve.py", None),
         ("python bin/../serve.py", None),

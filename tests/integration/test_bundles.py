@@ -1,8 +1,11 @@
 """Bundles reach every node, survive the loss of one, and follow updates and rollbacks."""
 
 import os
+import re
+import shlex
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import trio
@@ -149,3 +152,49 @@ def test_a_second_copy_is_restored_after_a_holder_is_lost(hosts, tmp_path):
     assert len(copies(hosts, b"durable")) == 2
     entry.kill9()
     wait_for(lambda: len(copies(hosts, b"durable")) == 3, what=leader.log_tail)
+
+
+def test_the_examples_of_the_code_and_data_page_work(make_daemon, tmp_path):
+    daemon, page = make_daemon().start(), (Path(__file__).parents[2] / "docs" / "code-and-data.md").read_text()
+    serve = "import os, http.server as h\nh.test(h.SimpleHTTPRequestHandler, port=int(os.environ['PORT']))"
+    source = tree(tmp_path / "app", {"serve.py": serve, "train.py": "import sys; print('trained', sys.argv[2])"})
+    script = f'set -eu\ngpulayer() {{ {shlex.join(daemon.command)} "$@"; }}\n'
+    for language, code in re.findall(r"^```(\w+)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
+        python = f"gpulayer job cancel web\n{sys.executable} <<'END'\n{code}END\n"
+        script += "echo >> edited\n" + {"sh": code, "python": python}.get(language, "")
+    options = {"env": daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)}, "cwd": source, "timeout": 240}
+    done = subprocess.run(["sh", "-c", script], stdin=subprocess.DEVNULL, capture_output=True, text=True, **options)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert {"trained 3", "42"} <= set(done.stdout.splitlines())
+
+
+@pytest.fixture
+def own_hosts(tmp_path_factory):
+    hosts = Hosts(tmp_path_factory.mktemp("hosts"), 3)
+    try:
+        hosts.start().wait_for_members(voters=3)
+        yield hosts
+    finally:
+        hosts.end()
+
+
+@pytest.mark.parametrize("departure", ["leave", "remove"])
+def test_a_new_copy_follows_a_departure_and_a_submit_needs_the_second_node(own_hosts, tmp_path, departure):
+    leader = own_hosts.leader()
+    entry = next(node for node in own_hosts.all if node is not leader)
+    request = gl.service(["sleep", "600"], port=False, gpus=1, bundle=tree(tmp_path, {"text": "durable"}))
+    with pytest.warns(gl.JobWaits):
+        entry.client().submit(request)
+    assert len(copies(own_hosts, b"durable")) == 2
+    if departure == "leave":
+        assert entry.cli("leave").returncode == 0
+    else:
+        entry.kill9()
+        wait_for(lambda: leader.cli("node", "remove", entry.name).returncode == 0)
+    first, second = (node for node in own_hosts.all if node is not entry)
+    wait_for(lambda: {first, second} <= set(copies(own_hosts, b"durable")), what=leader.log_tail)
+
+    second.kill9()
+    with pytest.raises(gl.Refused) as raised:
+        first.client().submit(gl.batch(["true"], bundle=tree(tmp_path, {"text": "single"})))
+    assert raised.value.code == "bundle_not_stored"

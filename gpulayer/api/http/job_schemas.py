@@ -61,6 +61,7 @@ _WORD = text(pattern=r"^[^\u0000]*$", maxLength=STRING_BYTES_MAX)
 _NAME = text(pattern=f"^{NAME_PATTERN.pattern}$")
 # Whitespace is what Python's str.isspace accepts.
 _VARIABLE = r"^(?!GPULAYER_|(?:NOTIFY_SOCKET|WATCHDOG_PID|WATCHDOG_USEC)$)[^=\s\u0000\u001c-\u001f\u0085]+$"
+_SHELL_LINE = r"^[^\u0000]*[^\s\u0000\u001c-\u001f\u0085][^\u0000]*$"
 _MODEL = r"^[^\s\u0000-\u001f\u007f-\u009f](?:[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f])?$"
 _UNITS = {"seconds": " In seconds.", "size": " In MiB."}
 _CHECK_SECONDS = number("Seconds.", minimum=check.SECONDS_MIN, maximum=check.SECONDS_MAX)
@@ -165,6 +166,8 @@ def _accepted(option: Option) -> Json:
     match option.kind:
         case "text":
             return text()
+        case "shell":
+            return text(pattern=_SHELL_LINE, minLength=1, maxLength=STRING_BYTES_MAX)
         case "name":
             return _NAME
         case "choice" | "signal":

@@ -13,6 +13,7 @@ from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, request
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, clean, fitted_table, note, refusal_lines, say, say_json, say_wrapped, short_names
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.job import REPLICAS_MAX
 from gpulayer.model.units import MILLI, format_size
 
 if TYPE_CHECKING:
@@ -354,10 +355,15 @@ def _say_fits(keys: Mapping[str, Any], file: str | None, connection: Connection,
         return
     count, able = found["replicas"], [node for node in found["nodes"] if node["replicas"]]
     limit = " (one per node; --spread any allows more)" if count and request.spec.spread == "node" else ""
-    say(f"{count} replica{'' if count == 1 else 's'} could start now{limit}")
+    # A node's count stops at the most replicas that a job may have.
+    rows = [Row((node["node"], "no limit" if node["replicas"] >= REPLICAS_MAX else node["replicas"])) for node in able]
+    if count >= REPLICAS_MAX:
+        say("no limit: as many replicas as a job may have could start now")
+    else:
+        say(f"{count} replica{'' if count == 1 else 's'} could start now{limit}")
     if able:
         say()
-        fitted_table(("NODE", "REPLICAS"), [Row((node["node"], node["replicas"])) for node in able], names=("NODE",))
+        fitted_table(("NODE", "REPLICAS"), rows, names=("NODE",))
     if refusals := [node["refusal"] for node in found["nodes"] if node["refusal"]]:
         say()
         for line in refusal_lines(refusals):

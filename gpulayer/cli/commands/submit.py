@@ -16,13 +16,13 @@ from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.render import clean, note, pairs, refusal_lines, say, say_json
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
-from gpulayer.client.calls import Document
+from gpulayer.client.calls import Document, files_of
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.exposure import GROUPS
 from gpulayer.model.job import OPTIONS, REPLICAS_MAX, JobSpec
-from gpulayer.model.units import parse_duration
+from gpulayer.model.units import counted, format_bytes, parse_duration
 
 _SHOW = Group("Submission", sort_key=40)
 
@@ -81,8 +81,9 @@ def submit(
         client = connection.client()
         client.on_upload = UploadPrinter()
         _check_workdir(request, is_local=client.is_local)
-        warn_before_submit(request.spec, client)
+        warn_before_submit(request, client)
         if dry_run:
+            _check_bundle(request)
             return _say_dry_run(client.dry_run(request), json=json)
         answer = _submitted(client, request)
         job = Job(client, answer["id"], answer["name"])
@@ -131,7 +132,13 @@ def _submit_locally(
     if request.spec.is_exposed:
         note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")
         request = replace(request, spec=_without_gateway(request.spec))
+    if request.spec.reuse is not None:
+        note("note: --reuse has no effect, because a local run deletes its sandbox; --workdir keeps files")
+    if request.spec.node is not None:
+        note("note: --node has no effect, because a local run uses this machine")
+        request = replace(request, spec=replace(request.spec, node=None))
     if dry_run:
+        _check_bundle(request)
         with local_client(connection) as client:
             return _say_dry_run(client.dry_run(request), json=json)
     return run_locally(connection, request, wait_seconds, json=json)
@@ -188,6 +195,20 @@ def _say_warning(reason: Document | None) -> None:
         waits = "" if reason["code"] == "never_fits" else "the job is waiting: "
         note(f"warning: {waits}{clean(reason['text'])}")
         note(f"hint: {clean(reason['hint'])}")
+
+
+def _check_bundle(request: JobRequest) -> None:
+    """Read the files as a submit would, and describe them. Raises InvalidRequest if a submit would refuse them."""
+    if (source := files_of(request)) is None or source.script is not None:
+        return
+    from gpulayer.files.bundle_pack import PackedBundle
+    from gpulayer.files.bundle_scan import largest_files, scan
+
+    entries = scan(source.directory)
+    PackedBundle(source.directory, entries)
+    files, size = sum(entry.kind != "directory" for entry in entries), sum(entry.size for entry in entries)
+    largest = f"; largest: {clean(largest_files(entries))}" if size else ""
+    note(f"bundle: {counted(files, 'file')}, {format_bytes(size)}, not uploaded{largest}")
 
 
 def _say_dry_run(found: Document, *, json: bool) -> int:

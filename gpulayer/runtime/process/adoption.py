@@ -35,7 +35,8 @@ TAIL_BYTES = 256 * 1024
 START_HINTS = {
     "bad_command": (
         "check the command after -- and that the program exists on {node}; a name without / is looked up in the "
-        "daemon's PATH unless you set --env PATH, and a relative path starts at --workdir"
+        "daemon's PATH unless you set --env PATH, and a relative path starts in the job's directory: "
+        "--workdir, or the files of --bundle, which excludes virtual environments (use --setup)"
     ),
     "bad_workdir": "check that the --workdir directory exists on {node}, or omit it to run in the sandbox",
     "disk_full": "free up space on the disk that holds the data directory",

@@ -69,7 +69,7 @@ def read_submit(document: object) -> SubmitRequest:
 def _read(fields: Fields, option: Option) -> Any:
     key = option.json
     match option.kind:
-        case "text" | "directory" | "bundle":
+        case "text" | "shell" | "directory" | "bundle":
             return fields.text(key)
         case "name":
             return checked_name(fields.text(key), key)
