@@ -61,7 +61,7 @@ _WORD = text(pattern=r"^[^\u0000]*$", maxLength=STRING_BYTES_MAX)
 _NAME = text(pattern=f"^{NAME_PATTERN.pattern}$")
 # Whitespace is what Python's str.isspace accepts.
 _VARIABLE = r"^(?!GPULAYER_|(?:NOTIFY_SOCKET|WATCHDOG_PID|WATCHDOG_USEC)$)[^=\s\u0000\u001c-\u001f\u0085]+$"
-_SHELL_LINE = r"^[^\u0000]*[^\s\u0000\u001c-\u001f\u0085][^\u0000]*$"
+_SHELL_LINE = r"^[\s\u001c-\u001f\u0085]*[^\s\u0000\u001c-\u001f\u0085][^\u0000]*$"
 _MODEL = r"^[^\s\u0000-\u001f\u007f-\u009f](?:[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f])?$"
 _UNITS = {"seconds": " In seconds.", "size": " In MiB."}
 _CHECK_SECONDS = number("Seconds.", minimum=check.SECONDS_MIN, maximum=check.SECONDS_MAX)
