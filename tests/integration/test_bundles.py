@@ -160,7 +160,7 @@ def test_the_examples_of_the_code_and_data_page_work(make_daemon, tmp_path):
     source = tree(tmp_path / "app", {"serve.py": serve, "train.py": "import sys; print('trained', sys.argv[2])"})
     script = f'set -eu\ngpulayer() {{ {shlex.join(daemon.command)} "$@"; }}\n'
     for language, code in re.findall(r"^```(\w+)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
-        python = f"gpulayer job cancel web\n{sys.executable} <<'END'\n{code}END\n"
+        python = f"gpulayer job cancel web\ngpulayer job wait web || true\n{sys.executable} <<'END'\n{code}END\n"
         script += "echo >> edited\n" + {"sh": code, "python": python}.get(language, "")
     options = {"env": daemon.env | {"GPULAYER_DATA_DIR": str(daemon.data_dir)}, "cwd": source, "timeout": 240}
     done = subprocess.run(["sh", "-c", script], stdin=subprocess.DEVNULL, capture_output=True, text=True, **options)

@@ -41,6 +41,7 @@ from starlette.types import ASGIApp
 
 from gpulayer.model.errors import StorageFailed
 from gpulayer.runtime.net.tcp_listener import listen_tcp
+from gpulayer.runtime.net.tls import Tls as TlsChannel
 
 log = structlog.get_logger()
 
@@ -304,7 +305,7 @@ class _Stream:
         self.linger_seconds = LINGER_SECONDS
         self.is_secure = False
         self._connection = connection
-        self._channel: trio.SocketStream | trio.SSLStream[trio.SocketStream] = connection
+        self._channel: trio.SocketStream | TlsChannel = connection
         """Used for sending and receiving. Closing acts on the underlying connection."""
         self._sending = trio.CancelScope()
         self._aborted = False
@@ -320,7 +321,7 @@ class _Stream:
     async def secure(self, context: ssl.SSLContext) -> bool:
         """Perform the TLS handshake, and return whether it succeeded in time."""
         # Clients close without a TLS close_notify, and HTTP framing detects truncation.
-        channel = trio.SSLStream(self._connection, context, server_side=True, https_compatible=True)
+        channel = TlsChannel(self._connection, context, server_side=True)
         with trio.move_on_after(HANDSHAKE_SECONDS_MAX):
             try:
                 await channel.do_handshake()

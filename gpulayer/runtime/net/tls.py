@@ -13,6 +13,7 @@ import trio
 
 # One socket read takes up to four TLS records.
 _SOCKET_BYTES = 64 * 1024
+_RECORD_BYTES = 16 * 1024
 
 
 class Tls:
@@ -31,7 +32,7 @@ class Tls:
         self._machine = context.wrap_bio(
             self._incoming, self._outgoing, server_side=server_side, server_hostname=server_hostname
         )
-        self._unsent = b""
+        self._unsent = memoryview(b"")
 
     async def do_handshake(self) -> None:
         """Perform the handshake. After a failure, `flush` sends the TLS alert."""
@@ -70,8 +71,14 @@ class Tls:
     async def flush(self) -> None:
         self._send_some()
         while self._unsent:
-            await trio.lowlevel.wait_writable(self.plain.socket)
+            await trio.lowlevel.wait_writable(self._descriptor())
             self._send_some()
+
+    async def send_all(self, data: bytes) -> None:
+        """Send as a trio stream does: other tasks always get a turn."""
+        await trio.lowlevel.checkpoint()
+        self.write(data)
+        await self.flush()
 
     async def receive_some(self, bytes_max: int) -> bytes:
         """Return decrypted data, or b"" if the peer has closed, with or without close_notify."""
@@ -79,7 +86,7 @@ class Tls:
             if not (self._incoming.pending or self._incoming.eof or self._machine.pending()):
                 await self._fill()  # avoids SSLWantReadError, which would double the cost of a short message
             try:
-                return self._machine.read(bytes_max)
+                return self._read(bytes_max)
             except ssl.SSLWantReadError:
                 await self._fill()
             except ssl.SSLEOFError:
@@ -87,8 +94,18 @@ class Tls:
             except ssl.SSLError as error:
                 raise trio.BrokenResourceError from error
 
+    def _read(self, bytes_max: int) -> bytes:
+        """Decrypt the records that have arrived. Returning them together saves the caller's overhead per record."""
+        parts = [self._machine.read(min(bytes_max, _RECORD_BYTES))]
+        try:
+            while parts[-1] and (bytes_max := bytes_max - len(parts[-1])) and self._incoming.pending > _RECORD_BYTES:
+                parts.append(self._machine.read(min(bytes_max, _RECORD_BYTES)))
+        except ssl.SSLWantReadError:
+            pass
+        return b"".join(parts)
+
     async def _fill(self) -> None:
-        await trio.lowlevel.wait_readable(self.plain.socket)
+        await trio.lowlevel.wait_readable(self._descriptor())
         try:
             data = os.read(self._descriptor(), _SOCKET_BYTES)
         except BlockingIOError:
@@ -101,7 +118,9 @@ class Tls:
             self._incoming.write_eof()
 
     def _send_some(self) -> None:
-        data = self._unsent + self._outgoing.read()
+        data = self._unsent
+        if self._outgoing.pending:
+            data = memoryview(bytes(data) + self._outgoing.read())
         if not data:
             return
         try:
@@ -110,7 +129,7 @@ class Tls:
             sent = 0
         except OSError as error:
             raise trio.BrokenResourceError from error
-        self._unsent = data[sent:]
+        self._unsent = data[sent:] or memoryview(b"")  # an empty slice would keep the buffer alive
 
     def _descriptor(self) -> int:
         found = self.plain.socket.fileno()
