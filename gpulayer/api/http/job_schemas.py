@@ -121,6 +121,14 @@ _CONFLICTING_WORKDIR: Json = {
     "properties": {"workdir": {"type": "string"}},
     "anyOf": [{"required": [key], "properties": {key: {"type": "string"}}} for key in ("reuse", "bundle")],
 }
+_TIMEOUT_NEEDS_PRE_STOP: Json = {
+    "pre_stop_timeout_seconds": {
+        "anyOf": [
+            {"properties": {"pre_stop_timeout_seconds": {"const": OPTIONS["pre_stop_timeout_seconds"].default}}},
+            {"required": ["pre_stop"], "properties": {"pre_stop": {"type": "string"}}},
+        ]
+    }
+}
 _ALONE_OR_TOGETHER: list[Json] = [
     {"title": "placed independently", "properties": {"on_worker_loss": {"const": "replica"}}},
     {"title": "start together", "properties": {"replicas": {"maximum": TOGETHER_MAX}}},
@@ -254,6 +262,7 @@ def _request(kind: JobKind, required: list[str], kind_schema: Json) -> Json:
     return closed(required, kind=kind_schema, **properties) | {
         "anyOf": _WITH_OR_WITHOUT_GPUS,
         "not": _CONFLICTING_WORKDIR,
+        "dependentSchemas": _TIMEOUT_NEEDS_PRE_STOP,
     }
 
 
