@@ -72,7 +72,8 @@ class CopyBody(Struct, frozen=True):
 
 class DownloadBody(CopyBody, frozen=True):
     attempt: Annotated[
-        Annotated[int, Meta(ge=1, le=2**31)] | None, doc("An earlier attempt, such as one that an update has replaced.")
+        Annotated[int, Meta(ge=1, le=10**9 - 1)] | None,
+        doc("An earlier attempt, such as one that an update has replaced."),
     ] = None
     exclude: Annotated[
         tuple[Annotated[str, Meta(max_length=256)], ...],
