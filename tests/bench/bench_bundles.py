@@ -132,7 +132,7 @@ def fanout(options):
         times, copies, cpu = defaultdict(list), [], []
         commits = {"idle": [commit_seconds(nodes[0]) for _ in range(12)], "during the transfer": []}
         with rsync_servers(nodes, source.parent) as methods:
-            for _ in range(options.samples):
+            for _ in range(options.samples or 1):
                 fill(source, 200)
                 before = list(map(cpu_seconds, nodes))
                 transfer = pool.submit(laptop.submit, source, "--replicas", "8")
@@ -172,7 +172,7 @@ def resubmit(options):
         (source / ".gitignore").write_text("".join(f"*.ext{number}\n" for number in range(50)))
         print(f"resubmit: the first submit, until its job has ended: {laptop.submit(source)[0]:.2f} s")
         results = []
-        for sample in range(options.samples):
+        for sample in range(options.samples or 3):
             paths[sample * 997 % len(paths)].write_bytes(os.urandom(2100))
             results.append(laptop.submit(source, "--detach", "--name", f"again{sample}"))
             laptop.cluster[1].wait_ended(f"again{sample}")
@@ -194,7 +194,7 @@ def main():
     rows = {row.__name__: row for row in (fanout, resubmit, memory)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", choices=rows)
-    parser.add_argument("--samples", type=int, default=3)
+    parser.add_argument("--samples", type=int, help="default: 1 for fanout, 3 for resubmit")
     parser.add_argument("--mbit", type=int, default=0, help="limit the client's uplink; default: no limit")
     options = parser.parse_args()
     for name, row in rows.items():

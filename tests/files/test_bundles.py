@@ -142,19 +142,6 @@ def test_a_corrupt_chunk_is_deleted_when_it_is_read(tmp_path, store):
         store.write(digest_of(b"content"), b"corrupt")
 
 
-def test_an_unsynced_chunk_is_verified_and_synced_once_before_it_counts_as_durable(tmp_path, store, monkeypatch):
-    packed, synced = pack(tree(tmp_path / "source", {"a": "content"})), []
-    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.path.basename(os.readlink(f"/proc/self/fd/{fd}"))))
-    while missing := store.missing(packed.digest, sync=False):
-        store.write(missing[0], packed.chunk(missing[0]), sync=False)
-    assert synced == []
-    (store.root / (data := digest_of(b"content"))).write_text("")  # as after a power loss
-    assert store.missing(packed.digest) == [data]
-    store.write(data, b"content", sync=False)
-    assert store.missing(packed.digest) == store.missing(packed.digest) == []
-    assert [synced.count(name) for name in os.listdir(store.root)] == [1, 1, 1]
-
-
 def test_eviction_spares_needed_and_recent_bundles_and_takes_the_oldest_first(tmp_path, store):
     bundles = {name: pack(tree(tmp_path / name, {name: name * 50_000})) for name in ("a", "b", "c", "d")}
     for age, packed in enumerate(bundles.values()):

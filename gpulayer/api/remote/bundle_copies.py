@@ -29,7 +29,7 @@ async def is_held_here(node: NodeFacade, digest: str, *, fetch: bool, source: No
         return not await node.bundles.missing(digest)
     with trio.move_on_after(TRANSFER_WAIT_SECONDS):
         await node.bundles.fetch(digest, source)
-        return not await node.bundles.missing(digest)
+        return True
     return False
 
 

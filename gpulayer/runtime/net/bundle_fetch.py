@@ -67,15 +67,12 @@ class BundleFetcher:
         except OSError as error:
             raise self._storage_error(error) from error
 
-    async def missing(self, digest: str, *, needs_space: bool = False, sync: bool = True) -> list[str]:
-        return await self.in_thread(self.store.missing, digest, needs_space, sync)
+    async def missing(self, digest: str, *, needs_space: bool = False) -> list[str]:
+        return await self.in_thread(self.store.missing, digest, needs_space)
 
     async def fetch(self, digest: str, source: NodeId | None = None) -> None:
-        """Return when this node has the whole bundle. The transfer continues if the caller is cancelled.
-
-        Chunks are synced as they arrive only for a `source`, which waits for a durable copy. `missing` syncs the rest.
-        """
-        if digest not in self._transfers and not await self.missing(digest, sync=False):
+        """Return when this node holds the whole bundle. The transfer continues if the caller is cancelled."""
+        if digest not in self._transfers and not await self.missing(digest):
             return
         if (transfer := self._transfers.get(digest)) is None:
             assert self._nursery is not None
@@ -125,12 +122,12 @@ class BundleFetcher:
         async def work(wanted: list[str], order: list[NodeId]) -> None:
             try:
                 while wanted and not errors:
-                    await self._fetch_chunk(digest, wanted.pop(), order, sync=source is not None)
+                    await self._fetch_chunk(digest, wanted.pop(), order)
             except GpulayerError as error:
                 errors.append(error)
 
         for _ in range(ROUNDS_MAX):
-            if not (wanted := await self.missing(digest, needs_space=True, sync=False)):
+            if not (wanted := await self.missing(digest, needs_space=True)):
                 return
             async with trio.open_nursery() as nursery:
                 for order in orders:
@@ -139,7 +136,7 @@ class BundleFetcher:
                 raise errors[0]
         raise self._unavailable(digest)
 
-    async def _fetch_chunk(self, bundle: str, digest: str, order: list[NodeId], *, sync: bool) -> None:
+    async def _fetch_chunk(self, bundle: str, digest: str, order: list[NodeId]) -> None:
         """Try each peer in turn. One that fails moves to the end of `order`."""
         head = RequestHead(method="GET", path=CHUNK_PATH.format(digest=digest), query="", headers=(), role="node")
         for _ in range(len(order)):
@@ -149,7 +146,7 @@ class BundleFetcher:
                 log.debug("chunk.not_served", digest=digest, node=order[0], reason=error.message)
             else:
                 try:
-                    return await self.in_thread(self.store.write, digest, content, sync)
+                    return await self.in_thread(self.store.write, digest, content)
                 except InvalidRequest:
                     log.warning("chunk.corrupt", digest=digest, node=order[0])
             order.append(order.pop(0))

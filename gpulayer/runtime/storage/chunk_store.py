@@ -1,7 +1,6 @@
 """Store the chunks of bundles as `<data>/chunks/<digest>`. All methods block, and threads may share the store.
 
-A chunk is verified on every read, and its modification time is that of its last use. Its mode records that it has been
-synced: any other chunk may have been damaged by a power loss, so it is verified and synced before it counts as durable.
+A chunk is synced before it gets its name, and verified on every read. Its modification time is that of its last use.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import stat
 import tempfile
 import threading
 import time
@@ -30,8 +28,6 @@ CACHE_BYTES_MAX = 10 * 2**30
 CACHE_FRACTION_OF_DISK = 0.05
 # Protects an upload in progress, whose job has not been submitted yet.
 RECENT_SECONDS = 900.0
-# New files have the mode 0o600. The directory keeps the group out.
-_SYNCED_MODE = 0o640
 
 
 class ChunksMissing(Exception):
@@ -46,7 +42,7 @@ class ChunkStore:
         self._reserve_bytes = reserve_bytes
         self._eviction = threading.Lock()
 
-    def write(self, digest: str, content: bytes, sync: bool = True) -> None:
+    def write(self, digest: str, content: bytes) -> None:
         """Raises InvalidRequest if the content has another digest, and OSError."""
         if digest_of(content) != digest:
             raise InvalidRequest(f"the content of chunk {digest[:12]} does not match its digest", hint="send it again")
@@ -57,8 +53,7 @@ class ChunkStore:
             with open(fd, "wb") as file:
                 file.write(content)
                 file.flush()
-                if sync:
-                    _sync(fd)
+                os.fsync(fd)
             os.rename(temporary, self.root / digest)
         except BaseException:
             os.unlink(temporary)
@@ -100,8 +95,8 @@ class ChunkStore:
         bundle.validate(groups)
         return pages, groups
 
-    def missing(self, digest: str, needs_space: bool = False, sync: bool = True) -> list[str]:
-        """Return the chunks to get next: the root, pages or data. With `sync`, none means that the bundle is durable.
+    def missing(self, digest: str, needs_space: bool = False) -> list[str]:
+        """Return the chunks to get next: the root, pages or data. If there are none, the bundle is durable here.
 
         Marks the bundle's chunks as used. With `needs_space`, raises OSError unless all the missing data would fit.
         """
@@ -112,9 +107,6 @@ class ChunkStore:
         absent = [each for each in sizes if not self._touch(each)]
         if absent and needs_space:
             self.require_space(sum(sizes[each] for each in absent))
-        if absent or not sync:
-            return absent
-        absent = [each for each in sizes if not self._make_durable(each)]
         for directory in () if absent else (self.root, self.root.parent):
             fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
             try:
@@ -122,18 +114,6 @@ class ChunkStore:
             finally:
                 os.close(fd)
         return absent
-
-    def _make_durable(self, digest: str) -> bool:
-        """Return False if the chunk is missing or corrupt."""
-        path = f"{self.root}/{digest}"
-        try:
-            if stat.S_IMODE(os.stat(path).st_mode) != _SYNCED_MODE:
-                with open(path, "rb") as file:
-                    self.read(digest)
-                    _sync(file.fileno())
-        except (FileNotFoundError, ChunksMissing):
-            return False
-        return True
 
     def verify(self, digest: str) -> int:
         """Read all of a bundle, which deletes its corrupt chunks. Returns the number of chunks known to be missing."""
@@ -190,8 +170,3 @@ class ChunkStore:
                     os.unlink(self.root / name)
                     excess, removed = excess - size, removed + 1
         return removed
-
-
-def _sync(fd: int) -> None:
-    os.fsync(fd)
-    os.fchmod(fd, _SYNCED_MODE)
