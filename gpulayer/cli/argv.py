@@ -20,6 +20,7 @@ SUBMIT_FLAGS = frozenset(
         "--expose",
         "--public",
         "--keep-prefix",
+        "--preemptible",
         "--detach",
         "--dry-run",
         "--json",

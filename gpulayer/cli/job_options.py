@@ -26,6 +26,7 @@ from gpulayer.model.units import format_duration, parse_duration
 _GROUPS = {
     "needs": Group("Resources of each replica", sort_key=10),
     "policy": Group("Placement and restarts", sort_key=20),
+    "batch": Group("Arrays, gangs and retries", sort_key=22),
     "check": Group("Health check", sort_key=25),
     "process": Group("Process", sort_key=30),
     "gateway": Group("Gateway", sort_key=33),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, assert_never
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias, assert_never
 
 from msgspec import Struct
 
@@ -40,7 +40,7 @@ from gpulayer.model.job import (
     RestartWhen,
     build_spec,
     checked_gpu_models,
-    checked_volumes,
+    checked_names,
 )
 from gpulayer.model.options import InvalidOption, Option, Surface, blaming
 from gpulayer.model.units import parse_cpus, parse_gpus
@@ -51,6 +51,20 @@ if TYPE_CHECKING:
     from signal import Signals
 
 Accelerator: TypeAlias = Literal["cuda", "rocm", "mps", "cpu"]
+
+
+class _HasId(Protocol):
+    @property
+    def id(self) -> str: ...
+
+
+JobName: TypeAlias = str | _HasId
+"""A job's name or id, or a job that a client returned."""
+
+
+def job_names(key: str, jobs: JobName | Iterable[JobName]) -> tuple[str, ...]:
+    several = jobs if isinstance(jobs, Iterable) and not isinstance(jobs, str | bytes) else [jobs]
+    return texts(key, [getattr(each, "id", each) for each in several], "a job", '"prepare"')
 
 
 class Retry(Struct, frozen=True, kw_only=True):
@@ -92,7 +106,7 @@ class JobRequest(Struct, frozen=True, kw_only=True):
 
 
 def changes_of(keys: Mapping[str, Any], surface: Surface = "python") -> dict[str, Any]:
-    """Return some arguments of `service(…)` as a merge patch of a specification. None resets a key.
+    """Return some arguments of `service(…)` or `batch(…)` as a merge patch of a specification. None resets a key.
 
     Each value is validated by itself. The daemon validates the combination, because only it has the other keys.
     """
@@ -106,13 +120,16 @@ def changes_of(keys: Mapping[str, Any], surface: Surface = "python") -> dict[str
             continue
         removed = {name: None for name, text in value.items() if text is None} if isinstance(value, Mapping) else {}
         kept = {name: text for name, text in value.items() if name not in removed} if removed else value
-        written = spec_to_json(request_of("service", _assumed(option, value) | {key: kept}, surface).spec)[option.json]
+        kind: JobKind = "batch" if option.batch_only else "service"
+        written = spec_to_json(request_of(kind, _assumed(option, value) | {key: kept}, surface).spec)[option.json]
         changes[option.json] = written | removed if removed else written
     return changes
 
 
 def _assumed(option: Option, value: Any) -> dict[str, Any]:
-    """Return arguments with which any valid value of the option makes a valid service."""
+    """Return arguments with which any valid value of the option makes a valid job."""
+    if option.batch_only:
+        return {"command": ["command"], "completions": None if option.attribute == "nodes" else 1}
     if option.group in ("gateway", "autoscaling"):
         limit = REPLICAS_MAX if option.group == "autoscaling" else None
         return {"command": ["command"], "gpus": 1, "expose": True, "max_replicas": limit}
@@ -178,6 +195,8 @@ def service(
     setup: str | None = None,
     pre_stop: str | None = None,
     pre_stop_timeout_seconds: float = PRE_STOP_SECONDS,
+    after: JobName | Iterable[JobName] = (),
+    preemptible: bool = False,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -200,6 +219,8 @@ def service(
       before the stop signal.
     - `bundle` is a local directory that `submit` ships to the nodes as the working directory.
     - A relative `workdir` or `bundle` is resolved against the current directory.
+    - `after` takes one or several batch jobs, or their names. The job starts when they have succeeded.
+    - A `preemptible` job returns to the queue when a job of higher `priority` needs its resources.
     """
     return request_of("service", locals())
 
@@ -243,10 +264,22 @@ def batch(
     setup: str | None = None,
     pre_stop: str | None = None,
     pre_stop_timeout_seconds: float = PRE_STOP_SECONDS,
+    after: JobName | Iterable[JobName] = (),
+    preemptible: bool = False,
+    completions: int | None = None,
+    parallelism: int | None = None,
+    retries: int = 0,
+    max_failures: int | None = None,
+    nodes: int | None = None,
 ) -> JobRequest:
     """Describe a batch job: a command that runs once per replica, and succeeds when every replica has exited with 0.
 
-    The arguments are those of `service(…)`, except that a batch has no port and is not restarted.
+    The arguments are those of `service(…)`, except that a batch has no port and is not restarted. In addition:
+
+    - `completions` makes an array of that many tasks, each with its index in $GPULAYER_INDEX. `parallelism` of them run
+      at a time, and the array stops early when `max_failures` of them have failed.
+    - `nodes` makes a gang: one replica on each of that many nodes, with the variables that torchrun reads.
+    - `retries` is how often a task, replica or gang starts again after it failed or its node was lost.
     """
     return request_of("batch", locals())
 
@@ -304,8 +337,10 @@ def _read(option: Option, key: str, value: Any) -> Any:
             return checked_gpu_models(key, texts(key, value, "a pattern", '"*A100*"'))
         case "models":
             return texts(key, value, "a name", '"meta-llama/Llama-3.1-8B"')
+        case "names" if option.attribute == "after":
+            return checked_names(key, job_names(key, value))
         case "names":
-            return checked_volumes(key, texts(key, value, "a name", '"models"'))
+            return checked_names(key, texts(key, value, "a name", '"models"'))
         case "labels" | "env":
             return text_pairs(key, value)
         case "retry":

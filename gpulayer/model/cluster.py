@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping
+from itertools import islice
+from operator import attrgetter
 from typing import ClassVar, Literal
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import force_setattr
 
+from gpulayer.model import ranges
 from gpulayer.model.autoscaling import Autoscaling
+from gpulayer.model.batch import PARALLELISM_MAX
 from gpulayer.model.ids import JobId, NodeId, TokenId
-from gpulayer.model.job import JobSpec
+from gpulayer.model.job import TOGETHER_MAX, JobSpec
+from gpulayer.model.job_table import JobTable
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.trust import Authority, JoinToken, KeyRing
@@ -61,6 +68,15 @@ class Replica(Struct, frozen=True, kw_only=True):
     """Restarts so far of a replica that is being moved for failing; its next assignment takes them over."""
     last_attempt: int = 0
     """Its attempt on `last_node`, which is not the newest after a failed update. 0 until it has had a successor."""
+    retries: int = 0
+    """How many of the batch job's `retries` it has used."""
+    retry_at_utc: float = 0.0
+    """The end of its backoff, until EndBackoff commits."""
+    last_failure: Reason | None = None
+    """The cause of its latest retry."""
+    preemptions: int = 0
+    preempted_by: str = ""
+    """The name of the job that preempted it last."""
 
     def failed_nodes(self, time_utc: float) -> list[NodeId]:
         """Return the nodes that it recently left for failing, one entry per move."""
@@ -106,6 +122,44 @@ class Replica(Struct, frozen=True, kw_only=True):
         return next((copy for copy in self.copies if copy.attempt == attempt), None)
 
 
+_INDEX = attrgetter("index")
+
+
+class Tasks(Struct, frozen=True, kw_only=True):
+    """The tasks of an array that have not started or have ended. The others are in `Job.replicas`."""
+
+    pending: ranges.Ranges = ()
+    succeeded: ranges.Ranges = ()
+    failed: ranges.Ranges = ()
+    cancelled: ranges.Ranges = ()
+    records: tuple[Replica, ...] = ()
+    """The tasks that ended last, oldest first (core/cluster/arrays.py)."""
+    attempts: int = 0
+    """The attempts of all ended tasks."""
+    most_attempts: int = 0
+    """The highest attempt number of any ended task."""
+    retries: int = 0
+    """The retries of all ended tasks."""
+
+    def find(self, index: int) -> Replica | None:
+        """Return a task as a replica. One whose record was dropped has no node, and `attempts` is an upper bound."""
+        if ranges.contains(self.pending, index):
+            return Replica(index=index)
+        if record := next((each for each in self.records if each.index == index), None):
+            return record
+        for indices, outcome in zip((self.succeeded, self.failed, self.cancelled), _WITHOUT_RECORD, strict=True):
+            if ranges.contains(indices, index):
+                return Replica(index=index, attempts=self.most_attempts, outcome=outcome)
+        return None
+
+
+_WITHOUT_RECORD = (
+    Outcome(result="succeeded", reason=Reason(code="exit_zero", text="exit code 0")),
+    Outcome(result="failed", reason=Reason(code="tasks_failed", text="failed; the details are no longer kept")),
+    Outcome(result="cancelled", reason=Reason(code="cancelled", text="cancelled")),
+)
+
+
 class PastRevision(Struct, frozen=True, kw_only=True):
     """An earlier revision of a service."""
 
@@ -140,6 +194,7 @@ class Job(Struct, frozen=True, kw_only=True):
     submitted_at_utc: float
     submitted_at_index: int
     replicas: tuple[Replica, ...]
+    """Sorted by index. An array has only the tasks that have started and are not released, so use `replica`."""
     stopping: Outcome | None = None
     """Set while the job is stopping: the outcome that it gets when every replica is released."""
     outcome: Outcome | None = None
@@ -156,15 +211,52 @@ class Job(Struct, frozen=True, kw_only=True):
     is_idle: bool = False
     """The autoscaler scaled it to zero. A request starts a replica."""
     autoscaling: Autoscaling | None = None
+    tasks: Tasks | None = None
+    """Set for an array."""
+    awaited: tuple[tuple[JobId, str], ...] = ()
+    """The id and name of each job in `spec.after` that has not succeeded."""
+    dependents: tuple[JobId, ...] = ()
+    """The jobs that were submitted to start after this one."""
+    preempted: tuple[str, ...] = ()
+    """The latest replicas that were preempted for this job, as NAME.N."""
+
+    def position(self, index: int) -> int:
+        """Return where the replica with this index is, or belongs, in `replicas`."""
+        return index if self.tasks is None else bisect_left(self.replicas, index, key=_INDEX)
+
+    def find_replica(self, index: int) -> Replica | None:
+        at = self.position(index)
+        if 0 <= at < len(self.replicas) and self.replicas[at].index == index:
+            return self.replicas[at]
+        return None if self.tasks is None else self.tasks.find(index)
+
+    def replica(self, index: int) -> Replica:
+        found = self.find_replica(index)
+        assert found is not None, f"{self.id} has no replica {index}"
+        return found
+
+    @property
+    def attempts(self) -> int:
+        """The number of placements so far."""
+        return sum(replica.attempts for replica in self.replicas) + (self.tasks.attempts if self.tasks else 0)
 
     @property
     def size(self) -> int:
         """The replica count. At zero, `spec.replicas` keeps an earlier count, so the specification stays valid."""
+        if (tasks := self.tasks) is not None:
+            sets = (tasks.pending, tasks.succeeded, tasks.failed, tasks.cancelled)
+            return len(self.replicas) + sum(map(ranges.count, sets))
         return 0 if self.is_parked or self.is_idle else self.spec.replicas
 
     @property
     def is_live(self) -> bool:
         return self.outcome is None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it holds resources, or is exposed or being updated. Any other live job only waits."""
+        holds = any(replica.assignment is not None or replica.others for replica in self.replicas)
+        return holds or self.spec.is_exposed or self.rollout is not None
 
     def spec_of(self, revision: int) -> JobSpec:
         """Return the specification of a revision, or the current one if that revision is not retained."""
@@ -201,14 +293,14 @@ class Job(Struct, frozen=True, kw_only=True):
     @property
     def wanted(self) -> tuple[Replica, ...]:
         """The replicas that have not been removed by scaling."""
-        if len(self.replicas) == self.size:
+        if self.tasks is not None or len(self.replicas) == self.size:
             return self.replicas
         return tuple(replica for replica in self.replicas if not replica.retired)
 
     @property
     def starts_together(self) -> bool:
         """Whether the waiting replicas are placed all at once or not at all."""
-        return self.spec.on_worker_loss == "service"
+        return self.spec.on_worker_loss == "service" or self.spec.nodes is not None
 
     def blocking_instance(self, replica: Replica) -> Assignment | None:
         """Return an instance that must be released before this unplaced replica is placed.
@@ -222,16 +314,25 @@ class Job(Struct, frozen=True, kw_only=True):
 
     def waiting_replicas(self) -> list[int]:
         """Return the indexes of the replicas that need a placement and are not blocked."""
-        if self.stopping is not None:
+        if self.stopping is not None or self.awaited:
             return []
         is_one = self.starts_together and any(replica.others for replica in self.replicas)
-        return [
+        waiting = [
             replica.index
             for replica in self.replicas
             if replica.outcome is None
             if replica.is_to_move
-            or (replica.assignment is None and not is_one and not (replica.others and self.spec.is_at_most_once))
+            or (
+                replica.assignment is None
+                and not (is_one or replica.retry_at_utc or (replica.others and self.spec.is_at_most_once))
+            )
         ]
+        if self.tasks is None:
+            return waiting
+        # One plan could not place more than TOGETHER_MAX tasks.
+        room = min(TOGETHER_MAX, self.spec.tasks_at_once - sum(1 for replica in self.replicas if replica.copies))
+        new = min(room - len(waiting), PARALLELISM_MAX - len(self.replicas))
+        return [*waiting[: max(0, room)], *islice(ranges.members(self.tasks.pending), max(0, new))]
 
 
 class Token(Struct, frozen=True, kw_only=True):
@@ -286,18 +387,26 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     feature_level: int = 0
     """Every member supports this level (model/features.py). It never decreases."""
 
+    def __post_init__(self) -> None:
+        if type(self.jobs) is not JobTable:
+            force_setattr(self, "jobs", JobTable(self.jobs))
+
+    @property
+    def job_table(self) -> JobTable[Job]:
+        """`jobs`, with its indexes. Older versions of msgspec skip `__post_init__` in `replace`."""
+        return self.jobs if type(self.jobs) is JobTable else JobTable(self.jobs)
+
     def live_job_named(self, name: str) -> Job | None:
-        return next((job for job in self.jobs.values() if job.name == name and job.is_live), None)
+        id = self.job_table.live_names.get(name)
+        return None if id is None else self.jobs[id]
+
+    def instances(self) -> list[Assignment]:
+        """Return every instance that holds resources."""
+        return [copy for job in self.job_table.active.values() for replica in job.replicas for copy in replica.copies]
 
     def assignments(self, node: NodeId) -> list[Assignment]:
-        return [
-            copy
-            for job in self.jobs.values()
-            for replica in job.replicas
-            for copy in replica.copies
-            if copy.node == node
-        ]
+        return [copy for copy in self.instances() if copy.node == node]
 
     def holding_nodes(self) -> frozenset[NodeId]:
-        """Return the nodes that have any assignment, in one pass over the jobs."""
-        return frozenset(copy.node for job in self.jobs.values() for replica in job.replicas for copy in replica.copies)
+        """Return the nodes that have any assignment."""
+        return frozenset(copy.node for copy in self.instances())

@@ -79,6 +79,30 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=1, name="setup commands", formats=("JobSpec.setup",)),
     Feature(level=1, name="pre-stop commands", formats=("JobSpec.pre_stop", "JobSpec.pre_stop_timeout_seconds")),
     Feature(level=1, name="bundles", formats=("JobSpec.bundle",)),
+    Feature(
+        level=1,
+        name="arrays",
+        formats=(
+            *("JobSpec.completions", "JobSpec.parallelism", "JobSpec.max_failures", "Job.tasks"),
+            "SubmitJob.indices",
+        ),
+    ),
+    Feature(level=1, name="updating a batch job", formats=("UpdateBatch",)),
+    Feature(
+        level=1,
+        name="retries",
+        formats=("JobSpec.retries", "EndBackoff", "Replica.retries", "Replica.retry_at_utc", "Replica.last_failure"),
+    ),
+    Feature(level=1, name="gangs", formats=("JobSpec.nodes", "Assignment.gang")),
+    Feature(level=1, name="dependencies", formats=("JobSpec.after", "Job.awaited", "Job.dependents")),
+    Feature(
+        level=1,
+        name="preemption",
+        formats=(
+            *("JobSpec.preemptible", "CommitPlan.preemptions", "Job.preempted"),
+            *("Replica.preemptions", "Replica.preempted_by"),
+        ),
+    ),
     # Add new features above this line.
 )
 

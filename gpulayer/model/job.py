@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.model.batch import COMPLETIONS_MAX, PARALLELISM_MAX, RETRIES_MAX, validate_batch
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.exposure import validate_exposure
@@ -36,7 +37,7 @@ STOP_AFTER_SECONDS_MIN = 5.0
 COMMAND_BYTES_MAX = 512 * 1024
 STRING_BYTES_MAX = 128 * 1024 - 1
 REPLICAS_MAX = 10_000
-# Replicas that start together must fit into one plan (core/placement/plan.py).
+# Replicas that start together must fit into one plan (core/placement/draft.py).
 TOGETHER_MAX = 500
 # Explaining why a job waits matches every pattern against every GPU model.
 GPU_MODELS_MAX = 32
@@ -57,6 +58,7 @@ PRE_STOP_SECONDS = 30.0
 SIGNALS: tuple[str, ...] = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL")
 
 _ADDED_IN_PLACE: Mapping[str, Any] = {"service_only": True, "in_place": True, "added": True}
+_OF_BATCHES: Mapping[str, Any] = {"group": "batch", "batch_only": True, "added": True}
 
 
 class Requirements(Struct, frozen=True, kw_only=True):
@@ -531,6 +533,83 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     pre_stop_timeout_seconds: Annotated[
         float, option("seconds", "Time limit of the pre-stop command.", group="process", least=0.001, added=True)
     ] = PRE_STOP_SECONDS
+    completions: Annotated[
+        int | None,
+        option(
+            "count",
+            "Run an array of this many tasks, with the index in $GPULAYER_INDEX. Tasks may share a node.",
+            least=1,
+            most=COMPLETIONS_MAX,
+            updatable=False,
+            **_OF_BATCHES,
+        ),
+    ] = None
+    parallelism: Annotated[
+        int | None,
+        option(
+            "count",
+            "How many tasks of an array run at a time.",
+            least=1,
+            most=PARALLELISM_MAX,
+            default_text="as many as fit, or 1 if the tasks reserve no GPUs, CPUs or memory",
+            **_OF_BATCHES,
+        ),
+    ] = None
+    retries: Annotated[
+        int,
+        option(
+            "count",
+            "How often a task, replica or gang that fails or is lost starts again.",
+            most=RETRIES_MAX,
+            updatable=False,
+            **_OF_BATCHES,
+        ),
+    ] = 0
+    max_failures: Annotated[
+        int | None,
+        option(
+            "count",
+            "Stop an array when this many tasks have failed and have no retries left.",
+            least=1,
+            most=COMPLETIONS_MAX,
+            updatable=False,
+            default_text="all tasks run",
+            **_OF_BATCHES,
+        ),
+    ] = None
+    nodes: Annotated[
+        int | None,
+        option(
+            "count",
+            "Run a gang: one replica on each of this many nodes, started together, with torchrun's variables.",
+            least=1,
+            most=TOGETHER_MAX,
+            updatable=False,
+            **_OF_BATCHES,
+        ),
+    ] = None
+    after: Annotated[
+        tuple[str, ...],
+        option(
+            "names",
+            "Start when this batch job has succeeded, and fail if it does not.",
+            group="policy",
+            updatable=False,
+            in_place=True,
+            added=True,
+        ),
+    ] = ()
+    """Names or ids in a request, and ids in the log."""
+    preemptible: Annotated[
+        bool,
+        option(
+            "flag",
+            "Stop and return to the queue when a job of higher priority needs the resources.",
+            group="policy",
+            in_place=True,
+            added=True,
+        ),
+    ] = False
 
     def __post_init__(self) -> None:
         checked_name(self.name)
@@ -581,6 +660,11 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             for each in _SERVICE_ONLY:
                 if each.attribute != "port" and getattr(self, each.attribute) != each.default_for("batch"):
                     raise for_services_only(each)
+            validate_batch(self, OPTIONS)
+        else:
+            for each in _BATCH_ONLY:
+                if getattr(self, each.attribute) != each.default:
+                    raise InvalidOption(each, " is for batch jobs", hint="submit a batch job, or remove {field}")
         if self.check is not None and self.check.path is not None and not self.port:
             raise InvalidOption(
                 OPTIONS["check"],
@@ -593,7 +677,18 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         validate_exposure(self, OPTIONS)
 
     def named(self, name: str) -> "JobSpec":
-        return replace(self, name=name)
+        return self if name == self.name else replace(self, name=name)
+
+    @property
+    def shares_nodes(self) -> bool:
+        """Whether several replicas may run on one node."""
+        return self.spread == "any" or self.completions is not None
+
+    @property
+    def tasks_at_once(self) -> int:
+        """An array's parallelism. Without a reservation, nothing else would keep its tasks from flooding a host."""
+        needs = self.requirements
+        return self.parallelism or (PARALLELISM_MAX if needs.gpus_milli or needs.cpus_milli or needs.memory_mib else 1)
 
     @property
     def is_exposed(self) -> bool:
@@ -637,6 +732,7 @@ _BOUNDED = [each for each in OPTIONS.values() if each.choices or each.most]
 _OF_REQUIREMENTS = tuple(each for each in _BOUNDED if each.part)
 _OF_THE_SPEC = tuple(each for each in _BOUNDED if not each.part)
 _SERVICE_ONLY = tuple(each for each in OPTIONS.values() if each.service_only)
+_BATCH_ONLY = tuple(each for each in OPTIONS.values() if each.batch_only)
 
 
 def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
@@ -644,6 +740,8 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
     given = {name: each.default_for(kind) for name, each in OPTIONS.items()} | dict(values)
     if kind == "batch" and given["port"]:
         raise for_services_only(OPTIONS["port"])
+    if given["nodes"] is not None and given["replicas"] == 1 and 1 <= given["nodes"] <= TOGETHER_MAX:
+        given["replicas"] = given["nodes"]
     needs = {name: given.pop(name) for name, each in OPTIONS.items() if each.part}
     return JobSpec(kind=kind, requirements=Requirements(**needs), **given)
 
@@ -759,8 +857,8 @@ def checked_gpu_models(key: str, patterns: tuple[str, ...]) -> tuple[str, ...]:
     return patterns
 
 
-def checked_volumes(key: str, names: Iterable[str]) -> tuple[str, ...]:
-    """Validate the volume names of a request, and return them sorted and without duplicates."""
+def checked_names(key: str, names: Iterable[str]) -> tuple[str, ...]:
+    """Validate the volume or job names of a request, and return them sorted and without duplicates."""
     found = tuple(sorted({checked_name(name, key) for name in names}))
     if len(found) > VOLUMES_MAX:
         raise InvalidRequest(f"{key}: {len(found)} names are too many", hint=f"use at most {VOLUMES_MAX}")

@@ -44,7 +44,7 @@ Kind: TypeAlias = Literal[
     "retry",  # a count, but a gl.Retry in Python
     "check",
 ]
-Group: TypeAlias = Literal["", "needs", "policy", "check", "process", "gateway", "autoscaling"]
+Group: TypeAlias = Literal["", "needs", "policy", "check", "process", "gateway", "autoscaling", "batch"]
 Surface: TypeAlias = Literal["cli", "python", "json"]
 
 _UNIT_SUFFIXES = {"seconds": "_seconds", "size": "_mib", "gpus": "_milli", "cpus": "_milli"}
@@ -68,6 +68,8 @@ class Option(Struct, frozen=True, kw_only=True):
     batch_default: Any = UNSET
     service_only: bool = False
     """A batch accepts only its default."""
+    batch_only: bool = False
+    """A service accepts only its default."""
     nullable: bool = False
     """JSON null means the default. Implied if the default is None."""
     in_place: bool = False

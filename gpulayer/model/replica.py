@@ -69,6 +69,13 @@ REASON_CODES: tuple[str, ...] = (
     "idle",
     "updating",
     "draining",
+    "retrying",
+    "tasks_failed",
+    "gang_restart",
+    "dependency",
+    "dependency_failed",
+    "preempted",
+    "preempting",
 )
 # The reasons for a planned withdrawal, in which a replica may finish its requests (core/replica/drain.py).
 DRAIN_REASONS = ("replaced", "scaled_down", "moved")
@@ -138,6 +145,14 @@ class DeviceShare(Struct, frozen=True, kw_only=True):
     milli: int
 
 
+class Gang(Struct, frozen=True, kw_only=True):
+    """Where the replicas of one start of a gang find each other."""
+
+    peers: tuple[str, ...]
+    """The nodes' addresses, by rank."""
+    master_port: int
+
+
 class Assignment(Struct, frozen=True, kw_only=True):
     """The assignment of one attempt of a replica to a node."""
 
@@ -173,6 +188,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
     """Restarts of the instances that failed on other nodes. They count against `max_restarts`."""
     held: bool = False
     """Set by `job hold`: no run starts, and the sandbox and devices stay reserved."""
+    gang: Gang | None = None
 
     @property
     def id(self) -> AttemptId:

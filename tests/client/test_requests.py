@@ -279,6 +279,8 @@ def test_an_update_accepts_cpu_as_a_value_of_any_device_option(key: str) -> None
 
 @pytest.mark.parametrize("make", [gl.service, gl.batch])
 def test_the_public_signatures_have_every_declared_option(make: Any) -> None:
-    declared = {each.python for each in OPTIONS.values() if make is gl.service or not each.service_only}
+    declared = {
+        each.python for each in OPTIONS.values() if not (each.batch_only if make is gl.service else each.service_only)
+    }
     assert set(inspect.signature(make).parameters) == declared
     assert make(["true"], name="a").spec == build_spec(make.__name__, {"name": "a", "argv": ("true",)})

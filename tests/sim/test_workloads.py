@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster import scaling
 from gpulayer.core.cluster.applied import Applied
 from gpulayer.core.cluster.commands import Command, CordonNode, DrainNode, ScaleJob, StopJob
-from gpulayer.core.cluster.termination import with_job
+from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.consensus.messages import TransferWanted
 from gpulayer.core.replicated_state import Accepted, Decided
 from gpulayer.model.cluster import ClusterState, Job

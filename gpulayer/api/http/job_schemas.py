@@ -167,6 +167,17 @@ _AUTOSCALED_OR_NOT: list[Json] = [
         "properties": {"max_replicas": {"type": "integer"}, "on_worker_loss": {"const": "replica"}},
     },
 ]
+_NOT_ARRAY: Json = dict.fromkeys(("completions", "parallelism", "max_failures"), _UNSET)
+_ONE_REPLICA: Json = {"replicas": {"const": 1}, "on_replica_end": {"const": "stop"}}
+_KINDS_OF_BATCH: list[Json] = [
+    {"title": "replicas", "properties": _NOT_ARRAY | {"nodes": _UNSET}},
+    {
+        "title": "array",
+        "required": ["completions"],
+        "properties": _ONE_REPLICA | {"completions": {"type": "integer"}, "nodes": _UNSET},
+    },
+    {"title": "gang", "properties": _NOT_ARRAY | _ONE_REPLICA | {"spread": {"const": "node"}, "node": _UNSET}},
+]
 
 
 def _accepted(option: Option) -> Json:
@@ -218,7 +229,7 @@ def _accepted(option: Option) -> Json:
 
 def _property(option: Option, kind: JobKind) -> Json:
     default = option.default_for(kind)
-    if kind == "batch" and option.service_only:
+    if option.service_only if kind == "batch" else option.batch_only:
         return (
             {"type": "null"}
             if default is None
@@ -274,7 +285,8 @@ JOB_SCHEMAS: dict[str, Json] = {
             {"anyOf": each} for each in (_ALONE_OR_TOGETHER, _EXPOSED_OR_NOT, _AUTOSCALED_OR_NOT, _WITH_OR_WITHOUT_PORT)
         ]
     },
-    "Batch": _request("batch", ["command"], {"const": "batch", "default": "batch"}),
+    "Batch": _request("batch", ["command"], {"const": "batch", "default": "batch"})
+    | {"allOf": [{"anyOf": _KINDS_OF_BATCH}]},
     "Check": closed((), **_CHECK) | {"anyOf": _HTTP_OR_COMMAND},
     "SpecificationInForce": record(
         kind=one_of(("service", "batch")),

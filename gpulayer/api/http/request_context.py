@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from time import perf_counter
 from typing import cast
@@ -66,7 +66,7 @@ class ClusterView:
     def node_documents(self) -> list[NodeJson]:
         return [node_to_json(each) for each in self.usage]
 
-    def view(self, job: Job, *, suggest_explain: bool = True) -> JobView:
+    def view(self, job: Job, *, suggest_explain: bool = True, also: Iterable[int] = ()) -> JobView:
         return job_view(
             job,
             self.statuses,
@@ -76,11 +76,12 @@ class ClusterView:
             seen=self.table.nodes,
             now_utc=self.now_utc,
             suggest_explain=suggest_explain,
+            also=also,
         )
 
     def reason_to_move(self, job: Job, index: int) -> Reason | None:
         """Return why a replica on a draining node has not been moved yet."""
-        return self._reason_to_wait(job.id)(index) if job.replicas[index].is_to_move else None
+        return self._reason_to_wait(job.id)(index) if job.replica(index).is_to_move else None
 
     def _reason_to_wait(self, job: JobId) -> Callable[[int], Reason | None]:
         return lambda replica: self._waiting.of(self.state).get((job, replica))

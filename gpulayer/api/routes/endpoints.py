@@ -148,10 +148,10 @@ async def _has_ended(current: ClusterView, job: JobId) -> bool:
         return False  # unknown without a leader
 
 
-async def ask_leader_about(current: ClusterView, job: str, below: str = "") -> Any:
+async def ask_leader_about(current: ClusterView, job: str, below: str = "", query: str = "") -> Any:
     """Return the leader's JSON response for a job, or for a path below it."""
     path = f"/v1/jobs/{quote(job, safe='')}{below}"
-    head = RequestHead(method="GET", path=path, query="", headers=(), role="node", body=b"")
+    head = RequestHead(method="GET", path=path, query=query, headers=(), role="node", body=b"")
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
             return json.loads(await ask_leader(current.node, head))

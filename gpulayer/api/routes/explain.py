@@ -5,24 +5,27 @@ from difflib import get_close_matches
 from typing import Annotated, TypedDict
 
 from msgspec import Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import body_of, node_of, view_of
 from gpulayer.api.remote.replica_owner import AttemptDetails
+from gpulayer.core.cluster.submission import new_job, obstacle_to_wait
 from gpulayer.core.placement.plan import ReplicaExplained, Verdict
-from gpulayer.core.placement.refusal import Refusal, code_of, summary
+from gpulayer.core.placement.refusal import Preempting, Refusal, code_of, summary
 from gpulayer.core.placement.refusal import explain as explain_refusal
 from gpulayer.core.placement.score import read, told
+from gpulayer.core.views.batches import history_of
 from gpulayer.core.views.job_status import ReplicaView
-from gpulayer.core.views.resolve import resolve_job_or_replica
+from gpulayer.core.views.resolve import resolve_job, resolve_job_or_replica
 from gpulayer.model.cluster import ClusterState, Job, Replica
-from gpulayer.model.errors import NotFound
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX, TOGETHER_MAX, JobSpec
 from gpulayer.model.replica import ReplicaState
-from gpulayer.model.units import MILLI
+from gpulayer.model.units import MILLI, counted
 from gpulayer.wire.api.job_spec import parse_submit
 from gpulayer.wire.api.jobs import HeldDevice, JobState, Named, ReasonJson, devices_to_json, reason_to_json
 from gpulayer.wire.api.schema import Count, doc
@@ -108,16 +111,25 @@ def require_pinned_node(state: ClusterState, spec: JobSpec) -> None:
         raise NotFound(f"cannot pin the job to {spec.node}: no node has that name", hint=hint)
 
 
-def _as_submitted(node: NodeFacade, spec: JobSpec) -> Job:
-    return Job(
-        id=JobId("j-dry-run"),
-        name=spec.name,
-        revision=1,
-        spec=spec,
-        submitted_at_utc=node.now_utc(),
-        submitted_at_index=node.state.index + 1,
-        replicas=tuple(Replica(index=index) for index in range(spec.replicas)),
-    )
+def resolved(state: ClusterState, spec: JobSpec) -> JobSpec:
+    """Return a new job's specification with ids in `after`. Raises an error if a node or a job is missing."""
+    require_pinned_node(state, spec)
+    if spec.nodes is not None and spec.nodes > len(state.nodes):
+        message = f"nodes: the gang needs {spec.nodes} nodes, but the cluster has {len(state.nodes)}"
+        raise Refused(message, hint=f"use at most {len(state.nodes)}, or join more nodes", field="nodes")
+    if not spec.after:
+        return spec
+    try:
+        spec = replace(spec, after=tuple(sorted({resolve_job(state, name).id for name in spec.after})))
+    except (NotFound, InvalidRequest) as error:
+        raise type(error)(f"after: {error.message}", hint=error.hint, field="after") from None
+    if (obstacle := obstacle_to_wait(state, spec)) is not None:
+        raise Refused(obstacle.message, hint=obstacle.hint, field="after")
+    return spec
+
+
+def _as_submitted(state: ClusterState, spec: JobSpec) -> Job:
+    return new_job(replace(state, index=state.index + 1), JobId("j-dry-run"), spec)
 
 
 @operation("POST", "/v1/resources/fits", role="read", raw_body="Specification", errors=(404,))
@@ -125,20 +137,22 @@ async def resources_fits(request: Request) -> FitsJson:
     """Count the replicas of a job that could start now, in total and by node. The job's `replicas` is ignored."""
     node, spec = node_of(request), parse_submit(body_of(request)).spec
     require_pinned_node(node.state, spec)
+    job = _as_submitted(node.state, replace(spec, after=()))
     nodes: list[_NodeRoom] = [
         {"node": name, "replicas": found, "refusal": None}
         if isinstance(found, int)
         else {"node": name, "replicas": 0, "refusal": _refusal(found)}
-        for name, found in node.planner.room(node.state, _as_submitted(node, spec), node.placeable()).items()
+        for name, found in node.planner.room(node.state, job, node.placeable()).items()
     ]
-    most = TOGETHER_MAX if spec.on_worker_loss == "service" else REPLICAS_MAX
+    most = TOGETHER_MAX if job.starts_together else REPLICAS_MAX
     return {"replicas": min(most, sum(each["replicas"] for each in nodes)), "nodes": nodes}
 
 
 def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
     """Return where the job would be placed now, without changing anything."""
     state = node.state
-    explained = node.planner.explain(state, _as_submitted(node, spec), node.placeable())
+    job = _as_submitted(state, spec)
+    explained = node.planner.explain(state, replace(job, awaited=()), node.placeable())
     refused = [
         verdict.refusal
         for each in explained
@@ -146,14 +160,23 @@ def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
         for verdict in each.verdicts
         if verdict.refusal is not None
     ]
-    fits = all(each.node is not None for each in explained)
+    preempting = [each for each in refused if isinstance(each, Preempting)]
+    names = sorted({_node_name(state, each.node) for each in explained if each.node} | {e.node for e in preempting})
+    starting = sum(each.node is not None for each in explained) + len(preempting)
+    fits = starting == len(explained) or (job.tasks is not None and starting > 0)
     if fits:
-        names = sorted({_node_name(state, each.node) for each in explained})
-        said = f"fits now: {len(explained)} on {', '.join(names[:5])}" + (" and others" if len(names) > 5 else "")
+        what = str(starting) if job.tasks is None else f"{starting} of {counted(job.size, 'task')}"
+        said = f"fits now: {what} on {', '.join(names[:5])}" + (" and others" if len(names) > 5 else "")
+        if victims := sorted({name for each in preempting for name in each.stopping}):
+            said += f", after preempting {', '.join(victims[:5])}" + (" and others" if len(victims) > 5 else "")
     else:
-        waiting = sum(each.node is None for each in explained)
+        refused = [each for each in refused if not isinstance(each, Preempting)]
         why = summary(refused) if refused or not state.nodes else "earlier jobs are still being placed"
-        said = f"{waiting} of {len(explained)} would wait: {why}"
+        said = f"{job.size - starting} of {job.size} would wait: {why}"
+    if job.awaited:
+        ended = [name for id, name in job.awaited if not state.jobs[id].is_live]
+        first = f"fail, because {ended[0]} did not succeed" if ended else f"wait for {job.awaited[0][1]} to succeed"
+        fits, said = False, f"would {first}; otherwise, {said}"
     return {
         "fits": fits,
         "replicas": [
@@ -175,13 +198,15 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     """Explain each replica's placement and state, with every node's verdict."""
     current = view_of(request)
     job, index = resolve_job_or_replica(current.state, request.path_params["job"])
-    view = current.view(job, suggest_explain=False)
+    view = current.view(job, suggest_explain=False, also=job.waiting_replicas()[:1] if index is None else (index,))
     explained = {
         each.replica: each for each in current.node.planner.explain(current.state, job, current.node.placeable())
     }
     chosen = [replica for replica in view.replicas if index in (None, replica.index)]
     placed = {
-        AttemptId(ReplicaId(job.id, replica.index), replica.attempt): replica for replica in chosen if replica.attempt
+        AttemptId(ReplicaId(job.id, replica.index), replica.attempt): replica
+        for replica in chosen
+        if replica.attempt and replica.node_id
     }
     details = await current.owners.details(
         {attempt: (replica.node_id or current.node.node_id, None) for attempt, replica in placed.items()}
@@ -198,10 +223,10 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
             "reason": reason_to_json(replica.reason),
             "node": replica.node or None,
             "devices": devices_to_json(replica.devices),
-            "why": list(_why(replica, explained.get(replica.index))),
+            "why": [*_why(replica, explained.get(replica.index)), *history_of(job, job.replica(replica.index))],
             "refusals": _refusals(explained[replica.index].verdicts) if replica.index in explained else [],
             "history": history.get(replica.index, []),
-            "choice": _choice(job.replicas[replica.index], current.node_names),
+            "choice": _choice(job.replica(replica.index), current.node_names),
             "then": then.get(replica.index),
         }
         for replica in chosen
@@ -222,8 +247,10 @@ def _history(details: AttemptDetails) -> list[_Step]:
 
 def _why(replica: ReplicaView, explained: ReplicaExplained | None) -> Iterable[str]:
     """Describe where the replica is or would be placed, and what happens next."""
-    if explained is None:
+    if explained is None and replica.state != "waiting":
         yield f"ended{f' on {replica.node}' if replica.node else ''}"
+    elif explained is None or (explained.node is None and not explained.verdicts):
+        yield "waiting"
     elif explained.is_placed:
         held = ", ".join(device.uuid for device in explained.devices)
         yield f"placed on {replica.node}" + (f" with {held}" if held else "")

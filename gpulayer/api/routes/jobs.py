@@ -26,13 +26,14 @@ from gpulayer.api.http.request_context import (
 )
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
-from gpulayer.api.routes.explain import DryRunJson, dry_run, require_pinned_node
+from gpulayer.api.routes.explain import DryRunJson, dry_run, resolved
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
+from gpulayer.model.batch import COMPLETIONS_MAX
 from gpulayer.model.cluster import Job
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
@@ -59,8 +60,11 @@ REPLICAS_WITH_LINES_MAX = 16
 # A busy node changes hundreds of times a second, and the view of a job with 10,000 replicas takes 0.1 s. A watcher
 # therefore computes for at most a tenth of the time.
 PAUSE_FACTOR = 9.0
+# An array may change with every commit, and its failed tasks usually share one cause.
+ARRAY_PAUSE_SECONDS = 0.1
+TASKS_WITH_LINES_MAX = 3
 
-_Index: TypeAlias = Annotated[int, Meta(ge=0, le=REPLICAS_MAX - 1)]
+_Index: TypeAlias = Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX - 1)]
 SpecificationInForce: TypeAlias = Annotated[Json, Meta(extra_json_schema=ref("SpecificationInForce"))]
 
 
@@ -95,6 +99,10 @@ class _ListQuery(Struct, frozen=True):
             description="`next` of the previous page.", extra_json_schema={"type": "string", "pattern": "^[0-9]{1,18}$"}
         ),
     ] = None
+
+
+class _StatusQuery(Struct, frozen=True):
+    task: Annotated[_Index | None, doc("For an array: include this task in `replicas`, whatever its state.")] = None
 
 
 class JobsJson(TypedDict):
@@ -153,34 +161,40 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
     node = node_of(request)
     key = _idempotency_key(request)
     asked = parse_submit(body_of(request))
-    require_pinned_node(node.state, asked.spec)
+    # A replay must not depend on nodes and jobs that may be gone by now.
+    spec = asked.spec if key in node.state.answers and not query.dry_run else resolved(node.state, asked.spec)
     if query.dry_run:
-        in_use = None if asked.name_is_derived else name_in_use(node.state, asked.spec.name)
+        in_use = None if asked.name_is_derived else name_in_use(node.state, spec.name)
         if in_use is not None:
             raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
-        require_level(node, asked.spec, node.state.feature_level)
-        return dry_run(node, asked.spec)
-    if asked.spec.bundle is not None:
-        require_level(node, asked.spec, node.state.feature_level)
-        await require_stored(node, asked.spec.bundle)
+        require_level(node, spec, node.state.feature_level)
+        return dry_run(node, spec)
     command = SubmitJob(
         job=node.new_job_id(),
-        spec=asked.spec,
+        spec=spec,
         name_is_derived=asked.name_is_derived,
         idempotency_key=key,
         request_digest=asked.digest if key else "",
     )
+    document = await commit_job(node, command)
+    return json_response(document, 200 if document["replayed"] else 201, {"Location": f"/v1/jobs/{document['id']}"})
+
+
+async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
+    """Commit a new job, once its bundle is stored safely."""
+    if command.spec.bundle is not None:
+        require_level(node, command.spec, node.state.feature_level)
+        await require_stored(node, command.spec.bundle)
     accepted = await node.propose(command)
     job = node.state.jobs.get(accepted.job)
-    document: SubmittedJson = {
+    return {
         "id": accepted.job,
         "name": accepted.name,
         # An idempotency key can outlive its job.
         "revision": job.revision if job is not None else 1,
         "replayed": accepted.replayed,
-        "warning": warning_of(node, asked.spec, accepted.name),
+        "warning": warning_of(node, command.spec, accepted.name),
     }
-    return json_response(document, 200 if accepted.replayed else 201, {"Location": f"/v1/jobs/{accepted.job}"})
 
 
 def warning_of(node: NodeFacade, spec: JobSpec, name: str) -> ReasonJson | None:
@@ -215,11 +229,14 @@ async def jobs(request: Request, query: _ListQuery) -> JobsJson:
 
 
 @operation("GET", "/v1/jobs/{job}", role="read", served_by="leader_unless_stale", errors=(404,))
-async def job_status(request: Request) -> JobStatusJson:
+async def job_status(request: Request, query: _StatusQuery) -> JobStatusJson:
     """Show the status of a job and its replicas."""
     current = view_of(request)
     job = resolve_job(current.state, request.path_params["job"])
-    return await _status(current, job, is_latest_wanted=True)
+    also = () if query.task is None or job.tasks is None else (query.task,)
+    for index in also:
+        check_replica(job, index)
+    return await _status(current, job, is_latest_wanted=True, also=also)
 
 
 @operation("GET", "/v1/jobs/{job}/watch", role="read", responses={200: Content(stream=JobStatusJson)}, errors=(404,))
@@ -246,7 +263,7 @@ async def _statuses(views: ViewFactory, job_id: JobId) -> AsyncIterator[Sequence
             yield [Item.of(await _status(current, job))]
         if job.outcome is not None:
             return
-        await trio.sleep(took_seconds * PAUSE_FACTOR)
+        await trio.sleep(max(took_seconds * PAUSE_FACTOR, ARRAY_PAUSE_SECONDS if job.tasks else 0))
         if await keepalive.is_due_after(partial(views.node.wait_for_change, current.version)):
             yield KEEPALIVE
 
@@ -263,11 +280,16 @@ def _without_seconds(replica: ReplicaView) -> ReplicaView:
     return replace(replica, next="", warning=warning)
 
 
-async def _status(current: ClusterView, job: Job, *, is_latest_wanted: bool = False) -> JobStatusJson:
-    view = current.view(job)
-    placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt}
+async def _status(
+    current: ClusterView, job: Job, *, is_latest_wanted: bool = False, also: Sequence[int] = ()
+) -> JobStatusJson:
+    view = current.view(job, also=also)
+    placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt and replica.node_id}
     owners = {attempt: replica.node_id or current.node.node_id for attempt, replica in placed.items()}
-    wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)][:REPLICAS_WITH_LINES_MAX]
+    wanted = [attempt for attempt, replica in placed.items() if _shows_lines(replica)]
+    if job.tasks is not None:
+        wanted = [each for each in wanted if (each.replica.index in also if also else placed[each].state == "ended")]
+    del wanted[REPLICAS_WITH_LINES_MAX if job.tasks is None else TASKS_WITH_LINES_MAX :]
     # A node's record changes only with a check's outcome, so the node is asked for the latest result.
     checked = [attempt for attempt, replica in placed.items() if replica.check and replica.pid and is_latest_wanted]
     asked: dict[AttemptId, tuple[NodeId, int | None]] = {attempt: (owners[attempt], None) for attempt in checked}
@@ -333,10 +355,9 @@ async def restart(request: Request, body: RestartBody) -> RestartedJson:
         raise InvalidRequest(
             f"replicas: {shown(list(listed))} conflicts with {job.name}.{index}", hint="remove one of them"
         )
-    if job.spec.kind == "batch" and job.is_live:
-        raise Refused(
-            f"{job.name} is a batch job, and only services can be restarted", hint="cancel it and submit it again"
-        )
+    if job.spec.kind == "batch" and (job.is_live or job.tasks is not None):
+        hint = f"{'cancel it, and ' if job.is_live else ''}run it again with gpulayer job rerun {job.name}"
+        raise Refused(f"{job.name} is a batch job, and only services can be restarted", hint=hint)
     replicas = (index,) if index is not None else listed
     for number in replicas or ():
         check_replica(job, number)
@@ -390,11 +411,11 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
 
 @operation("POST", "/v1/jobs/{job}/stop", role="submit", status=202, errors=(404, 409, 507))
 async def stop(request: Request, body: StopBody) -> StoppedJson:
-    """Stop one replica of a service, and replace it or shrink the service."""
+    """Stop one replica of a service, and replace it or shrink the service. Or cancel one task of an array."""
     node = node_of(request)
     index, shrinks = body.replica, body.shrink
     job = resolve_job(node.state, request.path_params["job"])
-    if shrinks and job.starts_together and any(replica.index > index for replica in job.wanted):
+    if shrinks and job.spec.on_worker_loss == "service" and any(replica.index > index for replica in job.wanted):
         raise Refused(
             f"the replicas of {job.name} start together (on-worker-loss service) and may use $GPULAYER_REPLICA "
             f"as their rank, so removing replica {index} would leave a gap",
@@ -407,7 +428,7 @@ async def stop(request: Request, body: StopBody) -> StoppedJson:
 
 def _why_away(node: NodeFacade, job: Job, index: int) -> str:
     """Return why the replica's node cannot start a new run now, or an empty string if it can."""
-    assignment = job.replicas[index].assignment
+    assignment = job.replica(index).assignment
     seen = node.table().nodes.get(assignment.node) if assignment is not None else None
     if seen is None or seen.state in ("alive", "suspect"):
         return ""

@@ -266,9 +266,9 @@ def _told(job: Job, leaving: Node | None) -> str:
     if leaving is None:
         return job.name
     here = sum(_is_on(each, leaving.id) for each in job.replicas)
-    if here == job.spec.replicas:
+    if here == job.size:
         return job.name
-    return f"{job.name} with {here} of its {job.spec.replicas} replicas"
+    return f"{job.name} with {here} of its {job.size} replicas"
 
 
 async def _stop(node: NodeFacade, live: list[Job]) -> None:

@@ -43,10 +43,11 @@ from gpulayer.api.logs.remote import RemoteLog
 from gpulayer.api.remote.replica_owner import ReplicaOwners
 from gpulayer.core.views.gossiped_jobs import as_cluster_state, known_jobs
 from gpulayer.core.views.resolve import check_replica, resolve_job_or_replica
+from gpulayer.model import ranges
+from gpulayer.model.batch import COMPLETIONS_MAX
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import InvalidRequest, NotFound
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.job import REPLICAS_MAX as JOB_REPLICAS_MAX
 from gpulayer.model.replica import ReplicaStatus
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.schema import doc
@@ -57,7 +58,7 @@ POLL_SECONDS_LEAST, POLL_SECONDS_MOST = 0.1, 0.5
 PAUSE_SECONDS, PAUSE_SECONDS_PER_REPLICA = 0.02, 0.001
 # Older attempts are not searched. This is more than a replica is placed again by default.
 ATTEMPTS_KEPT = 20
-NODES_ASKED_MAX = 64
+NODES_ASKED_MAX = 256
 
 T = TypeVar("T")
 
@@ -68,7 +69,7 @@ _threads = trio.CapacityLimiter(2)
 
 class _Query(Struct, frozen=True):
     replica: Annotated[
-        Annotated[int, Meta(ge=0, le=JOB_REPLICAS_MAX - 1)] | None, doc(f"Default: all, up to {REPLICAS_MAX}.")
+        Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX - 1)] | None, doc(f"Default: all, up to {REPLICAS_MAX}.")
     ] = None
     previous: Annotated[bool, doc("Only runs that have ended. Cannot be combined with `run`.")] = False
     run: Annotated[int, Meta(ge=1, le=2**31)] | None = None
@@ -122,7 +123,7 @@ async def logs(request: Request, query: _Query) -> Response:
         asked = replace(asked, running=_running(job, asked.replicas, statuses))
     owners = views_of(request).owners
     first = await _first(node, owners, job, asked)
-    reached = {index: job.replicas[index].attempts for index in asked.replicas}
+    reached = {index: job.replica(index).attempts for index in asked.replicas}
     return Stream(request, _lines(node, owners, asked, first, reached))
 
 
@@ -137,12 +138,12 @@ def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Sel
     if named is not None:
         check_replica(job, named, also_past=True)
     chosen = named if named is not None else index
-    every = job.wanted or job.replicas[:REPLICAS_MAX]  # a service at zero shows its stopped replicas
-    replicas = tuple(replica.index for replica in every) if chosen is None else (chosen,)
+    replicas = _every_index(job) if chosen is None else (chosen,)
     if len(replicas) > REPLICAS_MAX:
+        what = "replica" if job.tasks is None else "task"
         raise InvalidRequest(
-            f"{job.name} has {len(replicas)} replicas, and at most {REPLICAS_MAX} logs can be merged",
-            hint=f"select one replica: gpulayer job logs {job.name} --replica 0 (over HTTP: replica=0)",
+            f"{job.name} has {len(replicas)} {what}s, and at most {REPLICAS_MAX} logs can be merged",
+            hint=f"select one {what}: gpulayer job logs {job.name} --replica 0 (over HTTP: replica=0)",
         )
     previous, run = query.previous, query.run
     if previous and run is not None:
@@ -164,13 +165,19 @@ def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Sel
     )
 
 
+def _every_index(job: Job) -> tuple[int, ...]:
+    every = job.wanted or job.replicas[:REPLICAS_MAX]  # a service at zero shows its stopped replicas
+    sets = () if (tasks := job.tasks) is None else (tasks.pending, tasks.succeeded, tasks.failed, tasks.cancelled)
+    return tuple(sorted([*(replica.index for replica in every), *ranges.members(ranges.joined(sets))]))
+
+
 def _running(
     job: Job, replicas: Sequence[int], statuses: Mapping[AttemptId, ReplicaStatus]
 ) -> dict[tuple[int, int], int]:
     """Return the current run of each attempt that is starting or running."""
     found: dict[tuple[int, int], int] = {}
     for index in replicas:
-        replica = job.replicas[index]
+        replica = job.replica(index)
         for attempt in {replica.shown_attempt, *(copy.attempt for copy in replica.copies)}:
             status = statuses.get(AttemptId(ReplicaId(job.id, index), attempt))
             if status is not None and (status.pid is not None or status.state in ("starting", "ready", "unready")):
@@ -193,19 +200,23 @@ def _numbers(replica: Replica, asked: _Selection) -> set[int]:
         return begun if asked.run is not None else begun | {each for each in every if each > max(known)}
     if asked.previous:
         return {each for each in every if asked.running.get((replica.index, each), 2) > 1}
-    return every if asked.run is None and asked.tail is None else _on(replica)
+    # A task without a record has only an upper bound on its attempts.
+    return every if replica.last_node is None or (asked.run is None and asked.tail is None) else _on(replica)
 
 
 async def _first(node: NodeFacade, owners: ReplicaOwners, job: Job, asked: _Selection) -> list[SelectedLog]:
     """Return the logs to start with, oldest first."""
     found = await _find(
-        node, owners, job, asked, {index: _numbers(job.replicas[index], asked) for index in asked.replicas}
+        node, owners, job, asked, {index: _numbers(job.replica(index), asked) for index in asked.replicas}
     )
     if asked.previous and not found:
         raise NotFound(
             f"{job.name} has no ended run whose output is on a reachable node",
             hint="omit --previous to see the current run",
         )
+    if not found and not asked.is_all and (task := job.replica(asked.replicas[0])).attempts and not task.last_node:
+        hint = "its sandbox has expired, or its node is down; see gpulayer node list"
+        raise NotFound(f"no reachable node has the output of {job.name}.{task.index}", hint=hint)
     if asked.previous and asked.tail is not None:
         return list({wanted.replica: wanted for wanted in found}.values())
     return found
@@ -218,13 +229,13 @@ async def _find(
     where: dict[AttemptId, NodeId] = {}
     others: list[AttemptId] = []
     for index, attempts in numbers.items():
-        replica = job.replicas[index]
+        replica = job.replica(index)
         for attempt in sorted(attempts):
             each, copy = AttemptId(ReplicaId(job.id, index), attempt), replica.copy(attempt)
             if copy is not None:
                 where[each] = copy.node
-            elif attempt == replica.shown_attempt:
-                where[each] = replica.last_node or node.node_id
+            elif attempt == replica.shown_attempt and replica.last_node is not None:
+                where[each] = replica.last_node
             else:
                 others.append(each)
     wanted: dict[NodeId, list[AttemptId]] = {}
@@ -239,11 +250,11 @@ async def _find(
     found = []
     # A running attempt is included even if its node is unreachable: the reader then gets a line that says so.
     for each in kept if asked.previous else {**where, **kept}:
-        copy = job.replicas[each.replica.index].copy(each.attempt)
+        copy = job.replica(each.replica.index).copy(each.attempt)
         owner = where[each] if each in where else kept[each].node
         revision = copy.revision if copy is not None else kept[each].revision if each in kept else None
         log = node.log_dir(each) if owner == node.node_id else RemoteLog(each, owner)
-        if each not in kept and owner in responded and copy is None and _has_run(job.replicas[each.replica.index]):
+        if each not in kept and owner in responded and copy is None and _has_run(job.replica(each.replica.index)):
             log = RemoteLog(each, owner)
             why = f"its sandbox on {owners.name_of(owner)} was pruned or deleted"
             log.missing("pruned", f"the output of {job.name}.{each.replica.index} is gone: {why}", node.now_utc())
@@ -388,7 +399,7 @@ async def _go_to_newer_attempts(
         return False
     newer: dict[int, Iterable[int]] = {}
     for index in asked.replicas:
-        replica = job.replicas[index]
+        replica = job.replica(index)
         before = reached.get(index)
         if before == replica.attempts or (
             asked.run is not None and any(copy[0] == index for copy in reader.merge.copies)
@@ -409,7 +420,7 @@ def _outlived(node: NodeFacade, asked: _Selection, copies: Sequence[Copy]) -> li
     if job is None:
         return []
     newest = {index: attempt for index, attempt in sorted(copies)}
-    return [copy for copy in copies if copy[1] < newest[copy[0]] and job.replicas[copy[0]].copy(copy[1]) is None]
+    return [copy for copy in copies if copy[1] < newest[copy[0]] and job.replica(copy[0]).copy(copy[1]) is None]
 
 
 def _with_added(node: NodeFacade, asked: _Selection) -> _Selection:
@@ -432,7 +443,7 @@ def _is_over(node: NodeFacade, asked: _Selection, copies: Sequence[Copy]) -> boo
 
 
 def _has_ended(node: NodeFacade, job: Job, index: int, run: int | None, copies: Sequence[Copy]) -> bool:
-    replica = job.replicas[index]
+    replica = job.replica(index)
     if replica.outcome is not None:
         return not replica.copies
     attempts = [attempt for at, attempt in copies if at == index]

@@ -114,7 +114,7 @@ def _node_of_replica(current: ClusterView, text: str) -> tuple[NodeId, str]:
     """Return a replica's current or last node, and a description of its problem."""
     job, index = resolve_replica(current.state, text)
     # Search by index: scaling down can leave gaps.
-    view = next(each for each in current.view(job).replicas if each.index == index)
+    view = next(each for each in current.view(job, also=(index,)).replicas if each.index == index)
     if view.node_id is None or view.node_id not in current.state.nodes:
         gone = "was on a node that is no longer a member" if view.node_id else "was never placed"
         raise Refused(f"{job.name}.{index} {gone}", hint="name a node instead; see gpulayer node list")
@@ -215,7 +215,7 @@ def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJso
     """Describe a node's restrictions and the replicas that remain on it."""
     node = current.state.nodes[named]
     left: list[_Remaining] = []
-    for job in current.state.jobs.values():
+    for job in current.state.job_table.active.values():
         here: dict[int, bool] = {}
         for copy in (copy for replica in job.replicas for copy in replica.copies if copy.node == named):
             here[copy.replica.index] = here.get(copy.replica.index, True) and copy.withdrawn is not None

@@ -21,13 +21,15 @@ from starlette.responses import Response
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import CALLER, PEER_REQUEST, ClusterView, body_of, node_of, views_of
 from gpulayer.api.routes.endpoints import ask_leader_about
+from gpulayer.api.routes.logs import ATTEMPTS_KEPT
 from gpulayer.api.sessions import work
 from gpulayer.api.sessions.duplex import Duplex, RelayResponse, SessionResponse
 from gpulayer.core.views.gossiped_jobs import known_jobs, resolve_known_job
-from gpulayer.core.views.resolve import resolve_job
-from gpulayer.model.errors import NotFound, Refused, Unreachable
+from gpulayer.core.views.resolve import check_replica, resolve_job
+from gpulayer.model.batch import COMPLETIONS_MAX
+from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
-from gpulayer.model.job import REPLICAS_MAX, STRING_BYTES_MAX
+from gpulayer.model.job import STRING_BYTES_MAX
 from gpulayer.model.session import MEDIA_TYPE
 from gpulayer.runtime.process.reused_directories import kept_in_place
 from gpulayer.runtime.process.session_command import Surroundings
@@ -39,7 +41,8 @@ from gpulayer.wire.peer.messages import RequestHead
 _PLACE_HEADER = "x-gpulayer-place"
 _Size: TypeAlias = Annotated[int, Meta(ge=0, le=65535)]
 _Replica: TypeAlias = Annotated[
-    Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | None, doc("Default: the lowest index that has been placed.")
+    Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX)] | None,
+    doc("Default: the lowest index that has been placed. Required for an array."),
 ]
 _session = partial(
     operation,
@@ -186,17 +189,24 @@ async def _on_its_node(
 
 async def _locate(current: ClusterView, text: str, index: int | None, token: str | None, needs_workdir: bool) -> _Place:
     """Ask the leader, which also knows ended jobs. Without one, use the nodes' records."""
-    workdir = None
+    workdir, is_array = None, False
     try:
         if current.node.leads:
             job = resolve_job(current.state, text)
-            status, workdir = full_status(current.view(job), job.spec, sandboxes={}, last_lines={}), job.spec.workdir
+            also = () if index is None or job.tasks is None else (index,)
+            for task in also:
+                check_replica(job, task)
+            status = full_status(current.view(job, also=also), job.spec, sandboxes={}, last_lines={})
+            workdir = job.spec.workdir
         else:
             status = await ask_leader_about(current, text)
+            if status.get("tasks") and index is not None:
+                status = await ask_leader_about(current, status["id"], query=f"task={index}")
             if needs_workdir:
                 workdir = (await ask_leader_about(current, status["id"], "/spec"))["workdir"]
         ids = {node.name: node.id for node in current.table.nodes.values()}
         job_id, name = JobId(status["id"]), status["name"]
+        is_array = bool(status.get("tasks"))
         found = {each["index"]: (each["attempt"], ids.get(each["node"] or "")) for each in status["replicas"]}
     except Unreachable:
         if (known := resolve_known_job(known_jobs(current.table), text)) is None:
@@ -204,11 +214,17 @@ async def _locate(current: ClusterView, text: str, index: int | None, token: str
         job_id, name = known.id, known.name
         found = {at: (each.attempt, each.node.id) for at, each in known.replicas.items()}
     hint = f"see gpulayer job status {name}"
+    if index is None and is_array:
+        raise InvalidRequest(f"{name} is an array, so a task must be named", hint=f"use {name}.N, as in {name}.0")
     if index is None:
         index = min(found, key=lambda at: (found[at][1] is None, at), default=0)
     if index not in found:
         raise NotFound(f"job {name} has no replica {index}", hint=hint)
     attempt, node = found[index]
+    if node is None and attempt and is_array:  # the task's record was dropped, and `attempt` is an upper bound
+        candidates = [AttemptId(ReplicaId(job_id, index), each) for each in range(attempt, 0, -1)[:ATTEMPTS_KEPT]]
+        if kept := await _holders(current, candidates):
+            attempt, node = max(kept).attempt, kept[max(kept)]
     if node is None or not attempt:
         raise Refused(f"{name}.{index} is not on any node of the cluster", hint=hint)
     attempt_id = AttemptId(ReplicaId(job_id, index), attempt)
@@ -216,14 +232,19 @@ async def _locate(current: ClusterView, text: str, index: int | None, token: str
 
 
 async def _other_attempt(current: ClusterView, place: _Place, number: int) -> _Place:
-    """Ask every node for the sandbox, because the replicated state does not record where earlier attempts ran."""
     attempt = AttemptId(place.attempt.replica, number)
-    alive = (each.id for each in current.table.nodes.values() if each.state in ("alive", "suspect"))
-    kept, _ = await current.owners.kept(dict.fromkeys(alive, (attempt,)))
+    kept = await _holders(current, [attempt])
     if attempt not in kept:
         hint = f"gpulayer job events {place.name.rpartition('.')[0]} --json shows each attempt and its node"
         raise NotFound(f"no reachable node has a sandbox of attempt {number} of {place.name}", hint=hint)
-    return replace(place, attempt=attempt, node=kept[attempt].node)
+    return replace(place, attempt=attempt, node=kept[attempt])
+
+
+async def _holders(current: ClusterView, attempts: list[AttemptId]) -> dict[AttemptId, NodeId]:
+    """Ask every node for the sandboxes, because the replicated state does not record where earlier attempts ran."""
+    alive = (each.id for each in current.table.nodes.values() if each.state in ("alive", "suspect"))
+    kept, _ = await current.owners.kept(dict.fromkeys(alive, attempts))
+    return {attempt: each.node for attempt, each in kept.items()}
 
 
 def _surroundings(request: Request, place: _Place) -> Surroundings:

@@ -7,13 +7,15 @@ from msgspec import Meta
 from msgspec.structs import replace
 from starlette.requests import Request
 
+from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.jobs import SpecificationInForce, warning_of
-from gpulayer.core.cluster.commands import UpdateJob
+from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
+from gpulayer.core.cluster.submission import BATCH_UPDATES
 from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.cluster import Job, PastRevision
 from gpulayer.model.errors import NotFound, Refused
@@ -46,7 +48,10 @@ _History: TypeAlias = Annotated[list[_Revision], Meta(title="History")]
 
 @operation("POST", "/v1/jobs/{job}/update", role="submit", status=202, errors=(404, 409, 507))
 async def update(request: Request, body: UpdateBody) -> UpdatedJson:
-    """Start a rolling update of a service. If nothing differs, no revision is created."""
+    """Start a rolling update of a service. If nothing differs, no revision is created.
+
+    A batch job accepts changes of `parallelism`, `priority` and `preemptible`, which stop nothing.
+    """
     job = resolve_job(node_of(request).state, request.path_params["job"])
     if body.spec is not None:
         # A complete specification replaces everything except the job's identity and size.
@@ -55,9 +60,29 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
     else:
         assert body.changes is not None
         document, scales = merged(spec_to_json(job.spec), body.changes), "replicas" in body.changes
+    if job.spec.kind == "batch" and body.changes and body.changes.keys() <= set(BATCH_UPDATES) and not body.renew:
+        return await _updated_batch(node_of(request), job, spec_from_json(document))
+    if job.spec.kind == "batch" and job.stopping is None:
+        hint = "for any other change, cancel it and submit it again"
+        raise Refused(f"{job.name} is a batch job, so only {', '.join(BATCH_UPDATES)} can change", hint=hint)
+    # A dependency concerns only the job's first start.
     return await _updated(
-        request, job, spec_from_json(document), body, revision=body.revision, renews=body.renew, scales=scales
+        request,
+        job,
+        replace(spec_from_json(document), after=job.spec.after),
+        body,
+        revision=body.revision,
+        renews=body.renew,
+        scales=scales,
     )
+
+
+async def _updated_batch(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJson:
+    await node.propose(
+        UpdateBatch(job=job.id, parallelism=spec.parallelism, priority=spec.priority, preemptible=spec.preemptible)
+    )
+    changed, revision = _changed(job.spec, spec), job.revision
+    return {"id": job.id, "name": job.name, "revision": revision, "was": revision, "changed": changed, "warning": None}
 
 
 @operation("POST", "/v1/jobs/{job}/rollback", role="submit", status=202, errors=(404, 409, 507))

@@ -12,12 +12,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import assert_never
 
 from msgspec.structs import replace
 
 from gpulayer.core.cluster import (
+    arrays,
     autoscaling,
     credentials,
     eviction,
@@ -26,19 +26,19 @@ from gpulayer.core.cluster import (
     lost_nodes,
     maintenance,
     node_blocks,
+    plans,
     registry,
     relocation,
+    retries,
     scaling,
+    submission,
     updates,
 )
 from gpulayer.core.cluster import commands as cmd
-from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
-from gpulayer.core.cluster.exposure import exposure_conflict
-from gpulayer.core.cluster.termination import (
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
+from gpulayer.core.cluster.instances import (
     begun_anew,
-    by_policy,
     describe_outcome,
-    finish,
     node_name,
     released_event,
     stopped,
@@ -51,15 +51,15 @@ from gpulayer.core.cluster.termination import (
     without_copy,
     without_drains,
 )
-from gpulayer.model.autoscaling import within_range
-from gpulayer.model.cluster import ClusterState, IdempotentResult, Job, Replica
+from gpulayer.core.cluster.termination import by_policy, finish
+from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
-from gpulayer.model.features import level_of
-from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, ReplicaId
-from gpulayer.model.job import Requirements
-from gpulayer.model.node import Accelerator, Node, excluded_by
+from gpulayer.model.ids import JobId, NodeId, ReplicaId
+from gpulayer.model.job_table import JobTable
+from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import Assignment, Outcome, Reason
-from gpulayer.model.units import MILLI, counted, format_duration, format_gpus
+from gpulayer.model.shared_map import shared
+from gpulayer.model.units import MILLI, counted, format_duration
 
 # Event.seq is index * 1000 + k, so one number orders the feed.
 EVENTS_PER_ENTRY_MAX = 1000
@@ -98,7 +98,11 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
         case cmd.RetireKey():
             return credentials.retire_key(state, command)
         case cmd.SubmitJob():
-            return _submit_job(state, command)
+            return submission.submit_job(state, command)
+        case cmd.UpdateBatch():
+            return submission.update_batch(state, command)
+        case cmd.EndBackoff():
+            return retries.end_backoff(state, command)
         case cmd.StopJob():
             return _stop_job(state, command)
         case cmd.RestartReplicas():
@@ -124,7 +128,7 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
         case cmd.MoveReplica():
             return relocation.move_replica(state, command)
         case cmd.CommitPlan():
-            return _commit_plan(state, command)
+            return plans.commit_plan(state, command)
         case cmd.ReplicaEnded():
             return _replica_ended(state, command)
         case cmd.ReplicaReleased():
@@ -174,65 +178,6 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
 # --- jobs ---------------------------------------------------------------------------------------------------------
 
 
-def _submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
-    key = command.idempotency_key
-    answer = state.answers.get(key) if key else None
-    if answer is not None:
-        return _replayed(state, command, answer)
-    if not NAME_PATTERN.fullmatch(command.job):
-        return rejected(state, "invalid_request", f"invalid job id {command.job!r}")
-    if command.job in state.jobs:
-        return rejected(state, "refused", f"job id {command.job} is already in use", "submit the job again")
-    in_use = name_in_use(state, command.spec.name)
-    if in_use is not None and not command.name_is_derived:
-        return Applied(state=state, result=in_use)
-    name = (
-        command.spec.name
-        if in_use is None
-        else free_name({job.name for job in state.jobs.values() if job.is_live}, command.spec.name)
-    )
-    spec = command.spec.named(name)
-    if (conflict := exposure_conflict(state, command.job, spec)) is not None:
-        return Applied(state=state, result=conflict)
-    if spec.is_autoscaled:
-        spec = replace(spec, replicas=within_range(spec, spec.replicas))
-    job = Job(
-        id=command.job,
-        name=name,
-        revision=1,
-        spec=spec,
-        submitted_at_utc=state.time_utc,
-        submitted_at_index=state.index,
-        replicas=tuple(Replica(index=index) for index in range(spec.replicas)),
-    )
-    submitted = with_job(state, job)
-    if key:
-        kept = IdempotentResult(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)
-        submitted = replace(submitted, answers={**state.answers, key: kept})
-    event = event_of(
-        submitted,
-        "job.submitted",
-        f"{spec.kind} {name} submitted with {counted(spec.replicas, 'replica')}",
-        job=job.id,
-        data=(("name", name), ("revision", "1")),
-    )
-    return Applied(state=submitted, result=Accepted(job=job.id, name=name), events=(event,))
-
-
-def _replayed(state: ClusterState, command: cmd.SubmitJob, answer: IdempotentResult) -> Applied:
-    if answer.request_digest != command.request_digest:
-        return rejected(
-            state,
-            "idempotency_conflict",
-            f"Idempotency-Key {command.idempotency_key} was already used for a different request, which created "
-            f"job {answer.job}",
-            "use a new key for each new request",
-        )
-    first = state.jobs.get(answer.job)
-    name = first.name if first else command.spec.name
-    return Applied(state=state, result=Accepted(job=answer.job, name=name, replayed=True))
-
-
 def _stop_job(state: ClusterState, command: cmd.StopJob) -> Applied:
     job = state.jobs.get(command.job)
     if job is None:
@@ -265,6 +210,8 @@ def _restart_replicas(state: ClusterState, command: cmd.RestartReplicas) -> Appl
     job = state.jobs.get(command.job)
     if job is None:
         return _no_such_job(state, command.job)
+    if job.tasks is not None:
+        return rejected(state, "refused", f"{job.name} is an array, whose tasks cannot be restarted")
     named = sorted(set(command.replicas)) or list(range(len(job.replicas)))
     obstacles = {index: obstacle_to_restart(job, index) for index in named}
     skipped = tuple(words for words in obstacles.values() if words)
@@ -321,160 +268,6 @@ def obstacle_to_restart(job: Job, index: int) -> str:
     return ""
 
 
-# --- plans --------------------------------------------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class _Held:
-    """The resources assigned on each node, updated while a plan's placements are validated."""
-
-    gpu_milli: Counter[tuple[NodeId, str]] = field(default_factory=Counter)
-    cpus_milli: Counter[NodeId] = field(default_factory=Counter)
-    memory_mib: Counter[NodeId] = field(default_factory=Counter)
-    disk_mib: Counter[NodeId] = field(default_factory=Counter)
-    replicas: Counter[tuple[NodeId, JobId]] = field(default_factory=Counter)
-
-    def add(self, assignment: Assignment) -> None:
-        for share in assignment.devices:
-            self.gpu_milli[assignment.node, share.uuid] += share.milli
-        self.cpus_milli[assignment.node] += assignment.cpus_milli
-        self.memory_mib[assignment.node] += assignment.memory_mib
-        self.disk_mib[assignment.node] += assignment.disk_mib
-        # A leaving instance does not count, so that its replacement may use another GPU on the same node.
-        self.replicas[assignment.node, assignment.replica.job] += not assignment.leaving
-
-
-def _held(state: ClusterState) -> _Held:
-    held = _Held()
-    for job in state.jobs.values():
-        if job.is_live:  # check() asserts that an ended job holds nothing
-            for replica in job.replicas:
-                for copy in replica.copies:
-                    held.add(copy)
-    return held
-
-
-def _commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
-    if not 0 <= command.based_on < state.index:
-        return rejected(
-            state, "invalid_request", f"the plan is based on index {command.based_on}, but the log is at {state.index}"
-        )
-    held = _held(state)
-    changed: dict[JobId, list[Replica]] = {}
-    waiting: dict[JobId, frozenset[int]] = {}
-    dropped = []
-    events = []
-    for placement in command.placements:
-        job = state.jobs.get(placement.job)
-        node = state.nodes.get(placement.node)
-        replicas = changed.get(placement.job) or (list(job.replicas) if job else [])
-        if job is not None and job.id not in waiting:
-            waiting[job.id] = frozenset(job.waiting_replicas())
-        if job is None or node is None or not _still_holds(placement, job, replicas, node, held, waiting[job.id]):
-            dropped.append(placement)
-            continue
-        replica = replicas[placement.replica]
-        assignment = _assignment(placement, job, replica)
-        held.add(assignment)
-        replica = replace(replica, attempts=placement.attempt, weighed=placement.weighed, carried_restarts=0)
-        if replica.assignment is None:
-            replica = with_primary(replica, assignment)
-        else:  # a move: the old instance keeps running until the new one is ready
-            last_attempt = replica.assignment.attempt if state.feature_level >= level_of("Replica.last_attempt") else 0
-            replica = replace(replica, others=(*replica.others, assignment), last_attempt=last_attempt)
-        replicas[placement.replica] = replica
-        changed[job.id] = replicas
-        events.append(_assigned_event(state, job, assignment, node))
-    broken = {placement.job for placement in dropped} & set(command.together) & changed.keys()
-    if broken:
-        rest = tuple(placement for placement in command.placements if placement.job not in broken)
-        made = _commit_plan(state, replace(command, placements=rest))
-        assert isinstance(made.result, Accepted)
-        gone = tuple(placement for placement in command.placements if placement.job in broken)
-        return replace(made, result=Accepted(dropped=made.result.dropped + gone))
-    jobs = {job: replace(state.jobs[job], replicas=tuple(replicas)) for job, replicas in changed.items()}
-    return Applied(
-        state=replace(state, jobs={**state.jobs, **jobs}, planned_at=command.based_on),
-        result=Accepted(dropped=tuple(dropped)),
-        events=tuple(events),
-    )
-
-
-def _still_holds(
-    placement: cmd.Placement, job: Job, replicas: list[Replica], node: Node, held: _Held, waiting: frozenset[int]
-) -> bool:
-    """Return whether a placement is still safe (P3, P4) in the current state.
-
-    Models and labels are left to the planner: ignoring them would waste a device, but never double-book it.
-    """
-    if job.outcome is not None or job.stopping is not None or job.revision != placement.revision:
-        return False
-    if node.closed or node.lost_at_utc is not None:
-        return False
-    if placement.replica not in waiting or placement.attempt != replicas[placement.replica].attempts + 1:
-        return False
-    if job.spec.spread == "node" and held.replicas[node.id, job.id]:
-        return False
-    needs = job.spec.requirements
-    capabilities = node.capabilities
-    if needs.cpus_milli and needs.cpus_milli > capabilities.cpus_milli - held.cpus_milli[node.id]:
-        return False
-    if needs.memory_mib and needs.memory_mib > capabilities.memory_mib - held.memory_mib[node.id]:
-        return False
-    if needs.disk_mib and needs.disk_mib > capabilities.disk_usable_mib - held.disk_mib[node.id]:
-        return False
-    return _devices_hold(placement, needs, node, held)
-
-
-def _devices_hold(placement: cmd.Placement, needs: Requirements, node: Node, held: _Held) -> bool:
-    wanted = [MILLI] * (needs.gpus_milli // MILLI) if needs.gpus_milli >= MILLI else [needs.gpus_milli]
-    if [share.milli for share in placement.devices] != ([] if needs.gpus_milli == 0 else wanted):
-        return False
-    if len({share.uuid for share in placement.devices}) != len(placement.devices):
-        return False
-    accelerators = node.capabilities.accelerators
-    usable = {device.uuid: 0 if node.blocked(device) else device.usable_milli for device in accelerators}
-    together = {share.uuid for share in placement.devices}
-    for share in placement.devices:
-        if held.gpu_milli[node.id, share.uuid] + share.milli > usable.get(share.uuid, 0):
-            return False
-        if any(uuid in together or held.gpu_milli[node.id, uuid] for uuid in excluded_by(share.uuid, accelerators)):
-            return False
-    return True
-
-
-def _assignment(placement: cmd.Placement, job: Job, replica: Replica) -> Assignment:
-    return Assignment(
-        replica=ReplicaId(job.id, placement.replica),
-        attempt=placement.attempt,
-        node=placement.node,
-        revision=placement.revision,
-        devices=placement.devices,
-        cpus_milli=job.spec.requirements.cpus_milli,
-        memory_mib=job.spec.requirements.memory_mib,
-        disk_mib=job.spec.requirements.disk_mib,
-        restart_serial=replica.restart_serial,
-        carried_restarts=replica.carried_restarts,
-    )
-
-
-def _assigned_event(state: ClusterState, job: Job, assignment: Assignment, node: Node) -> Event:
-    gpus = sum(share.milli for share in assignment.devices)
-    with_gpus = f" with {format_gpus(gpus)} GPU{'s' if gpus > MILLI else ''}" if gpus else ""
-    return event_of(
-        state,
-        "replica.assigned",
-        f"{job.name}.{assignment.replica.index} placed on {node.name}{with_gpus}",
-        job=job.id,
-        replica=assignment.replica.index,
-        node=node.name,
-        data=(
-            ("attempt", str(assignment.attempt)),
-            ("devices", ",".join(f"{share.uuid}:{share.milli}" for share in assignment.devices)),
-        ),
-    )
-
-
 # --- replica reports ----------------------------------------------------------------------------------------------
 
 
@@ -489,7 +282,7 @@ def _replica_ended(state: ClusterState, command: cmd.ReplicaEnded) -> Applied:
         return _counted_against_node(applied, job, copy, command)
     other = next((each for each in replica.others if each.attempt == command.attempt), None)
     if other is not None:
-        if not _is_outcome_of_the_replica(job, replica, command.outcome):
+        if not _is_outcome_of_the_replica(job, replica, other, command.outcome):
             return _other_copy_ended(state, job, replica, other, command)
         replica = with_primary(replica, other)
     if replica.outcome is not None:
@@ -534,8 +327,10 @@ def _counted_against_node(applied: Applied, job: Job, assignment: Assignment, co
     return replace(applied, state=state, events=applied.events + blocked_events)
 
 
-def _is_outcome_of_the_replica(job: Job, replica: Replica, outcome: Outcome) -> bool:
+def _is_outcome_of_the_replica(job: Job, replica: Replica, copy: Assignment, outcome: Outcome) -> bool:
     """Return whether a secondary instance's outcome is final: a finished batch with no newer attempt."""
+    if job.spec.nodes is not None or (copy.withdrawn is not None and copy.withdrawn.code == "retrying"):
+        return False  # the gang starts again, or this outcome has been counted
     is_its_end = job.spec.kind == "batch" and outcome.result in ("succeeded", "failed")
     return is_its_end and replica.assignment is None and replica.outcome is None
 
@@ -724,12 +519,12 @@ def _forget_jobs(state: ClusterState, command: cmd.ForgetJobs) -> Applied:
         )
     kept = replace(
         state,
-        jobs={id: job for id, job in state.jobs.items() if id not in gone},
-        answers={key: answer for key, answer in state.answers.items() if key not in answers},
+        jobs=state.job_table.without(sorted(gone)),
+        answers=shared(state.answers).changed(dict.fromkeys(sorted(answers))),
         join_tokens={id: token for id, token in state.join_tokens.items() if id not in tokens},
     )
     if gone:
-        text = f"removed {counted(len(gone), 'ended job')} after the retention period"
+        text = f"removed {counted(len(gone), 'ended job')}"
         removed = (event_of(kept, "jobs.forgotten", text), *removed)
     return Applied(state=kept, result=Accepted(), events=removed)
 
@@ -759,9 +554,9 @@ def _find(state: ClusterState, job_id: JobId, index: int) -> tuple[Job, Replica]
     job = state.jobs.get(job_id)
     if job is None:
         return _unknown_job(job_id)
-    if not 0 <= index < len(job.replicas):
+    if (replica := job.find_replica(index)) is None:
         return Rejected(code="not_found", message=f"job {job.name} has no replica {index}")
-    return job, job.replicas[index]
+    return job, replica
 
 
 def _numbered(events: tuple[Event, ...], index: int) -> tuple[Event, ...]:
@@ -794,13 +589,16 @@ def check(state: ClusterState) -> None:
         for copy in (*replica.copies, *replica.lost)
     }
     assert held_by <= state.nodes.keys(), f"assigned to unknown nodes: {held_by - state.nodes.keys()}"
+    table, rebuilt = state.job_table, JobTable(state.jobs)
+    assert (table.live_names, table.active) == (rebuilt.live_names, rebuilt.active), "the job indexes are stale"
     _check_devices(state.jobs)
     credentials.check_trust(state)
 
 
 def _check_job(job: Job) -> None:
     wanted = job.wanted
-    assert len(wanted) == job.size, f"{job.id}: {len(wanted)} of {job.size} replicas"
+    arrays.check(job)
+    assert job.tasks or len(wanted) == job.size, f"{job.id}: {len(wanted)} of {job.size} replicas"
     assert not job.is_idle or (job.spec.is_autoscaled and not job.is_parked), f"{job.id} is idle, but cannot wake"
     assert job.size or job.rollout is None, f"{job.id} is updating without replicas"
     assert job.name == job.spec.name, f"{job.id}: named {job.name} and {job.spec.name}"
@@ -814,10 +612,17 @@ def _check_job(job: Job) -> None:
     elif job.stopping is not None:
         assert holds, f"{job.id} is stopping, holds nothing and has not ended"
     else:
-        assert not ended or not wanted, f"{job.id} is live, but all its replicas have ended"
-    for index, replica in enumerate(job.replicas):
+        assert not ended or (job.tasks.pending or holds if job.tasks else not wanted), (
+            f"{job.id} is live, but all its replicas have ended"
+        )
+    if job.spec.nodes is not None and job.stopping is None:
+        waits = {replica.assignment is None and replica.outcome is None for replica in job.replicas}
+        assert len(waits) == 1, f"{job.id}: only part of the gang is placed"
+    assert not (job.awaited and job.attempts), f"{job.id} started before its dependencies succeeded"
+    for position, replica in enumerate(job.replicas):
+        index = replica.index
         where = f"{job.id}.{index}"
-        assert replica.index == index, f"{where} has index {replica.index}"
+        assert job.position(index) == position, f"{where} is stored at {position}"
         attempts = [copy.attempt for copy in (*replica.copies, *replica.lost)]
         assert len(set(attempts)) == len(attempts), f"{where} has two instances of one attempt: {attempts}"
         if replica.retired:

@@ -15,6 +15,7 @@ from gpulayer.model.cluster import Role
 from gpulayer.model.ids import AttemptId, JobId, NodeId, TokenId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Accelerator, Capabilities
+from gpulayer.model.ranges import Ranges
 from gpulayer.model.replica import DeviceShare, Outcome, Reason
 from gpulayer.model.trust import Authority, GossipKey
 
@@ -115,6 +116,24 @@ class SubmitJob(Struct, frozen=True, kw_only=True):
     name_is_derived: bool = False
     idempotency_key: str = ""
     request_digest: str = ""
+    indices: Ranges = ()
+    """For an array: run only these tasks."""
+
+
+class UpdateBatch(Struct, frozen=True, kw_only=True):
+    """Change how a batch job is queued. Nothing that runs is stopped, and there is no new revision."""
+
+    job: JobId
+    parallelism: int | None
+    priority: int
+    preemptible: bool
+
+
+class EndBackoff(Struct, frozen=True, kw_only=True):
+    """Requeue the replicas of a batch job whose backoff ends by `until_utc`."""
+
+    job: JobId
+    until_utc: float
 
 
 class StopJob(Struct, frozen=True, kw_only=True):
@@ -172,7 +191,7 @@ class Autoscale(Struct, frozen=True, kw_only=True):
 
 
 class StopReplica(Struct, frozen=True, kw_only=True):
-    """Stop one replica. It is replaced, unless `shrinks` reduces the replica count."""
+    """Stop one replica. It is replaced, unless `shrinks` reduces the replica count. An array's task is cancelled."""
 
     job: JobId
     replica: int
@@ -238,6 +257,13 @@ class Closed(Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeId, ...]
 
 
+class Preemption(Struct, frozen=True, kw_only=True):
+    """An instance that a plan stops to make room for `job`."""
+
+    victim: AttemptId
+    job: JobId
+
+
 class CommitPlan(Struct, frozen=True, kw_only=True):
     """Commit a plan made from the state at `based_on`. apply() drops the placements that are no longer valid.
 
@@ -253,6 +279,7 @@ class CommitPlan(Struct, frozen=True, kw_only=True):
     """A digest of the free capacity and the queue. If empty, the plan is not checked."""
     rules: int = 0
     """The planner version. Plans of other versions may differ."""
+    preemptions: tuple[Preemption, ...] = ()
 
 
 class ReplicaEnded(Struct, frozen=True, kw_only=True):
@@ -466,6 +493,8 @@ Command: TypeAlias = (
     | UseKey
     | RetireKey
     | SubmitJob
+    | UpdateBatch
+    | EndBackoff
     | StopJob
     | RestartReplicas
     | HoldReplica

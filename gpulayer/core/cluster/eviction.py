@@ -12,17 +12,15 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of, rejected
 from gpulayer.core.cluster.commands import DeviceFailed
-from gpulayer.core.cluster.termination import (
-    by_policy,
-    finish,
+from gpulayer.core.cluster.instances import (
     node_name,
     stopped,
     stopped_there,
-    with_copies_on,
     with_copy,
     with_others_stopped,
     with_replica,
 )
+from gpulayer.core.cluster.termination import by_policy, finish, with_copies_on
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Block, Node
@@ -72,7 +70,7 @@ def block_over(node: Node, copy: Assignment) -> Block | None:
 
 def device_failed(state: ClusterState, command: DeviceFailed) -> Applied:
     job = state.jobs.get(command.job)
-    replica = job.replicas[command.replica] if job is not None and 0 <= command.replica < len(job.replicas) else None
+    replica = job.find_replica(command.replica) if job is not None else None
     copy = replica.copy(command.attempt) if replica is not None else None
     if job is None or replica is None or copy is None or copy.withdrawn is not None or replica.outcome is not None:
         return rejected(state, "refused", f"attempt {command.attempt} of {command.job}.{command.replica} has ended")
@@ -108,7 +106,7 @@ def _batch_lost(state: ClusterState, job: Job, replica: Replica, copy: Assignmen
     else:
         ended = with_others_stopped(with_copy(replica, stopped(copy, reason)), reason)
         replica = replace(ended, outcome=Outcome(result="lost", reason=reason))
-    then = "rescheduling" if is_again else "ended (lost)"
+    then = "rescheduling" if is_again or replica.retries < job.spec.retries else "ended (lost)"
     event = event_of(
         state,
         "replica.lost",

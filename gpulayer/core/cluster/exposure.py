@@ -14,8 +14,8 @@ def exposure_conflict(state: ClusterState, job: JobId, spec: JobSpec) -> Rejecte
     if not spec.is_exposed:
         return None
     exposed = 0
-    for other in state.jobs.values():
-        if other.id == job or not other.is_live:
+    for other in state.job_table.active.values():
+        if other.id == job:
             continue
         claims = _claims(other)
         exposed += any(claim.is_exposed for claim in claims)

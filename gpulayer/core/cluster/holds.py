@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import HoldReplica
-from gpulayer.core.cluster.termination import with_job, with_primary, with_replica
+from gpulayer.core.cluster.instances import with_job, with_primary, with_replica
 from gpulayer.model.cluster import ClusterState, Job
 
 

@@ -13,9 +13,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import KeepCopy, MarkLost, Reconcile
 from gpulayer.core.cluster.eviction import is_leaving
-from gpulayer.core.cluster.termination import (
-    by_policy,
-    finish,
+from gpulayer.core.cluster.instances import (
     stopped,
     with_job,
     with_others_stopped,
@@ -24,6 +22,7 @@ from gpulayer.core.cluster.termination import (
     without_copy,
     without_drains,
 )
+from gpulayer.core.cluster.termination import by_policy, finish
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.ids import AttemptId, JobId
@@ -68,7 +67,7 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
     """Remove lost instances and requeue replicas with retries left. Those that start together share retries."""
     now_utc, is_service = state.time_utc, job.spec.kind == "service"
     job = replace(job, replicas=tuple(replace(replica, losses=replica.losses_at(now_utc)) for replica in job.replicas))
-    most_losses = max(replica.losses for replica in job.replicas)
+    most_losses = max((replica.losses for replica in job.replicas), default=0)
     events: tuple[Event, ...] = ()
     ended: list[tuple[int, Outcome]] = []
     is_moved = False
@@ -89,7 +88,7 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
                 else:
                     replica = replace(replica, outcome=outcome)
                     ended.append((replica.index, outcome))
-                    told += f"; ended ({outcome.result})"
+                    told += "" if replica.retries < job.spec.retries else f"; ended ({outcome.result})"
             events += (
                 event_of(
                     state,
@@ -215,9 +214,8 @@ def _with_returned(job: Job, replica: Replica, copy: Assignment) -> Replica:
 
 def keep_copy(state: ClusterState, command: KeepCopy) -> Applied:
     job = state.jobs.get(command.job)
-    if job is None or not job.is_live or not 0 <= command.replica < len(job.replicas):
+    if job is None or not job.is_live or (replica := job.find_replica(command.replica)) is None:
         return rejected(state, "not_found", f"replica {command.job}.{command.replica} not found")
-    replica = job.replicas[command.replica]
     copy = replica.copy(command.attempt)
     if copy is None or copy.withdrawn is not None or replica.outcome is not None or job.stopping is not None:
         return rejected(state, "refused", f"attempt {command.attempt} of {job.name}.{command.replica} is being stopped")

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import CordonNode, DrainNode, StopDrained, UncordonNode
 from gpulayer.core.cluster.eviction import with_leaving
-from gpulayer.core.cluster.termination import stopped_there, with_copies_on, without_drain
+from gpulayer.core.cluster.instances import stopped_there, without_drain
+from gpulayer.core.cluster.termination import with_copies_on
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
@@ -75,7 +76,7 @@ def _live_instances(state: ClusterState, nodes: Collection[NodeId]) -> list[Assi
     """Return the instances on these nodes that are draining, or are neither withdrawn nor ended."""
     return [
         copy
-        for job in state.jobs.values()
+        for job in state.job_table.active.values()
         for replica in job.replicas
         for copy in replica.copies
         if copy.node in nodes and (job.is_draining(copy) or (copy.withdrawn is None and replica.outcome is None))

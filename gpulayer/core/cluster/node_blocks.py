@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import BlockNode, CountFailedStart, EndBlocks, UnblockNode
 from gpulayer.core.cluster.eviction import block_over, with_leaving
-from gpulayer.core.cluster.termination import with_copy
+from gpulayer.core.cluster.instances import with_copy, with_job
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NodeId
@@ -105,7 +105,7 @@ def _why_over(state: ClusterState, node: Node, block: Block, now_utc: float) -> 
 
 def count_failed_start(state: ClusterState, command: CountFailedStart) -> Applied:
     job = state.jobs.get(command.job)
-    replica = job.replicas[command.replica] if job is not None and 0 <= command.replica < len(job.replicas) else None
+    replica = job.find_replica(command.replica) if job is not None else None
     copy = replica.copy(command.attempt) if replica is not None else None
     if job is None or replica is None or copy is None or copy.withdrawn is not None or replica.outcome is not None:
         return rejected(state, "refused", f"attempt {command.attempt} of {command.job}.{command.replica} has ended")
@@ -114,7 +114,7 @@ def count_failed_start(state: ClusterState, command: CountFailedStart) -> Applie
     counted = replace(copy, start_failed=True)
     replicas = [with_copy(each, counted) if each is replica else each for each in job.replicas]
     job = replace(job, replicas=tuple(replicas))
-    state, events = counted_against(replace(state, jobs={**state.jobs, job.id: job}), job, counted, command.reason)
+    state, events = counted_against(with_job(state, job), job, counted, command.reason)
     return Applied(state=state, result=Accepted(job=job.id, name=job.name), events=events)
 
 

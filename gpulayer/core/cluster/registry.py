@@ -121,7 +121,9 @@ def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[Clu
             void.setdefault(token.node, []).append(token.id)
     removed = replace(
         state,
-        jobs={id: _without_lost(job, ids) for id, job in state.jobs.items()},
+        jobs=state.job_table.with_jobs(
+            kept for job in state.jobs.values() if (kept := _without_lost(job, ids)) is not job
+        ),
         nodes={id: each for id, each in state.nodes.items() if id not in ids},
         join_tokens={id: _without_keys(token, ids) for id, token in state.join_tokens.items() if token.node not in ids},
     )

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Applied, event_of, rejected
 from gpulayer.core.cluster.commands import MoveReplica, PermitRestart, ReplicaEnded
-from gpulayer.core.cluster.termination import (
-    finish,
+from gpulayer.core.cluster.instances import (
+    MOVES_MAX,
+    failed_on,
     node_name,
     released_event,
     stopped_there,
@@ -19,14 +20,13 @@ from gpulayer.core.cluster.termination import (
     with_replica,
     without_copy,
 )
-from gpulayer.model.cluster import ClusterState, FailedPlacement, Job, Replica
+from gpulayer.core.cluster.termination import finish
+from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
 from gpulayer.model.features import level_of
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Assignment, Reason
 
-# Per replica, within FAILED_PLACEMENTS_SECONDS.
-MOVES_MAX = 3
 # A start that fails with one of these codes has executed nothing.
 _NEVER_EXECUTED = ("bad_command", "bad_workdir", "bundle_unavailable", "spawn_failed", "disk_full", "no_gpu_index")
 
@@ -49,7 +49,7 @@ def permit_restart(state: ClusterState, command: PermitRestart) -> Applied:
 
 def may_move(state: ClusterState, job: Job, copy: Assignment, restarts: int) -> bool:
     """Return whether a service's instance, restarted `restarts` times so far, may be moved for failing."""
-    replica, spec = job.replicas[copy.replica.index], job.spec
+    replica, spec = job.replica(copy.replica.index), job.spec
     return (
         _has_moves_left(state, replica)
         and spec.restart != "never"
@@ -67,7 +67,8 @@ def move_replica(state: ClusterState, command: MoveReplica) -> Applied:
         return rejected(state, "refused", f"instance {command.attempt} cannot be moved")
     job, replica, copy = found
     why = Reason(code="moved", text=f"{command.reason.text} on {node_name(state, copy.node)}")
-    replica = replace(_failed_on(state, stopped_there(replica, copy, why), copy), carried_restarts=command.restarts)
+    replica = failed_on(stopped_there(replica, copy, why), copy.node, state.time_utc)
+    replica = replace(replica, carried_restarts=command.restarts)
     if command.reason.code == "unhealthy":
         job = replace(job, recovering=replica.index)
     return finish(state, with_replica(job, replica), (_moved(state, job, copy, command.reason),))
@@ -89,7 +90,7 @@ def retry_elsewhere(state: ClusterState, job: Job, replica: Replica, command: Re
     untried = (node for id, node in state.nodes.items() if id != copy.node and id not in tried)
     if not any(not node.closed and node.lost_at_utc is None for node in untried):
         return None
-    waiting = _failed_on(state, without_copy(replica, copy.attempt), copy)
+    waiting = failed_on(without_copy(replica, copy.attempt), copy.node, state.time_utc)
     events = (_moved(state, job, copy, outcome.reason), released_event(state, job, copy))
     return finish(state, with_replica(job, waiting), events)
 
@@ -101,16 +102,10 @@ def _has_moves_left(state: ClusterState, replica: Replica) -> bool:
 
 def _find(state: ClusterState, attempt: AttemptId) -> tuple[Job, Replica, Assignment] | None:
     job = state.jobs.get(attempt.replica.job)
-    if job is None or job.stopping is not None or not 0 <= attempt.replica.index < len(job.replicas):
+    if job is None or job.stopping is not None or (replica := job.find_replica(attempt.replica.index)) is None:
         return None
-    replica = job.replicas[attempt.replica.index]
     copy = replica.copy(attempt.attempt)
     return None if copy is None or copy.withdrawn is not None or replica.outcome is not None else (job, replica, copy)
-
-
-def _failed_on(state: ClusterState, replica: Replica, copy: Assignment) -> Replica:
-    failed = (*replica.failed_placements, FailedPlacement(node=copy.node, at_utc=state.time_utc))
-    return replace(replica, failed_placements=failed[-MOVES_MAX:])
 
 
 def _moved(state: ClusterState, job: Job, copy: Assignment, reason: Reason) -> Event:

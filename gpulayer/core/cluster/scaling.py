@@ -14,17 +14,16 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import ParkJob, ScaleJob, StopReplica
-from gpulayer.core.cluster.termination import (
+from gpulayer.core.cluster.instances import (
     describe_outcome,
-    finish,
     node_name,
-    overall,
     stopped,
     stopped_there,
     with_job,
     with_others_stopped,
     with_replica,
 )
+from gpulayer.core.cluster.termination import finish, overall
 from gpulayer.model.autoscaling import replica_range
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId
@@ -95,6 +94,8 @@ def _outside_range(job: Job, replicas: int) -> Rejected | None:
 
 
 def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
+    if (array := state.jobs.get(command.job)) is not None and array.tasks is not None:
+        return _cancel_task(state, array, command.replica)
     job = changeable(state, command.job)
     if isinstance(job, Rejected):
         return Applied(state=state, result=job)
@@ -125,6 +126,21 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
             f"remove it with gpulayer job stop --shrink {job.name}.{replica.index}",
         )
     return _placed_anew(state, job, replica)
+
+
+def _cancel_task(state: ClusterState, job: Job, index: int) -> Applied:
+    replica = job.find_replica(index)
+    if replica is None:
+        return rejected(state, "not_found", f"job {job.name} has no task {index}")
+    if replica.outcome is not None or job.stopping is not None:
+        how = f"has ended ({describe_outcome(replica.outcome)})" if replica.outcome else "is stopped with its job"
+        return rejected(state, "refused", f"{job.name}.{index} {how}", "no action needed")
+    why = Reason(code="cancelled", text="cancelled by a user")
+    # The outcome is set now, so that neither a retry nor a node's refusal can start the task again.
+    own = None if replica.assignment is None else stopped(replica.assignment, why)
+    ended = replace(with_others_stopped(replica, why), assignment=own, outcome=Outcome(result="cancelled", reason=why))
+    event = event_of(state, "replica.stop_requested", f"{job.name}.{index} {why.text}", job=job.id, replica=index)
+    return finish(state, with_replica(job, ended), (event,))
 
 
 def changeable(state: ClusterState, id: JobId) -> Job | Rejected:

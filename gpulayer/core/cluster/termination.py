@@ -1,7 +1,4 @@
-"""Helpers for commands that stop or end instances, and the effect of a replica's end on its job.
-
-A replica has a primary instance (`assignment`) and may have secondary ones (`others`).
-"""
+"""Apply the effect of a replica's end on its job, and of a job's end on the jobs that wait for it."""
 
 from __future__ import annotations
 
@@ -9,38 +6,24 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster import arrays
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of
+from gpulayer.core.cluster.gangs import regrouped
+from gpulayer.core.cluster.instances import describe_outcome, with_job, withdraw_all
+from gpulayer.core.cluster.retries import retried
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.event import Event
-from gpulayer.model.ids import JobId, NodeId
+from gpulayer.model.ids import NodeId
 from gpulayer.model.replica import Assignment, Outcome, Reason
-from gpulayer.model.units import counted
-
-
-def with_primary(replica: Replica, copy: Assignment) -> Replica:
-    """Make `copy` the replica's primary instance. The previous primary is dropped."""
-    others = tuple(other for other in replica.others if other.attempt != copy.attempt)
-    if replica.last_attempt:
-        replica = replace(replica, last_attempt=copy.attempt)
-    return replace(replica, assignment=copy, others=others, restart_serial=copy.restart_serial, last_node=copy.node)
-
-
-def with_copy(replica: Replica, changed: Assignment) -> Replica:
-    """Replace the instance that has the same attempt number as `changed`."""
-    if replica.assignment is not None and replica.assignment.attempt == changed.attempt:
-        return replace(replica, assignment=changed)
-    return replace(
-        replica, others=tuple(changed if other.attempt == changed.attempt else other for other in replica.others)
-    )
 
 
 def with_copies_on(
     state: ClusterState, nodes: Collection[NodeId], change: Callable[[Job, Replica, Assignment], Replica]
 ) -> ClusterState:
-    """Apply `change` to every instance of a live job on these nodes. Scans all jobs: milliseconds for thousands."""
-    jobs: dict[JobId, Job] = {}
-    for id, job in state.jobs.items():
-        if not job.is_live or not any(copy.node in nodes for replica in job.replicas for copy in replica.copies):
+    """Apply `change` to every instance of a live job on these nodes."""
+    jobs = []
+    for job in state.job_table.active.values():
+        if not any(copy.node in nodes for replica in job.replicas for copy in replica.copies):
             continue
         replicas = []
         for replica in job.replicas:
@@ -49,89 +32,29 @@ def with_copies_on(
                     replica = change(job, replica, copy)
             replicas.append(replica)
         if any(new is not old for new, old in zip(replicas, job.replicas, strict=True)):
-            jobs[id] = replace(job, replicas=tuple(replicas))
-    return replace(state, jobs={**state.jobs, **jobs}) if jobs else state
-
-
-def without_copy(replica: Replica, attempt: int) -> Replica:
-    """Remove an instance. If it was the primary, a secondary that is not withdrawn takes over."""
-    if replica.assignment is None or replica.assignment.attempt != attempt:
-        return replace(replica, others=tuple(other for other in replica.others if other.attempt != attempt))
-    heir = next((other for other in replica.others if other.withdrawn is None), None)
-    return with_primary(replica, heir) if heir is not None else replace(replica, assignment=None)
-
-
-def with_others_stopped(replica: Replica, why: Reason) -> Replica:
-    return replace(replica, others=tuple(stopped(other, why) for other in replica.others))
-
-
-def stopped(copy: Assignment, why: Reason) -> Assignment:
-    return copy if copy.withdrawn is not None else replace(copy, withdrawn=why, recalled=None)
-
-
-def stopped_there(replica: Replica, copy: Assignment, why: Reason) -> Replica:
-    """Withdraw an instance, which holds its resources until released. The replica is requeued unless it has another."""
-    if replica.outcome is not None or copy.withdrawn is not None:
-        return replica
-    freed = without_copy(replica, copy.attempt)
-    return replace(freed, others=(*freed.others, stopped(copy, why)))
-
-
-def without_drain(job: Job, replica: Replica, copy: Assignment, why: Reason) -> Replica:
-    """Make a draining instance stop now. `why` must not be one of DRAIN_REASONS."""
-    return with_copy(replica, replace(copy, withdrawn=why)) if job.is_draining(copy) else replica
-
-
-def without_drains(job: Job, why: Reason) -> Job:
-    """Make all of the job's draining instances stop now."""
-    replicas = []
-    for replica in job.replicas:
-        for copy in replica.copies:
-            replica = without_drain(job, replica, copy, why)
-        replicas.append(replica)
-    return replace(job, replicas=tuple(replicas))
-
-
-def begun_anew(replica: Replica) -> Replica:
-    """Requeue an ended replica. Its old instance holds its resources until released."""
-    assert replica.outcome is not None
-    own = replica.assignment
-    left = () if own is None else (stopped(own, replica.outcome.reason),)
-    return replace(replica, assignment=None, others=(*replica.others, *left), outcome=None, losses=0)
-
-
-def withdraw_all(state: ClusterState, job: Job, outcome: Outcome, why: Reason) -> tuple[Job, tuple[Event, ...]]:
-    """Withdraw all of a job's instances. Replicas that are not placed end immediately."""
-    told = replace(job, stopping=outcome, replicas=tuple(_told_to_stop(replica, why) for replica in job.replicas))
-    event = event_of(
-        state,
-        "job.stopping",
-        f"{job.name} is stopping: {outcome.reason.text or outcome.reason.code}",
-        job=job.id,
-        data=(("result", outcome.result), ("reason", outcome.reason.code)),
-    )
-    return without_drains(told, why), (event,)
-
-
-def _told_to_stop(replica: Replica, why: Reason) -> Replica:
-    replica = with_others_stopped(replica, why)
-    if replica.outcome is not None:
-        return replica
-    if replica.assignment is None:
-        return replace(replica, outcome=Outcome(result="cancelled", reason=why))
-    return replace(replica, assignment=replace(replica.assignment, withdrawn=why))
+            jobs.append(regrouped(replace(job, replicas=tuple(replicas))))
+    return replace(state, jobs=state.job_table.with_jobs(jobs)) if jobs else state
 
 
 def by_policy(state: ClusterState, job: Job, index: int, outcome: Outcome) -> tuple[Job, tuple[Event, ...]]:
-    """Apply the on_replica_end policy to the job. A job that is already stopping keeps its outcome."""
+    """Retry a replica that has ended, or apply the on_replica_end policy. A job that is stopping keeps its outcome."""
     if job.stopping is not None:
         return job, ()
+    job, events = retried(state, job) if job.spec.retries else (job, ())
+    if job.tasks is not None or job.replica(index).outcome is None:
+        return job, events
+    job, more = _by_on_replica_end(state, job, index, outcome)
+    return job, events + more
+
+
+def _by_on_replica_end(state: ClusterState, job: Job, index: int, outcome: Outcome) -> tuple[Job, tuple[Event, ...]]:
     if _ends_the_job(job, outcome):
         told = _describe_end(index, outcome)
         whole = replace(outcome, reason=replace(outcome.reason, text=told))
         if all(replica.outcome is not None for replica in job.replicas):
             return replace(job, stopping=whole), ()  # nothing is left to stop
-        return withdraw_all(state, job, whole, Reason(code="replica_ended", text=told))
+        hint = "check the replica that ended first; --retries starts a failed gang again" if job.spec.nodes else ""
+        return withdraw_all(state, job, whole, Reason(code="replica_ended", text=told, hint=hint))
     if all(replica.outcome is not None for replica in job.replicas):
         return replace(job, stopping=overall(job)), ()
     return job, ()
@@ -158,60 +81,41 @@ def overall(job: Job) -> Outcome:
 
 def finish(state: ClusterState, job: Job, events: tuple[Event, ...]) -> Applied:
     """Store the changed job, and end it if it is stopping and holds no resources."""
-    if job.stopping is not None and not any(replica.copies for replica in job.replicas):
+    result, collected, changed = Accepted(job=job.id, name=job.name), list(events), [job]
+    while changed:  # not recursive, because a chain of dependencies may be thousands of jobs long
+        job, more = arrays.settled(state, regrouped(changed.pop()))
+        collected += more
+        if job.stopping is None or any(replica.copies for replica in job.replicas):
+            state = with_job(state, job)
+            continue
         restarts = sum(replica.outcome.restarts for replica in job.replicas if replica.outcome is not None)
-        job = replace(job, outcome=replace(job.stopping, restarts=restarts), ended_at_utc=state.time_utc)
-        assert job.outcome is not None
-        events += (
-            event_of(
-                state,
-                "job.ended",
-                f"{job.name} {job.outcome.result}: {describe_outcome(job.stopping or job.outcome)}",
-                job=job.id,
-                data=(("result", job.outcome.result), ("reason", job.outcome.reason.code)),
-            ),
-        )
-    return Applied(state=with_job(state, job), result=Accepted(job=job.id, name=job.name), events=events)
+        outcome = replace(job.stopping, restarts=restarts)
+        text = f"{job.name} {outcome.result}: {describe_outcome(job.stopping)}"
+        data = (("result", outcome.result), ("reason", outcome.reason.code))
+        collected.append(event_of(state, "job.ended", text, job=job.id, data=data))
+        job = replace(job, outcome=outcome, ended_at_utc=state.time_utc)
+        state = with_job(state, job)
+        for id in job.dependents:
+            if (dependent := state.jobs.get(id)) is not None and dependent.stopping is None:
+                dependent, more = after_end_of(state, job, dependent)
+                state = with_job(state, dependent)
+                collected += more
+                changed += [dependent] if dependent.stopping is not None else []
+    return Applied(state=state, result=result, events=tuple(collected))
 
 
-def released_event(state: ClusterState, job: Job, assignment: Assignment) -> Event:
-    index = assignment.replica.index
-    return event_of(
-        state,
-        "replica.released",
-        f"{job.name}.{index}: resources released on {node_name(state, assignment.node)}",
-        job=job.id,
-        replica=index,
-        node=node_name(state, assignment.node),
-        data=(("attempt", str(assignment.attempt)),),
-    )
-
-
-def with_job(state: ClusterState, job: Job) -> ClusterState:
-    return replace(state, jobs={**state.jobs, job.id: job})
-
-
-def with_replica(job: Job, replica: Replica) -> Job:
-    return replace(job, replicas=(*job.replicas[: replica.index], replica, *job.replicas[replica.index + 1 :]))
-
-
-def node_name(state: ClusterState, node: NodeId) -> str:
-    known = state.nodes.get(node)
-    return known.name if known else node
+def after_end_of(state: ClusterState, ended: Job, dependent: Job) -> tuple[Job, tuple[Event, ...]]:
+    """Stop waiting for a job that has succeeded, or else fail the job that depends on it."""
+    assert ended.outcome is not None
+    if ended.outcome.result == "succeeded":
+        return replace(dependent, awaited=tuple(each for each in dependent.awaited if each[0] != ended.id)), ()
+    how = "failed" if ended.outcome.result == "failed" else f"was {ended.outcome.result}"
+    # Quoting each link of a chain would make the text grow with it.
+    is_chain = ended.outcome.reason.code == "dependency_failed"
+    cause = "a job that it waited for did not succeed" if is_chain else describe_outcome(ended.outcome)
+    why = Reason(code="dependency_failed", text=f"never started, because {ended.name} {how}: {cause}")
+    return withdraw_all(state, dependent, Outcome(result="failed", reason=why), why)
 
 
 def _describe_end(index: int, outcome: Outcome) -> str:
     return f"replica {index} ended: {describe_outcome(outcome)}"
-
-
-def describe_outcome(outcome: Outcome) -> str:
-    """Describe an outcome. A node's own text already counts the restarts."""
-    text = outcome.reason.text or outcome.reason.code
-    if not outcome.reason.text and outcome.exit is not None:
-        if outcome.exit.code is not None:
-            text = f"exit code {outcome.exit.code}"
-        elif outcome.exit.signal is not None:
-            text = f"signal {outcome.exit.signal}"
-    if outcome.restarts and not outcome.reason.text:
-        text += f" after {counted(outcome.restarts, 'restart')}"
-    return text

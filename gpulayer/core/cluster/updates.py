@@ -16,17 +16,17 @@ from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of,
 from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas, ReplicaEnded, UpdateJob
 from gpulayer.core.cluster.eviction import judged
 from gpulayer.core.cluster.exposure import exposure_conflict
-from gpulayer.core.cluster.scaling import changeable, resized
-from gpulayer.core.cluster.termination import (
+from gpulayer.core.cluster.instances import (
     begun_anew,
     describe_outcome,
-    finish,
     node_name,
     stopped,
     stopped_there,
     with_replica,
     without_copy,
 )
+from gpulayer.core.cluster.scaling import changeable, resized
+from gpulayer.core.cluster.termination import finish
 from gpulayer.model.autoscaling import within_range
 from gpulayer.model.cluster import ClusterState, Job, PastRevision, Replica, Rollout
 from gpulayer.model.event import Event

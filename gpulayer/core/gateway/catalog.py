@@ -13,7 +13,7 @@ from gpulayer.model.node_view import Table
 
 
 def catalog_of(state: ClusterState) -> Catalog:
-    jobs = [job for job in state.jobs.values() if job.spec.is_exposed and job.is_live and job.stopping is None]
+    jobs = [job for job in state.job_table.active.values() if job.spec.is_exposed and job.stopping is None]
     keys = [token for token in state.tokens.values() if token.role == "invoke"]
     return Catalog(
         services=tuple(_exposed(job) for job in sorted(jobs, key=lambda job: job.name)),

@@ -180,7 +180,7 @@ class Autoscaler:
         if before is not None and before.jobs is state.jobs:
             return
         known, self._services = self._services, {}
-        for id, job in state.jobs.items():
+        for id, job in state.job_table.active.items():
             if job.stopping is not None or job.is_parked or not job.spec.is_autoscaled:
                 continue
             service = self._services[id] = known.get(id) or self._adopt(job, now, is_inherited=before is None)

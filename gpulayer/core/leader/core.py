@@ -16,8 +16,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.cluster.commands import Closed, Command, CommitPlan, ForgetJobs, Placement
+from gpulayer.core.cluster.commands import Closed, Command, CommitPlan, ForgetJobs, Placement, Preemption
 from gpulayer.core.cluster.feature_levels import LevelRaiser
+from gpulayer.core.leader.backoffs import Backoffs
 from gpulayer.core.leader.device_faults import DeviceFaults
 from gpulayer.core.leader.duplicate_replicas import DuplicateResolver
 from gpulayer.core.leader.failed_starts import FailedStarts
@@ -29,11 +30,12 @@ from gpulayer.core.placement.fit import Free
 from gpulayer.core.placement.plan import RULES, Plan, Planner
 from gpulayer.core.placement.score import written
 from gpulayer.core.views.job_status import why_restarted
-from gpulayer.model.cluster import ClusterState, FailedPlacement, Job
-from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import Assignment, Reason, ReplicaStatus
+from gpulayer.model.shared_map import differences
 from gpulayer.model.units import NEVER, Duration, Instant
 
 # Retention periods, in seconds of cluster time.
@@ -138,12 +140,11 @@ class Propose(Struct, frozen=True, kw_only=True):
 class _Inputs(Struct, frozen=True):
     """Everything that a plan depends on. Equal inputs give equal plans."""
 
-    waiting: tuple[tuple[JobId, int, tuple[int, ...]], ...]
+    queue: int | None
+    """The digest of the queue, or None if it is empty."""
     free: Mapping[NodeId, Free]
     nodes: Mapping[NodeId, Node]
     placeable: Mapping[NodeId, str] = {}
-    avoided: tuple[tuple[FailedPlacement, ...], ...] = ()
-    """The nodes on which the replicas of waiting jobs have failed."""
 
 
 class Leader:
@@ -166,6 +167,7 @@ class Leader:
         self._failed_starts = FailedStarts()
         self._failing = FailingReplicas(fits_elsewhere=self._fits_elsewhere)
         self._device_faults = DeviceFaults()
+        self._backoffs = Backoffs()
         self._state = ClusterState()
         self._placeable_told: Mapping[NodeId, str] = {}
         self._planner = planner or Planner()
@@ -197,6 +199,7 @@ class Leader:
             self._failed_starts.deadline,
             self._failing.deadline,
             self._device_faults.deadline,
+            self._backoffs.deadline,
         )
 
     def step(self, event: LeaderEvent, now: Instant) -> list[Propose]:
@@ -209,6 +212,7 @@ class Leader:
                     self._copies.follow(before, state, now)
                     self._rollouts.follow(before, state)
                     self._device_faults.follow(before, state, now)
+                    self._backoffs.follow(before, state, now)
                     self._notice_commits(now)
                     self._notice_scaling(before)
             case PlaceableChanged(placeable=placeable):
@@ -256,6 +260,7 @@ class Leader:
             *self._failed_starts.due(self._state, now),
             *self._failing.due(self._state, now),
             *self._device_faults.due(self._state, now),
+            *self._backoffs.due(now),
         ]
         said = [Propose(command=command) for command in first]
         if isinstance(event, NodeReported):
@@ -291,15 +296,15 @@ class Leader:
         inputs = self._inputs()
         if inputs == self._planned:
             return []
-        if inputs.waiting and (tried_at := self._when_tried(inputs)) + REFUSED_DELAY > now:
+        if inputs.queue is not None and (tried_at := self._when_tried(inputs)) + REFUSED_DELAY > now:
             self._again_at = Instant(tried_at + REFUSED_DELAY)
             return []
         self._planned = inputs
-        if not inputs.waiting:
+        if inputs.queue is None:
             return []
         digest = self._planner.index.digest()
         made = self._planner.plan(self._state, inputs.placeable, why_of=())
-        if not made.placements:
+        if not made.placements and not made.preemptions:
             return []
         self._tried.append((inputs, now))
         self._plan_in_flight = replace(as_command(made), closed=_closed(inputs.placeable), inputs=digest, rules=RULES)
@@ -322,17 +327,9 @@ class Leader:
     def _inputs(self) -> _Inputs:
         index = self._planner.index
         index.follow(self._state)
-        waiting = tuple((job.id, job.revision, tuple(job.waiting_replicas())) for job in self._planner.queue())
-        if not waiting:  # the common case
-            return _Inputs(waiting=(), free={}, nodes={})
-        jobs = (self._state.jobs[id] for id, _, _ in waiting)
-        return _Inputs(
-            waiting=waiting,
-            free=dict(index.free),
-            nodes=self._state.nodes,
-            placeable=self._placeable(),
-            avoided=tuple(each.failed_placements for job in jobs for each in job.replicas if each.failed_placements),
-        )
+        if not index.queue.jobs:  # the common case
+            return _Inputs(queue=None, free={}, nodes={})
+        return _Inputs(index.queue.digest(), dict(index.free), self._state.nodes, self._placeable())
 
     def _placeable(self) -> Mapping[NodeId, str]:
         """Return why nodes are unschedulable. One that gossip has not seen may have died while joining."""
@@ -354,10 +351,8 @@ class Leader:
 
     def _notice_scaling(self, before: ClusterState) -> None:
         """Forget recent plans when a job is scaled: its replicas may wait again without having been refused."""
-        jobs = self._state.jobs
-        if not self._tried or jobs is before.jobs:
-            return
-        if any(job.size != jobs.get(id, job).size for id, job in before.jobs.items() if jobs.get(id) is not job):
+        changes = differences(before.jobs, self._state.jobs) if self._tried else ()
+        if any(old and new and new.spec.kind == "service" and old.size != new.size for old, new in changes):
             self._tried.clear()
 
     def _notice_failure(self, failed: ProposalFailed, now: Instant) -> None:
@@ -422,6 +417,7 @@ def as_command(made: Plan) -> CommitPlan:
             for placed in made.placements
         ),
         together=made.together,
+        preemptions=tuple(Preemption(victim=victim, job=job) for victim, job in made.preemptions.items()),
     )
 
 

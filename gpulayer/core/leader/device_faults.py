@@ -48,8 +48,8 @@ class DeviceFaults:
         if now < self._look_at:
             return []
         found = []
-        for job in state.jobs.values():
-            if not job.is_live or job.stopping is not None or not job.spec.requirements.gpus_milli:
+        for job in state.job_table.active.values():
+            if job.stopping is not None or not job.spec.requirements.gpus_milli:
                 continue
             for replica in job.replicas:
                 for copy in replica.copies:

@@ -13,6 +13,7 @@ from gpulayer.core.cluster.commands import KeepCopy
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.replica import Assignment
+from gpulayer.model.shared_map import differences
 from gpulayer.model.units import NEVER, Duration, Instant
 
 _Key: TypeAlias = tuple[JobId, int]
@@ -44,14 +45,12 @@ class DuplicateResolver:
         """Process a newer state."""
         if after.jobs is before.jobs:
             return
-        for job_id, job in after.jobs.items():
-            if before.jobs.get(job_id) is not job:
-                known = self._several.pop(job_id, {})
+        for old, job in differences(before.job_table.active, after.job_table.active):
+            known = self._several.pop(old.id, {}) if old is not None else {}
+            if job is not None and job.spec.kind == "service":
                 several = [replica.index for replica in job.replicas if len(_going_on(job, replica)) > 1]
                 if several:
-                    self._several[job_id] = {index: known.get(index, now) for index in several}
-        for job_id in self._several.keys() - after.jobs.keys():
-            del self._several[job_id]
+                    self._several[job.id] = {index: known.get(index, now) for index in several}
         self._proposed = {key: at for key, at in self._proposed.items() if key[1] in self._several.get(key[0], ())}
 
     def hear(self, node: NodeId, ready: frozenset[AttemptId] | None, now: Instant) -> None:

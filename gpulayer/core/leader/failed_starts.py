@@ -79,6 +79,5 @@ class FailedStarts:
 
 def _copy(state: ClusterState, attempt: AttemptId) -> Assignment | None:
     job = state.jobs.get(attempt.replica.job)
-    if job is None or attempt.replica.index >= len(job.replicas):
-        return None
-    return job.replicas[attempt.replica.index].copy(attempt.attempt)
+    replica = job.find_replica(attempt.replica.index) if job is not None else None
+    return replica.copy(attempt.attempt) if replica is not None else None

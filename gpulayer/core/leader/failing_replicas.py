@@ -55,8 +55,8 @@ class FailingReplicas:
         by_job: dict[JobId, list[Assignment]] = {}
         for attempt in sorted(id for failing in self._failing.values() for id in failing):
             job = state.jobs.get(attempt.replica.job)
-            if job is not None and job.stopping is None and attempt.replica.index < len(job.replicas):
-                copy = job.replicas[attempt.replica.index].copy(attempt.attempt)
+            if job is not None and job.stopping is None and (replica := job.find_replica(attempt.replica.index)):
+                copy = replica.copy(attempt.attempt)
                 if copy is not None and copy.withdrawn is None:
                     by_job.setdefault(job.id, []).append(copy)
         commands = (self._next(state, state.jobs[id], copies) for id, copies in by_job.items())

@@ -478,8 +478,8 @@ class LossDetector:
     def _of(self, node: NodeId) -> list[tuple[Assignment, JobSpec]]:
         if self._held is None:
             self._held = {}
-            for job in self._state.jobs.values():
-                for replica in job.replicas if job.is_live else ():
+            for job in self._state.job_table.active.values():
+                for replica in job.replicas:
                     for copy in replica.copies:
                         self._held.setdefault(copy.node, []).append((copy, job.spec))
         return self._held.get(node, [])

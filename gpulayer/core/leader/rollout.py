@@ -64,7 +64,7 @@ class Rollouts:
     def follow(self, before: ClusterState, after: ClusterState) -> None:
         """Process a newer state."""
         if after.jobs is not before.jobs:
-            self._updated = frozenset(id for id, job in after.jobs.items() if job.rollout is not None and job.is_live)
+            self._updated = frozenset(id for id, job in after.job_table.active.items() if job.rollout is not None)
 
     def hear(
         self,

@@ -14,6 +14,7 @@ from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Assignment
+from gpulayer.model.shared_map import differences
 
 # An allowance for field names, ids and devices. A plain order encodes to about 400 bytes.
 ORDER_BYTES = 600
@@ -30,7 +31,7 @@ class OrderChanges:
 def all_orders(state: ClusterState) -> dict[NodeId, dict[AttemptId, Order]]:
     """Return the orders by node, omitting nodes that have none."""
     found: dict[NodeId, dict[AttemptId, Order]] = {}
-    for job in state.jobs.values():
+    for job in state.job_table.active.values():
         for replica in job.replicas:
             for order in _orders(job, replica):
                 found.setdefault(order.assignment.node, {})[order.assignment.id] = order
@@ -61,20 +62,15 @@ def bytes_of(order: Order) -> int:
     spec = order.spec
     words = sum(len(word.encode()) for word in spec.argv)
     variables = sum(len(key.encode()) + len(value.encode()) for key, value in spec.env)
-    return ORDER_BYTES + words + variables + (0 if spec.check is None else spec.check.size)
+    peers = sum(len(peer) + 2 for peer in order.assignment.gang.peers) if order.assignment.gang is not None else 0
+    return ORDER_BYTES + words + variables + peers + (0 if spec.check is None else spec.check.size)
 
 
 def order_changes(before: ClusterState, after: ClusterState) -> dict[NodeId, OrderChanges]:
     """Return the changes by node, omitting unchanged nodes. The states need not be consecutive."""
     found: dict[NodeId, OrderChanges] = {}
-    if after.jobs is before.jobs:
-        return found
-    for job_id, job in after.jobs.items():
-        old = before.jobs.get(job_id)
-        if old is not job:
-            _compare(old, job, found)
-    for job_id in before.jobs.keys() - after.jobs.keys():
-        _compare(before.jobs[job_id], None, found)
+    for old, new in differences(before.job_table.active, after.job_table.active):
+        _compare(old, new, found)
     return found
 
 
@@ -86,11 +82,10 @@ def _compare(old: Job | None, new: Job | None, found: dict[NodeId, OrderChanges]
         and old.name == new.name
         and old.is_live == new.is_live
     )
-    old_replicas = old.replicas if old is not None else ()
-    new_replicas = new.replicas if new is not None else ()
-    for index in range(max(len(old_replicas), len(new_replicas))):
-        was = old_replicas[index] if index < len(old_replicas) else None
-        now = new_replicas[index] if index < len(new_replicas) else None
+    old_replicas = {each.index: each for each in old.replicas} if old is not None else {}
+    new_replicas = {each.index: each for each in new.replicas} if new is not None else {}
+    for index in old_replicas | new_replicas:
+        was, now = old_replicas.get(index), new_replicas.get(index)
         if was is now and is_same_job:
             continue
         before = {o.assignment.id: o for o in _orders(old, was)} if old is not None and was is not None else {}

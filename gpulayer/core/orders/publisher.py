@@ -294,9 +294,8 @@ def whose_report(state: ClusterState, report: Reported) -> NodeId | None:
     """
     said = report.report
     job = state.jobs.get(said.job)
-    if job is None or not 0 <= said.replica < len(job.replicas):
+    if job is None or (replica := job.find_replica(said.replica)) is None:
         return None
-    replica = job.replicas[said.replica]
     copy = replica.copy(said.attempt)
     if copy is not None:
         return copy.node

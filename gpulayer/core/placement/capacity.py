@@ -95,9 +95,7 @@ def node_capacity(seen: NodeView, node: Node, holders: Iterable[Holder]) -> Node
 def _holders_of_log(state: ClusterState) -> dict[NodeId, list[Holder]]:
     """Return the holders by node. An assignment counts until it is released, even if its outcome is known."""
     found: dict[NodeId, list[Holder]] = {}
-    for job in state.jobs.values():
-        if not job.is_live:
-            continue
+    for job in state.job_table.active.values():
         for replica in job.replicas:
             for copy in replica.copies:
                 found.setdefault(copy.node, []).append(Holder(job_name=job.name, assignment=copy))

@@ -90,13 +90,9 @@ class Free(Struct, frozen=True, kw_only=True):
 def free_of(state: ClusterState) -> dict[NodeId, Free]:
     """Return each node's free resources. An assignment counts until it is released, even if its outcome is known."""
     held: dict[NodeId, list[Assignment]] = {node: [] for node in state.nodes}
-    for job in state.jobs.values():
-        if not job.is_live:
-            continue
-        for replica in job.replicas:
-            for copy in replica.copies:
-                if copy.node in held:
-                    held[copy.node].append(copy)
+    for copy in state.instances():
+        if copy.node in held:
+            held[copy.node].append(copy)
     return {node_id: left_of(state.nodes[node_id], assignments) for node_id, assignments in held.items()}
 
 

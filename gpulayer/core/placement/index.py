@@ -8,24 +8,24 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
-from hashlib import blake2b
 from heapq import heappop, heappush
-from itertools import chain, compress, repeat
-from operator import is_not, xor
-from typing import TypeAlias, TypeVar
+from operator import xor
+from typing import TypeAlias
 
 from gpulayer.core.placement.demand import sample, seen_until, typical_demand
 from gpulayer.core.placement.fit import Choice, DeviceKind, Free, fit, gpus_of, idle_milli_of, kind_of, left_of
+from gpulayer.core.placement.queue import Queue, digest_of
 from gpulayer.core.placement.refusal import Refusal
 from gpulayer.core.placement.score import CapacityValue, Score, together_milli
 from gpulayer.model.cluster import ClusterState, Job
-from gpulayer.model.ids import AttemptId, JobId, NodeId
+from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, DeviceShare
+from gpulayer.model.shared_map import differences
 from gpulayer.model.units import MILLI
 
 # The caches of verdicts and rankings are cleared when they exceed these sizes.
@@ -34,8 +34,6 @@ RANKED_MAX = 500_000
 
 GroupKey: TypeAlias = tuple[object, ...]
 Answer: TypeAlias = Score | Refusal
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 
 @dataclass(slots=True)
@@ -90,8 +88,7 @@ class Index:
     def __init__(self) -> None:
         self.state = ClusterState()
         self.free: dict[NodeId, Free] = {}
-        self.waiting: dict[JobId, Job] = {}
-        """Live jobs that have a waiting replica."""
+        self.queue = Queue()
         self.marked: set[NodeId] = set()
         """Nodes that are closed to new replicas."""
         self.lost: set[NodeId] = set()
@@ -125,14 +122,14 @@ class Index:
         """Update the index to a state. This is cheap if the state is only a few entries newer."""
         before, self.state = self.state, state
         touched = set()
-        for old_node, new_node in _changes(before.nodes, state.nodes):
+        for old_node, new_node in differences(before.nodes, state.nodes):
             if old_node is not None:
                 self._forget(old_node.id)
             if new_node is not None:
                 self._learn(new_node)
                 touched.add(new_node.id)
         is_other_work = seen_until(state) != self._usual_until
-        for old, new in _changes(before.jobs, state.jobs):
+        for old, new in differences(before.jobs, state.jobs):
             touched |= self._follow_job(old, new)
             counted = old or new
             if counted is not None and counted.submitted_at_index < self._usual_until:
@@ -145,26 +142,27 @@ class Index:
             self._answers, self._answers_count = {}, 0
             self._drop_rankings()
         for node_id in touched & self._nodes.keys():
-            self.put(node_id, left_of(self._nodes[node_id].node, self._held.get(node_id, {}).values()))
+            self.put(node_id, left_of(self._nodes[node_id].node, self.held_on(node_id)))
 
     def _follow_job(self, old: Job | None, new: Job | None) -> set[NodeId]:
         """Apply a job's change and return the affected nodes. An assignment counts until it is released."""
+        self.queue.update(old, new)
         touched = set()
-        for job in (old, new):
+        for job, other in ((old, new), (new, old)):
             if job is None or not job.is_live:
                 continue
-            for copy in (copy for replica in job.replicas for copy in replica.copies):
+            unchanged = set(map(id, other.replicas)) if other is not None and other.is_live else ()
+            for copy in (copy for replica in job.replicas if id(replica) not in unchanged for copy in replica.copies):
                 touched.add(copy.node)
                 held = self._held.setdefault(copy.node, {})
                 if job is old:
                     del held[copy.id]
                 else:
                     held[copy.id] = copy
-        if old is not None:
-            self.waiting.pop(old.id, None)
-        if new is not None and new.is_live and new.stopping is None and new.waiting_replicas():
-            self.waiting[new.id] = new
         return touched
+
+    def held_on(self, node_id: NodeId) -> Iterable[Assignment]:
+        return self._held.get(node_id, {}).values()
 
     def _learn(self, node: Node) -> None:
         has = node.capabilities
@@ -245,12 +243,11 @@ class Index:
         for node_id in self._changed_since_digest:
             free = self.free[node_id]
             gpus, replicas = sorted(free.gpu_milli.items()), sorted(free.replicas.items())
-            self._digests[node_id] = _digest(
+            self._digests[node_id] = digest_of(
                 node_id, free.cpus_milli, free.memory_mib, free.disk_mib, gpus, replicas, node_id in self.marked
             )
         self._changed_since_digest = set()
-        waiting = [(job.id, job.revision, job.waiting_replicas()) for _, job in sorted(self.waiting.items())]
-        return f"{reduce(xor, self._digests.values(), _digest(waiting)):016x}"
+        return f"{reduce(xor, self._digests.values(), self.queue.digest()):016x}"
 
     # --- groups -------------------------------------------------------------------------------------------------------
 
@@ -411,26 +408,6 @@ class Index:
         return answer
 
 
-def _digest(*values: object) -> int:
-    """Hash values that have a canonical repr."""
-    return int.from_bytes(blake2b(repr(values).encode(), digest_size=8).digest(), "big")
-
-
 def _new_group(known: _IndexedNode, free: Free) -> _Group:
     there = free.gpu_milli.values()
     return _Group(known, free, max(there, default=0), sum(milli == MILLI for milli in there) * MILLI)
-
-
-def _changes(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> list[tuple[Value | None, Value | None]]:
-    """Return (old, new) for each value whose identity changed, with None for a missing side."""
-    if before is after:
-        return []
-    get = before.get
-    # apply() preserves order, so most values match by position. When little changed, this scan is the whole cost.
-    moved = compress(after.items(), map(is_not, after.values(), chain(before.values(), repeat(None))))
-    found: list[tuple[Value | None, Value | None]] = [
-        (old, value) for key, value in moved if (old := get(key)) is not value
-    ]
-    if len(after) != len(before) + sum(old is None for old, _ in found):
-        found += [(value, None) for key, value in before.items() if key not in after]
-    return found

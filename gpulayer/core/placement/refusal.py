@@ -44,18 +44,25 @@ class SameJobAlreadyThere(Struct, frozen=True, kw_only=True):
 
 
 class HeldForEarlier(Struct, frozen=True, kw_only=True):
-    """The free resources are reserved for a job earlier in the queue (see plan.py)."""
+    """The free resources are reserved for a job earlier in the queue (see draft.py)."""
 
     node: str
     job: str
 
 
 class NotAllAtOnce(Struct, frozen=True, kw_only=True):
-    """One replica fits, but the job's replicas must all start together (on_worker_loss=service)."""
+    """One replica fits, but the job's replicas must all start together (a gang, or on_worker_loss=service)."""
 
     node: str
     needed: int
     found: int
+
+
+class Preempting(Struct, frozen=True, kw_only=True):
+    """The replica gets this node once the instances in `stopping`, each as NAME.N, are gone."""
+
+    node: str
+    stopping: tuple[str, ...]
 
 
 class PinnedElsewhere(Struct, frozen=True, kw_only=True):
@@ -213,6 +220,7 @@ Refusal: TypeAlias = (
     | SameJobAlreadyThere
     | HeldForEarlier
     | NotAllAtOnce
+    | Preempting
     | PinnedElsewhere
     | MissingLabel
     | MissingVolume
@@ -265,7 +273,7 @@ def is_permanent(refusal: Refusal) -> bool:
             return not why  # a failing driver may recover
         case TooLittleGpuMemory() | PinnedElsewhere():
             return True
-        case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce():
+        case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce() | Preempting():
             return False
         case UnhealthyDevices() | BlockedDevices() | DevicesInUse() | NoShareFree():
             return False
@@ -291,6 +299,10 @@ def _sentence(refusal: Refusal, where: str) -> str:
         case NotAllAtOnce(needed=needed, found=found):
             fit = "fits" if found == 1 else "fit"
             return f"all {needed} replicas must start together, but only {found} {fit} now (room on {where})"
+        case Preempting(stopping=()):
+            return f"{where} has room, and is reserved until the preempted replicas have stopped"
+        case Preempting(stopping=stopping):
+            return f"waiting for {_listed(stopping)} to stop on {where}"
         case PinnedElsewhere(pinned=pinned):
             return f"{where} skipped: the job is pinned to {pinned}"
         case MissingLabel(key=key, needed=needed, there=None):
@@ -416,6 +428,8 @@ def _pinned_node(refusals: Iterable[Refusal]) -> str:
 def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
     """Return a waiting replica's reason: `never_fits` if every refusal is permanent, otherwise `no_capacity`."""
     refusals = tuple(refusals)
+    if any(isinstance(refusal, Preempting) for refusal in refusals):
+        return Reason(code="preempting", text=f"making room by preemption: {summary(refusals)}")
     may_pass = [refusal for refusal in refusals if not is_permanent(refusal)]
     if refusals and not may_pass:
         return Reason(code="never_fits", text=summary(refusals), hint=_never_fits_hint(refusals))

@@ -36,9 +36,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.base import Tick
-from gpulayer.core.replica import backoff, drain, health, reasons, streaks
+from gpulayer.core.replica import drain, health, reasons, streaks
 from gpulayer.core.replica import messages as msg
 from gpulayer.core.replica.drain import UNLISTED_SECONDS, Drain
+from gpulayer.model import backoff
 from gpulayer.model.check import CheckStatus, HealthCheck
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Accelerator

@@ -9,9 +9,9 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.cluster import ClusterState, Job, Replica, Tasks
 from gpulayer.model.ids import JobId
-from gpulayer.model.job import JobSpec
+from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.record import ReplicaRecord
 
@@ -74,6 +74,7 @@ def _as_agreed(known: KnownJob) -> Job:
     newest = max(known.replicas.values(), key=lambda replica: replica.said.revision)
     is_batch = newest.said.kind == "batch"
     count = max(known.replicas) + 1
+    is_array = count > REPLICAS_MAX
     return Job(
         id=known.id,
         name=known.name,
@@ -82,7 +83,7 @@ def _as_agreed(known: KnownJob) -> Job:
             kind="batch" if is_batch else "service",
             name=known.name,
             argv=("not known here",),
-            replicas=count,
+            replicas=1 if is_array else count,
             restart="never" if is_batch else "always",
         ),
         submitted_at_utc=0.0,
@@ -91,8 +92,9 @@ def _as_agreed(known: KnownJob) -> Job:
             Replica(index=index, attempts=found.attempt, last_node=found.node.id)
             if (found := known.replicas.get(index)) is not None
             else Replica(index=index)
-            for index in range(count)
+            for index in (sorted(known.replicas) if is_array else range(count))
         ),
+        tasks=Tasks() if is_array else None,
     )
 
 

@@ -60,7 +60,7 @@ HINTS: dict[str, str] = {
         "run `gpulayer resources detect` on the node to diagnose the GPU; use --retry-max-attempts to reschedule a "
         "batch after a GPU failure"
     ),
-    "cancelled": "resubmit the job if it is still needed",
+    "cancelled": "if the job is still needed, run `gpulayer job rerun JOB`",
     "replica_ended": "check the replica that ended first; use --on-replica-end keep to leave the others running",
     "restart_requested": "no action needed: a new run starts automatically",
     "held": "debug it with `gpulayer job shell JOB`; `gpulayer job release JOB` starts it again",
@@ -89,6 +89,13 @@ HINTS: dict[str, str] = {
         "the update continues automatically, and rolls back if the new revision fails (one that never gets ready "
         "fails only with --start-timeout); `gpulayer job rollback JOB` rolls back now"
     ),
+    "retrying": "see `gpulayer job logs JOB` for the failed attempt",
+    "tasks_failed": "see `gpulayer job status JOB`; `gpulayer job rerun JOB --failed` runs the rest again",
+    "gang_restart": "no action needed: all replicas start again together",
+    "dependency": "wait for the jobs that --after names",
+    "dependency_failed": "fix that job and run it again, then run this one with `gpulayer job rerun JOB`",
+    "preempted": "no action needed: the replica starts over when resources are free, and uses no retry",
+    "preempting": "wait for those replicas to stop, which takes at most their --stop-grace",
     "parked": "resume it with `gpulayer job scale JOB 1`",
     "idle": "no action needed: the next request through the gateway starts a replica",
     "scaled_down": "no action needed: the other replicas keep running; `gpulayer job scale JOB N` scales up again",

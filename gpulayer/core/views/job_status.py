@@ -7,7 +7,7 @@ Pure: the caller provides the replica statuses, the waiting reasons (placement/p
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Literal, TypeAlias
 
@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from gpulayer.core.replica.reasons import restarts_used
+from gpulayer.core.views.batches import TasksView, next_while_waiting, reason_not_queued, shown_replicas, tasks_view
 from gpulayer.core.views.hints import hint_for, with_hint
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import Job, Replica, Rollout
@@ -128,6 +129,8 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     check: CheckStatus | None = None
     crash_loop: Reason | None = None
     """Set while its runs keep ending early."""
+    retries: int = 0
+    preemptions: int = 0
 
 
 class RolledBack(Struct, frozen=True, kw_only=True):
@@ -153,6 +156,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     ended_at_utc: float | None = None
     rollout: Rollout | None = None
     rolled_back: RolledBack | None = None
+    tasks: TasksView | None = None
 
     @property
     def ready(self) -> int:
@@ -181,12 +185,13 @@ def job_view(
     seen: Mapping[NodeId, NodeView] = MappingProxyType({}),
     now_utc: float,
     suggest_explain: bool = True,
+    also: Iterable[int] = (),
 ) -> JobView:
     """Return the status of a job.
 
     Nodes missing from `node_names` are shown by id, and replicas missing from `waiting_reasons` as queued. `nodes` has
     the current capabilities and `seen` the liveness. `suggest_explain` adds a pointer to `job explain` to placement
-    hints.
+    hints. `also` names tasks of an array that must be among the replicas.
     """
 
     def waiting_reason(index: int) -> Reason | None:
@@ -203,7 +208,7 @@ def job_view(
             seen,
             now_utc,
         )
-        for replica in map(_as_shown, job.replicas)
+        for replica in map(_as_shown, shown_replicas(job, also))
         if replica is not None
     )
     wanted = tuple(view for view in replicas if not view.is_surplus)
@@ -222,6 +227,7 @@ def job_view(
         ended_at_utc=job.ended_at_utc,
         rollout=job.rollout if job.stopping is None else None,
         rolled_back=_rolled_back(job),
+        tasks=tasks_view(job),
     )
 
 
@@ -265,6 +271,8 @@ def _replica_view(
         revision=assignment.revision if assignment is not None else 0,
         is_surplus=replica.retired,
         draining=_draining(job, replica, statuses, node_names),
+        retries=replica.retries,
+        preemptions=replica.preemptions,
     )
     if status is not None:
         base = _with_status(base, status)
@@ -290,7 +298,8 @@ def _replica_view(
     if assignment is not None and assignment.recalled is not None and view.state == "assigned":
         view = replace(view, next=f"rescheduled once {base.node} confirms that it has not started it")
     else:
-        view = replace(view, next=_next(job.spec_of(view.revision), view, now_utc))
+        then = next_while_waiting(replica, view.reason, now_utc) or _next(job.spec_of(view.revision), view, now_utc)
+        view = replace(view, next=then)
     successor = _successor(job, replica, statuses, waiting_reasons, node_names)
     if successor is not None:
         where = (
@@ -380,7 +389,7 @@ def _with_node_warning(
 
 def _hint_without_retries(spec: JobSpec, replica: Replica, now_utc: float) -> str:
     """Return a hint if the replica would not be rescheduled after its node is declared lost, else an empty string."""
-    if replica.losses_at(now_utc) < spec.retry_max_attempts:
+    if replica.losses_at(now_utc) < spec.retry_max_attempts or replica.retries < spec.retries:
         return ""
     return (
         "check the host and network now: the replica has no retries left, and ends as lost if the node is "
@@ -470,10 +479,14 @@ def _reason_of_outcome(spec: JobSpec, outcome: Outcome) -> Reason | None:
 
 
 def _reason_to_wait(job: Job, replica: Replica, reasons: WaitingReasons, node_names: Mapping[NodeId, str]) -> Reason:
-    found = reasons(replica.index)
+    found = reason_not_queued(job, replica) or reasons(replica.index)
+    if found is not None and found.code == "no_capacity" and replica.preempted_by and replica.assignment is None:
+        return replace(found, text=f"{found.text}; last preempted by {replica.preempted_by}")
     if found is not None:
         return found
     left = job.blocking_instance(replica)
+    if left is None and job.tasks is not None:
+        return Reason(code="queued", text="waiting for its turn in the array", hint="see `gpulayer job status JOB`")
     if left is None:
         return Reason(code="queued", text="queued for placement")
     node, index = node_names.get(left.node, left.node), left.replica.index
@@ -579,7 +592,7 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
 def is_waiting(job: Job) -> bool:
     """Return whether no replica of the job is placed, without building a view."""
     is_unplaced = all(replica.assignment is None and replica.outcome is None for replica in job.wanted)
-    return job.stopping is None and job.size > 0 and is_unplaced
+    return job.stopping is None and is_unplaced and (job.tasks is not None or job.size > 0)
 
 
 def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
@@ -607,6 +620,8 @@ def _job_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
 
 def _batch_state(job: Job, replicas: tuple[ReplicaView, ...]) -> JobState:
     """Return the state of a live batch, which is running once every replica has started, ready or not."""
+    if job.tasks is not None:
+        return "running" if job.tasks.attempts or any(map(_has_started, replicas)) else "starting"
     if any(replica.outcome is not None and replica.outcome.result != "succeeded" for replica in job.replicas):
         return "degraded"
     return "running" if all(_has_started(view) for view in replicas) else "starting"
@@ -638,7 +653,7 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
     worst = min((view for view in replicas if _holds_job_back(job, view)), key=_urgency, default=None)
     if worst is None or worst.reason is None:
         return Reason(code="starting", text="no status reported yet")
-    if len(replicas) == 1:
+    if len(replicas) == 1 or job.tasks is not None or (state == "waiting" and (job.awaited or job.spec.nodes)):
         return worst.reason
     told = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"
     return replace(worst.reason, text=told)
@@ -674,8 +689,10 @@ def _reason_of_update(job: Job, replicas: tuple[ReplicaView, ...]) -> Reason:
 
 
 def _holds_job_back(job: Job, view: ReplicaView) -> bool:
+    if job.tasks is not None:
+        return not _has_started(view)
     if job.spec.kind == "batch":
-        outcome = job.replicas[view.index].outcome
+        outcome = job.replica(view.index).outcome
         return not _has_started(view) or (outcome is not None and outcome.result != "succeeded")
     return view.state != "ready"
 

@@ -64,6 +64,13 @@ def resolve_job_or_replica(state: ClusterState, text: str, *, also_past: bool = 
 
 def check_replica(job: Job, index: int, *, also_past: bool = False) -> None:
     """Raise NotFound unless the job has this replica."""
+    if job.tasks is not None:
+        if job.find_replica(index) is not None:
+            return
+        is_rerun = index < (job.spec.completions or 0)
+        hint = "this rerun has only some tasks; gpulayer job list --all shows the id of the earlier job"
+        last = f"the job has tasks 0 to {(job.spec.completions or 0) - 1}"
+        raise NotFound(f"job {job.name} has no task {index}", hint=hint if is_rerun else last)
     if index < len(job.replicas) and (also_past or _is_there(job.replicas[index])):
         return
     there = [replica.index for replica in job.replicas if _is_there(replica)]

@@ -13,6 +13,7 @@ from types import MappingProxyType
 
 from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
+from gpulayer.model.replica import Gang
 from gpulayer.model.units import MILLI
 
 # What a login shell would provide. The daemon's other variables (sockets, tokens, watchdog) must not leak into runs.
@@ -90,6 +91,13 @@ def run_environment(
         "GPULAYER_GPU_INDICES": indices,
         "GPULAYER_GPU_SHARE": f"{min((share.milli for share in assignment.devices), default=0) / MILLI:g}",
     }
+    if spec.kind == "batch":
+        fixed["GPULAYER_ATTEMPT"] = str(assignment.attempt)
+    if spec.completions is not None:
+        fixed |= {"GPULAYER_INDEX": str(assignment.replica.index), "GPULAYER_COMPLETIONS": str(spec.completions)}
+    if assignment.gang is not None:
+        convenient |= _rendezvous(assignment.gang, assignment.replica.index, processes=len(held) or 1)
+        fixed["GPULAYER_PEERS"] = ",".join(assignment.gang.peers)
     if spec.kind == "service":
         # Also set while the service is not exposed, because exposing it restarts nothing.
         fixed["GPULAYER_URL_PREFIX"] = f"/s/{order.job_name}"
@@ -103,3 +111,14 @@ def run_environment(
         fixed["GPULAYER_HOST"], fixed["GPULAYER_PORT"] = host, str(port)
         fixed["GPULAYER_PORTS"] = ",".join(map(str, range(port, port + spec.ports)))
     return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **fixed}
+
+
+def _rendezvous(gang: Gang, rank: int, *, processes: int) -> dict[str, str]:
+    """Return a gang's variables. torchrun takes the default of each of its options from PET_<OPTION>."""
+    plain = {
+        "MASTER_ADDR": gang.peers[0],
+        "MASTER_PORT": str(gang.master_port),
+        "NODE_RANK": str(rank),
+        "NNODES": str(len(gang.peers)),
+    }
+    return plain | {f"PET_{name}": value for name, value in plain.items()} | {"PET_NPROC_PER_NODE": str(processes)}

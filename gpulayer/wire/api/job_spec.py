@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from gpulayer.model import check
 from gpulayer.model.ids import checked_name, name_from_command
-from gpulayer.model.job import OPTIONS, JobKind, JobSpec, build_spec, checked_gpu_models, checked_volumes
+from gpulayer.model.job import OPTIONS, JobKind, JobSpec, build_spec, checked_gpu_models, checked_names
 from gpulayer.model.options import InvalidOption, Option, blaming
 from gpulayer.model.units import MILLI, parse_cpus, parse_gpus
 from gpulayer.model.versions import parse_capability, parse_range
@@ -100,7 +100,7 @@ def _read(fields: Fields, option: Option) -> Any:
         case "models":
             return (fields.text(key),) if isinstance(fields.raw(key), str) else fields.texts(key)
         case "names":
-            return checked_volumes(key, fields.texts(key))
+            return checked_names(key, fields.texts(key))
         case "labels" | "env":
             return fields.text_pairs(key)
         case "check":

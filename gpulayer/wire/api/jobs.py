@@ -5,7 +5,9 @@ from typing import Annotated, Literal, TypeAlias, TypedDict, cast
 
 from msgspec import Meta
 
+from gpulayer.core.views.batches import TasksView
 from gpulayer.core.views.job_status import JOB_STATES, JobView, ReplicaView, Successor
+from gpulayer.model import ranges
 from gpulayer.model.autoscaling import (
     Autoscaling,
     Cause,
@@ -107,6 +109,27 @@ class ReplicaJson(TypedDict):
     sandbox: Annotated[str | None, doc("A directory on its node.")]
     sandbox_state: Annotated[SandboxState | None, doc("Null without `reuse`, or if its node is unreachable.")]
     last_lines: list[str]
+    retries: Annotated[Count, doc("How many of a batch job's retries it has used.")]
+    preemptions: Count
+
+
+class TasksJson(TypedDict):
+    total: Count
+    succeeded: Count
+    failed: Annotated[Count, doc("Failed or lost, with no retries left.")]
+    cancelled: Count
+    running: Count
+    waiting: Annotated[Count, doc("If the job has ended, these tasks never started.")]
+    retries: Count
+    parallelism: Positive
+
+
+class TaskIndicesJson(TypedDict):
+    succeeded: str
+    failed: str
+    cancelled: str
+    running: str
+    waiting: str
 
 
 class _JobFields(Named):
@@ -122,6 +145,8 @@ class _JobFields(Named):
     priority: Annotated[int, Meta(ge=0, le=100)]
     submitted_at_utc: Utc
     ended_at_utc: Utc | None
+    preemptible: bool
+    tasks: Annotated[TasksJson | None, doc("The number of tasks in each state; null unless the job is an array.")]
 
 
 class JobJson(_JobFields):
@@ -190,7 +215,8 @@ class JobStatusJson(_JobFields):
     on_replica_end: Literal["stop", "keep"]
     rollout: Annotated[_Rollout | None, doc("Set while an update is in progress.")]
     rolled_back: Annotated[_RolledBack | None, doc("The failed revision, after an automatic rollback.")]
-    replicas: list[ReplicaJson]
+    task_indices: Annotated[TaskIndicesJson | None, doc("An array's indices in each state, such as 0-4,7.")]
+    replicas: Annotated[list[ReplicaJson], doc("For an array: the tasks in progress, and the latest that failed.")]
 
 
 def reason_to_json(reason: Reason | None) -> ReasonJson | None:
@@ -230,9 +256,10 @@ def devices_to_json(devices: Iterable[DeviceShare]) -> list[HeldDevice]:
 
 def job_summary(view: JobView, spec: JobSpec) -> JobJson:
     nodes = dict.fromkeys(replica.node for replica in view.replicas if replica.node)
+    fields = _job_fields(view, spec)
     return {
-        **_job_fields(view, spec),
-        "replicas": sum(not replica.is_surplus for replica in view.replicas),
+        **fields,
+        "replicas": fields["tasks"]["total"] if fields["tasks"] else sum(not each.is_surplus for each in view.replicas),
         "node": next(iter(nodes), None),
         "nodes": len(nodes),
         "endpoint": next((str(replica.endpoint) for replica in view.replicas if replica.endpoint is not None), None),
@@ -255,7 +282,21 @@ def _job_fields(view: JobView, spec: JobSpec) -> _JobFields:
         "priority": spec.priority,
         "submitted_at_utc": view.submitted_at_utc,
         "ended_at_utc": view.ended_at_utc,
+        "preemptible": spec.preemptible,
+        "tasks": None if view.tasks is None else _tasks_to_json(view.tasks),
     }
+
+
+def _tasks_to_json(tasks: TasksView) -> TasksJson:
+    counts = {state: ranges.count(getattr(tasks, state)) for state in TaskIndicesJson.__annotations__}
+    return cast(
+        TasksJson, {"total": sum(counts.values()), **counts, "retries": tasks.retries, "parallelism": tasks.parallelism}
+    )
+
+
+def _task_indices(tasks: TasksView) -> TaskIndicesJson:
+    states = TaskIndicesJson.__annotations__
+    return cast(TaskIndicesJson, {state: ranges.formatted(getattr(tasks, state)) for state in states})
 
 
 def autoscaling_to_json(job: Job, load: CurrentLoad | None) -> AutoscalingJson | None:
@@ -317,6 +358,7 @@ def full_status(
             "back_to": rollout.back_to,
         },
         "rolled_back": None if back is None else {"revision": back.revision, "reason": reason_to_json(back.reason)},
+        "task_indices": None if view.tasks is None else _task_indices(view.tasks),
         "replicas": [
             replica_status(
                 replica,
@@ -377,6 +419,8 @@ def replica_status(
         "sandbox": sandbox,
         "sandbox_state": sandbox_state,
         "last_lines": list(last_lines),
+        "retries": view.retries,
+        "preemptions": view.preemptions,
     }
 
 

@@ -26,8 +26,8 @@ from gpulayer.core.cluster.commands import (
     RevokeToken,
     StopJob,
 )
+from gpulayer.core.cluster.instances import with_job
 from gpulayer.core.cluster.registry import DEVICES_LISTED_MAX
-from gpulayer.core.cluster.termination import with_job
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import plan
 from gpulayer.model.cluster import Replica

@@ -263,8 +263,13 @@ def test_a_state_costs_what_changed_in_it(monkeypatch: pytest.MonkeyPatch) -> No
     real = changes._orders
     monkeypatch.setattr(changes, "_orders", lambda job, replica: looked.append(job.id) or real(job, replica))
     monkeypatch.setattr(book_module, "all_orders", None)
-    led.book.step(StateAdvanced(state=led.cluster.do(submit(service("c"))).state), Instant(led.now))
-    assert looked == ["j-c"]
+    led.book.step(StateAdvanced(state=led.cluster.do(submit(service("c", gpus=1))).state), Instant(led.now))
+    assert not looked, "a queued job has no assignments"
+    led.cluster.do(*(StopJob(job=JobId(id), reason=CANCELLED) for id in ("j-a", "j-b")))
+    led.book.step(StateAdvanced(state=led.cluster.state), Instant(led.now))
+    led.cluster.plan()
+    led.book.step(StateAdvanced(state=led.cluster.state), Instant(led.now))
+    assert set(looked) == {"j-c"}
 
 
 # --- reports --------------------------------------------------------------------------------------------------------

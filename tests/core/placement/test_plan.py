@@ -14,7 +14,6 @@ from gpulayer.core.cluster.apply import Accepted, apply, check
 from gpulayer.core.cluster.commands import CordonNode, DrainNode, LogEntry, ScaleJob, StopJob, StopReplica
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import (
-    PASSED_OVER_MAX,
     PLACEMENTS_MAX,
     Plan,
     Planner,
@@ -22,6 +21,7 @@ from gpulayer.core.placement.plan import (
     plan,
     waiting_reasons,
 )
+from gpulayer.core.placement.queue import PASSED_OVER_MAX
 from gpulayer.core.placement.refusal import (
     NoAccelerators,
     NotEnoughGpusFree,

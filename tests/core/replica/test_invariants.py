@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.base import Tick
-from gpulayer.core.replica import backoff, drain
+from gpulayer.core.replica import drain
 from gpulayer.core.replica.messages import (
     AgentEvent,
     AttemptEvent,
@@ -48,6 +48,7 @@ from gpulayer.core.replica.messages import (
     TreeGone,
     WatchConnections,
 )
+from gpulayer.model import backoff
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import REASON_CODES, Assignment, Exit, Outcome, Reason

@@ -1,4 +1,4 @@
-"""Compute the delay before a replica's next run. lifecycle.py decides when it applies.
+"""Compute the delay before a replica's next run, or before a batch's retry.
 
 `failures` counts consecutive short runs. It is stored in each run's marker, so a daemon restart does not reset it.
 """

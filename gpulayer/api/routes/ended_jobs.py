@@ -1,0 +1,113 @@
+"""Run an ended job again, and remove ended jobs before their retention period is over."""
+
+from typing import Annotated, Literal, TypedDict
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+from starlette.requests import Request
+
+from gpulayer.api.http.operations import operation
+from gpulayer.api.http.request_context import node_of
+from gpulayer.api.routes.explain import resolved
+from gpulayer.api.routes.jobs import SubmittedJson, commit_job
+from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
+from gpulayer.core.leader.core import FORGET_BATCH
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model import ranges
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.errors import Refused
+from gpulayer.model.ids import NAME_PATTERN, JobId
+from gpulayer.model.units import DURATION_MAX
+from gpulayer.wire.api.jobs import Named
+from gpulayer.wire.api.schema import Count, doc
+
+
+class RerunBody(Struct, frozen=True):
+    failed: Annotated[bool, doc("For an array: run only the tasks that did not succeed.")] = False
+
+
+class RerunJson(SubmittedJson):
+    rerun_of: Annotated[str, doc("The id of the ended job.")]
+    tasks: Annotated[Count | None, doc("The number of tasks; null unless the job is an array.")]
+
+
+class PruneBody(Struct, frozen=True):
+    jobs: Annotated[
+        Annotated[
+            tuple[Annotated[str, Meta(pattern=f"^{NAME_PATTERN.pattern}$")], ...],
+            Meta(min_length=0, max_length=FORGET_BATCH),
+        ]
+        | None,
+        doc("Ids or names. A name stands for every ended job of that name. Default: all ended jobs."),
+    ] = None
+    state: Annotated[
+        Literal["succeeded", "failed", "cancelled", "lost"] | None, doc("Only the jobs that ended this way.")
+    ] = None
+    older_than_seconds: Annotated[
+        float, Meta(ge=0, le=DURATION_MAX), doc("Only the jobs that ended at least this long ago.")
+    ] = 0.0
+    dry_run: Annotated[bool, doc("List the jobs without removing them.")] = False
+
+
+class PrunedJson(TypedDict):
+    jobs: list[Named]
+
+
+@operation("POST", "/v1/jobs/{job}/rerun", role="submit", status=201, errors=(404, 409, 507))
+async def rerun(request: Request, body: RerunBody) -> RerunJson:
+    """Submit an ended job again, as a new job with the same name and specification."""
+    node = node_of(request)
+    state = node.state
+    job = resolve_job(state, request.path_params["job"])
+    if job.outcome is None:
+        hint = f"wait for it with gpulayer job wait {job.name}, or cancel it first"
+        raise Refused(f"job {job.name} has not ended", hint=hint)
+    if body.failed and job.outcome.result == "succeeded":
+        raise Refused(f"job {job.name} succeeded, so nothing is left to run", hint="omit --failed to run it all again")
+    tasks = job.tasks
+    indices = ranges.joined((tasks.failed, tasks.cancelled, tasks.pending)) if tasks and body.failed else ()
+    if tasks and body.failed and not indices:
+        raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
+    spec = resolved(state, replace(job.spec, after=_dependencies(state, job)))
+    document = await commit_job(
+        node, SubmitJob(job=node.new_job_id(), spec=spec, name_is_derived=True, indices=indices)
+    )
+    return {**document, "rerun_of": job.id, "tasks": ranges.count(indices) or spec.completions}
+
+
+def _dependencies(state: ClusterState, job: Job) -> tuple[str, ...]:
+    """Return the names of the job's dependencies, so that a rerun waits for their reruns.
+
+    One that succeeded and has since been removed is left out.
+    """
+    kept = (state.jobs[JobId(id)].name for id in job.spec.after if id in state.jobs)
+    return tuple(sorted({*kept, *(name for _, name in job.awaited)}))
+
+
+@operation("POST", "/v1/prune", role="submit", errors=(404, 409, 507))
+async def prune(request: Request, body: PruneBody) -> PrunedJson:
+    """Remove ended jobs from the cluster's state. Their logs and files can no longer be requested."""
+    node = node_of(request)
+    state, until_utc = node.state, node.cluster_time_utc() - body.older_than_seconds
+    ended = [job for job in state.jobs.values() if not job.is_live]
+    if body.jobs is not None:
+        wanted = set(body.jobs)
+        for text in wanted - {key for job in ended for key in (job.id, job.name)}:
+            if (job := resolve_job(state, text)).is_live:
+                raise Refused(f"job {job.name} has not ended", hint=f"cancel it first: gpulayer job cancel {job.name}")
+            wanted.add(job.id)
+        ended = [job for job in ended if job.id in wanted or job.name in wanted]
+    chosen = [
+        job
+        for job in sorted(ended, key=lambda job: job.submitted_at_index)
+        if job.outcome is not None and body.state in (None, job.outcome.result)
+        if not body.older_than_seconds or (job.ended_at_utc or 0.0) <= until_utc
+    ]
+    for start in range(0, 0 if body.dry_run else len(chosen), FORGET_BATCH):
+        ids = tuple(job.id for job in chosen[start : start + FORGET_BATCH])
+        try:
+            await node.propose(ForgetJobs(jobs=ids))
+        except Refused:
+            if any(id in node.state.jobs for id in ids):  # otherwise, another request has removed them
+                raise
+    return {"jobs": [{"id": job.id, "name": job.name} for job in chosen]}

@@ -1,0 +1,97 @@
+"""Move the ended tasks of an array out of its replicas, and decide when the array ends.
+
+A task has a Replica only from its first placement to its last release. Before and after, it is an index in `Tasks`.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.instances import describe_outcome, withdraw_all
+from gpulayer.model import ranges
+from gpulayer.model.cluster import ClusterState, Job, Replica, Tasks
+from gpulayer.model.event import Event
+from gpulayer.model.replica import Outcome, Reason
+from gpulayer.model.units import counted
+
+# The records of this many failed tasks are kept, and as many of the others.
+RECORDS_KEPT = 32
+
+
+def settled(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
+    """Record the tasks that have ended. Stop the array if none is left, or if too many have failed."""
+    job = _recorded(job)
+    tasks, limit = job.tasks, job.spec.max_failures
+    if tasks is None or job.stopping is not None:
+        return job, ()
+    if not tasks.pending and not job.replicas:
+        return replace(job, stopping=_overall(tasks, job.size)), ()
+    if limit is None or (failed := ranges.count(tasks.failed)) < limit:
+        return job, ()
+    text = f"stopped after {counted(failed, 'task')} failed (--max-failures {limit})"
+    job, events = withdraw_all(state, job, _failure(tasks, text), Reason(code="tasks_failed", text=text))
+    return _recorded(job), events
+
+
+def _recorded(job: Job) -> Job:
+    tasks = job.tasks
+    if tasks is None or not any(map(_is_over, job.replicas)):
+        return job
+    for replica in filter(_is_over, job.replicas):
+        assert replica.outcome is not None
+        group = "failed" if _has_failed(replica) else replica.outcome.result
+        alike = [each for each in tasks.records if _has_failed(each) == _has_failed(replica)]
+        dropped = alike[0] if len(alike) >= RECORDS_KEPT else None
+        record = replace(replica, weighed="", lost=(), failed_placements=(), retry_at_utc=0.0)
+        tasks = replace(
+            tasks,
+            records=(*(each for each in tasks.records if each is not dropped), record),
+            attempts=tasks.attempts + replica.attempts,
+            most_attempts=max(tasks.most_attempts, replica.attempts),
+            retries=tasks.retries + replica.retries,
+            **{group: ranges.toggled(getattr(tasks, group), replica.index)},
+        )
+    return replace(job, tasks=tasks, replicas=tuple(each for each in job.replicas if not _is_over(each)))
+
+
+def _is_over(replica: Replica) -> bool:
+    return replica.outcome is not None and replica.assignment is None and not replica.others
+
+
+def _has_failed(replica: Replica) -> bool:
+    return replica.outcome is not None and replica.outcome.result in ("failed", "lost")
+
+
+def _overall(tasks: Tasks, size: int) -> Outcome:
+    if tasks.failed:
+        return _failure(tasks, f"{ranges.count(tasks.failed)} of {counted(size, 'task')} failed")
+    if tasks.cancelled:
+        text = f"{ranges.count(tasks.cancelled)} of {counted(size, 'task')} cancelled by a user; none failed"
+        return Outcome(result="cancelled", reason=Reason(code="cancelled", text=text))
+    return Outcome(result="succeeded", reason=Reason(code="exit_zero", text=f"{counted(size, 'task')} succeeded"))
+
+
+def _failure(tasks: Tasks, text: str) -> Outcome:
+    """Return the outcome of a failed array, with the exit of one failed task as an example."""
+    example = min(filter(_has_failed, tasks.records), key=lambda replica: replica.index)
+    assert example.outcome is not None
+    reason = Reason(
+        code="tasks_failed",
+        text=f"{text}; task {example.index}: {describe_outcome(example.outcome)}",
+        hint=f"see `gpulayer job logs JOB.{example.index}`; `gpulayer job rerun JOB --failed` runs the rest again",
+    )
+    return Outcome(result="failed", reason=reason, exit=example.outcome.exit)
+
+
+def check(job: Job) -> None:
+    """Assert that every task is in exactly one place."""
+    tasks, end = job.tasks, job.spec.completions
+    assert (tasks is None) == (end is None), f"{job.id}: only an array has tasks"
+    if tasks is None or end is None:
+        return
+    indices = [replica.index for replica in job.replicas]
+    assert indices == sorted(set(indices)), f"{job.id}: tasks are out of order"
+    assert not any(map(_is_over, job.replicas)), f"{job.id}: an ended task was not recorded"
+    sets = (tasks.pending, tasks.succeeded, tasks.failed, tasks.cancelled, ranges.of(indices))
+    assert all(ranges.is_valid(each, end) for each in sets), f"{job.id}: malformed indices {sets}"
+    assert ranges.count(ranges.joined(sets)) == job.size, f"{job.id}: a task is in two sets of {sets}"

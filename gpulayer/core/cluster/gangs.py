@@ -1,0 +1,52 @@
+"""Keep the replicas of a gang (`--nodes`) together: they start together, and if one must start again, all do."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.instances import stopped
+from gpulayer.model.batch import MASTER_PORTS
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.replica import Gang, Reason
+
+
+def with_rendezvous(state: ClusterState, job: Job) -> Job:
+    """Tell the replicas of a gang that was just placed where their peers are.
+
+    Each start gets another port, because a program that the cluster does not know may hold the last one.
+    """
+    placed = [replica.assignment for replica in job.replicas if replica.assignment is not None]
+    taken = {copy.gang.master_port for copy in state.assignments(placed[0].node) if copy.gang is not None}
+    ports = (MASTER_PORTS[(state.index + step) % len(MASTER_PORTS)] for step in range(len(MASTER_PORTS)))
+    gang = Gang(
+        peers=tuple(state.nodes[copy.node].advertise for copy in placed),
+        master_port=next((port for port in ports if port not in taken), MASTER_PORTS[0]),
+    )
+    replicas = zip(job.replicas, placed, strict=True)
+    return replace(job, replicas=tuple(replace(each, assignment=replace(own, gang=gang)) for each, own in replicas))
+
+
+def regrouped(job: Job) -> Job:
+    """If a replica of a gang was requeued, stop and requeue the others, including those that have succeeded."""
+    if job.spec.nodes is None or job.stopping is not None:
+        return job
+    waiting = [replica for replica in job.replicas if replica.assignment is None and replica.outcome is None]
+    if not waiting:
+        return job
+    first = max(waiting, key=lambda replica: (replica.retries, replica.losses))
+    cause = first.last_failure.text if first.retry_at_utc and first.last_failure else "it returned to the queue"
+    why = Reason(code="gang_restart", text=f"the gang starts again because of replica {first.index}: {cause}")
+    replicas = tuple(
+        replace(
+            replica,
+            assignment=None,
+            outcome=None,
+            others=tuple(stopped(copy, why) for copy in replica.copies),
+            retries=first.retries,
+            retry_at_utc=first.retry_at_utc,
+            last_failure=first.last_failure,
+            losses=first.losses,
+        )
+        for replica in job.replicas
+    )
+    return replace(job, replicas=replicas)

@@ -1,0 +1,156 @@
+"""Helpers that change, stop and describe the instances of a replica.
+
+A replica has a primary instance (`assignment`) and may have secondary ones (`others`).
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import event_of
+from gpulayer.model import ranges
+from gpulayer.model.cluster import ClusterState, FailedPlacement, Job, Replica
+from gpulayer.model.event import Event
+from gpulayer.model.ids import NodeId
+from gpulayer.model.replica import Assignment, Outcome, Reason
+from gpulayer.model.units import counted
+
+# The moves of one failing replica within FAILED_PLACEMENTS_SECONDS.
+MOVES_MAX = 3
+
+
+def with_primary(replica: Replica, copy: Assignment) -> Replica:
+    """Make `copy` the replica's primary instance. The previous primary is dropped."""
+    others = tuple(other for other in replica.others if other.attempt != copy.attempt)
+    if replica.last_attempt:
+        replica = replace(replica, last_attempt=copy.attempt)
+    return replace(replica, assignment=copy, others=others, restart_serial=copy.restart_serial, last_node=copy.node)
+
+
+def with_copy(replica: Replica, changed: Assignment) -> Replica:
+    """Replace the instance that has the same attempt number as `changed`."""
+    if replica.assignment is not None and replica.assignment.attempt == changed.attempt:
+        return replace(replica, assignment=changed)
+    return replace(
+        replica, others=tuple(changed if other.attempt == changed.attempt else other for other in replica.others)
+    )
+
+
+def without_copy(replica: Replica, attempt: int) -> Replica:
+    """Remove an instance. If it was the primary, a secondary that is not withdrawn takes over."""
+    if replica.assignment is None or replica.assignment.attempt != attempt:
+        return replace(replica, others=tuple(other for other in replica.others if other.attempt != attempt))
+    heir = next((other for other in replica.others if other.withdrawn is None), None)
+    return with_primary(replica, heir) if heir is not None else replace(replica, assignment=None)
+
+
+def with_others_stopped(replica: Replica, why: Reason) -> Replica:
+    return replace(replica, others=tuple(stopped(other, why) for other in replica.others))
+
+
+def stopped(copy: Assignment, why: Reason) -> Assignment:
+    return copy if copy.withdrawn is not None else replace(copy, withdrawn=why, recalled=None)
+
+
+def stopped_there(replica: Replica, copy: Assignment, why: Reason) -> Replica:
+    """Withdraw an instance, which holds its resources until released. The replica is requeued unless it has another."""
+    if replica.outcome is not None or copy.withdrawn is not None:
+        return replica
+    freed = without_copy(replica, copy.attempt)
+    return replace(freed, others=(*freed.others, stopped(copy, why)))
+
+
+def without_drain(job: Job, replica: Replica, copy: Assignment, why: Reason) -> Replica:
+    """Make a draining instance stop now. `why` must not be one of DRAIN_REASONS."""
+    return with_copy(replica, replace(copy, withdrawn=why)) if job.is_draining(copy) else replica
+
+
+def without_drains(job: Job, why: Reason) -> Job:
+    """Make all of the job's draining instances stop now."""
+    replicas = []
+    for replica in job.replicas:
+        for copy in replica.copies:
+            replica = without_drain(job, replica, copy, why)
+        replicas.append(replica)
+    return replace(job, replicas=tuple(replicas))
+
+
+def begun_anew(replica: Replica) -> Replica:
+    """Requeue an ended replica. Its old instance holds its resources until released."""
+    assert replica.outcome is not None
+    own = replica.assignment
+    left = () if own is None else (stopped(own, replica.outcome.reason),)
+    return replace(replica, assignment=None, others=(*replica.others, *left), outcome=None, losses=0)
+
+
+def withdraw_all(state: ClusterState, job: Job, outcome: Outcome, why: Reason) -> tuple[Job, tuple[Event, ...]]:
+    """Withdraw all of a job's instances. Replicas that are not placed end immediately."""
+    told = replace(job, stopping=outcome, replicas=tuple(_told_to_stop(replica, why) for replica in job.replicas))
+    event = event_of(
+        state,
+        "job.stopping",
+        f"{job.name} is stopping: {outcome.reason.text or outcome.reason.code}",
+        job=job.id,
+        data=(("result", outcome.result), ("reason", outcome.reason.code)),
+    )
+    return without_drains(told, why), (event,)
+
+
+def _told_to_stop(replica: Replica, why: Reason) -> Replica:
+    replica = with_others_stopped(replica, why)
+    if replica.outcome is not None:
+        return replica
+    if replica.assignment is None:
+        return replace(replica, outcome=Outcome(result="cancelled", reason=why))
+    return replace(replica, assignment=replace(replica.assignment, withdrawn=why))
+
+
+def released_event(state: ClusterState, job: Job, assignment: Assignment) -> Event:
+    index = assignment.replica.index
+    return event_of(
+        state,
+        "replica.released",
+        f"{job.name}.{index}: resources released on {node_name(state, assignment.node)}",
+        job=job.id,
+        replica=index,
+        node=node_name(state, assignment.node),
+        data=(("attempt", str(assignment.attempt)),),
+    )
+
+
+def with_job(state: ClusterState, job: Job) -> ClusterState:
+    return replace(state, jobs=state.job_table.with_jobs((job,)))
+
+
+def with_replica(job: Job, replica: Replica) -> Job:
+    """Replace the replica that has the same index, or start a pending task."""
+    at, tasks = job.position(replica.index), job.tasks
+    if tasks is not None and ranges.contains(tasks.pending, replica.index):
+        tasks = replace(tasks, pending=ranges.toggled(tasks.pending, replica.index))
+        return replace(job, tasks=tasks, replicas=(*job.replicas[:at], replica, *job.replicas[at:]))
+    assert job.replicas[at].index == replica.index, f"{job.id}.{replica.index} has ended"
+    return replace(job, replicas=(*job.replicas[:at], replica, *job.replicas[at + 1 :]))
+
+
+def failed_on(replica: Replica, node: NodeId, time_utc: float) -> Replica:
+    """Make the planner prefer other nodes for the replica."""
+    failed = (*replica.failed_placements, FailedPlacement(node=node, at_utc=time_utc))
+    return replace(replica, failed_placements=failed[-MOVES_MAX:])
+
+
+def node_name(state: ClusterState, node: NodeId) -> str:
+    known = state.nodes.get(node)
+    return known.name if known else node
+
+
+def describe_outcome(outcome: Outcome) -> str:
+    """Describe an outcome. A node's own text already counts the restarts."""
+    text = outcome.reason.text or outcome.reason.code
+    if not outcome.reason.text and outcome.exit is not None:
+        if outcome.exit.code is not None:
+            text = f"exit code {outcome.exit.code}"
+        elif outcome.exit.signal is not None:
+            text = f"signal {outcome.exit.signal}"
+    if outcome.restarts and not outcome.reason.text:
+        text += f" after {counted(outcome.restarts, 'restart')}"
+    return text

@@ -1,0 +1,194 @@
+"""Commit a plan: validate each placement against the current state (P3, P4), and drop those that no longer hold."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field
+from functools import reduce
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.gangs import with_rendezvous
+from gpulayer.core.cluster.instances import (
+    with_job,
+    with_primary,
+    with_replica,
+)
+from gpulayer.core.cluster.preemption import preempt
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.event import Event
+from gpulayer.model.features import level_of
+from gpulayer.model.ids import JobId, NodeId, ReplicaId
+from gpulayer.model.job import Requirements
+from gpulayer.model.node import Node, excluded_by
+from gpulayer.model.replica import Assignment
+from gpulayer.model.units import MILLI, format_gpus
+
+
+@dataclass(slots=True)
+class _Held:
+    """The resources assigned on each node, updated while a plan's placements are validated."""
+
+    gpu_milli: Counter[tuple[NodeId, str]] = field(default_factory=Counter)
+    cpus_milli: Counter[NodeId] = field(default_factory=Counter)
+    memory_mib: Counter[NodeId] = field(default_factory=Counter)
+    disk_mib: Counter[NodeId] = field(default_factory=Counter)
+    replicas: Counter[tuple[NodeId, JobId]] = field(default_factory=Counter)
+
+    def add(self, assignment: Assignment) -> None:
+        for share in assignment.devices:
+            self.gpu_milli[assignment.node, share.uuid] += share.milli
+        self.cpus_milli[assignment.node] += assignment.cpus_milli
+        self.memory_mib[assignment.node] += assignment.memory_mib
+        self.disk_mib[assignment.node] += assignment.disk_mib
+        # A leaving instance does not count, so that its replacement may use another GPU on the same node.
+        self.replicas[assignment.node, assignment.replica.job] += not assignment.leaving
+
+
+def _held(state: ClusterState, nodes: Container[NodeId]) -> _Held:
+    held = _Held()
+    for copy in state.instances():
+        if copy.node in nodes:
+            held.add(copy)
+    return held
+
+
+def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
+    if not 0 <= command.based_on < state.index:
+        return rejected(
+            state, "invalid_request", f"the plan is based on index {command.based_on}, but the log is at {state.index}"
+        )
+    held = _held(state, {placement.node for placement in command.placements})
+    changed: dict[JobId, dict[int, Replica]] = {}
+    waiting: dict[JobId, frozenset[int]] = {}
+    dropped = []
+    events = []
+    for placement in command.placements:
+        job = state.jobs.get(placement.job)
+        node = state.nodes.get(placement.node)
+        replicas = changed.get(placement.job, {})
+        if job is not None and job.id not in waiting:
+            waiting[job.id] = frozenset(job.waiting_replicas())
+        if job is None or node is None or not _still_holds(placement, job, replicas, node, held, waiting[job.id]):
+            dropped.append(placement)
+            continue
+        replica = replicas.get(placement.replica) or job.replica(placement.replica)
+        assignment = _assignment(placement, job, replica)
+        held.add(assignment)
+        replica = replace(replica, attempts=placement.attempt, weighed=placement.weighed, carried_restarts=0)
+        if replica.assignment is None:
+            replica = with_primary(replica, assignment)
+        else:  # a move: the old instance keeps running until the new one is ready
+            last_attempt = replica.assignment.attempt if state.feature_level >= level_of("Replica.last_attempt") else 0
+            replica = replace(replica, others=(*replica.others, assignment), last_attempt=last_attempt)
+        replicas[placement.replica] = replica
+        changed[job.id] = replicas
+        events.append(_assigned_event(state, job, assignment, node))
+    broken = {placement.job for placement in dropped} & set(command.together) & changed.keys()
+    broken |= {id for id, replicas in changed.items() if state.jobs[id].spec.nodes not in (None, len(replicas))}
+    if broken:
+        rest = tuple(placement for placement in command.placements if placement.job not in broken)
+        made = commit_plan(state, replace(command, placements=rest))
+        assert isinstance(made.result, Accepted)
+        gone = tuple(placement for placement in command.placements if placement.job in broken)
+        return replace(made, result=Accepted(dropped=made.result.dropped + gone))
+    for id, replicas in changed.items():
+        job = _with_replicas(state.jobs[id], replicas)
+        state = with_job(state, job if job.spec.nodes is None else with_rendezvous(state, job))
+    state, preempted = preempt(state, command.preemptions)
+    return Applied(
+        state=replace(state, planned_at=command.based_on),
+        result=Accepted(dropped=tuple(dropped)),
+        events=(*events, *preempted),
+    )
+
+
+def _with_replicas(job: Job, changed: Mapping[int, Replica]) -> Job:
+    if job.tasks is None:
+        return replace(job, replicas=tuple(changed.get(each.index, each) for each in job.replicas))
+    return reduce(with_replica, changed.values(), job)
+
+
+def _still_holds(
+    placement: cmd.Placement,
+    job: Job,
+    replicas: Mapping[int, Replica],
+    node: Node,
+    held: _Held,
+    waiting: frozenset[int],
+) -> bool:
+    """Return whether a placement is still safe (P3, P4) in the current state.
+
+    Models and labels are left to the planner: ignoring them would waste a device, but never double-book it.
+    """
+    if job.outcome is not None or job.stopping is not None or job.revision != placement.revision:
+        return False
+    if node.closed or node.lost_at_utc is not None:
+        return False
+    if placement.replica not in waiting:
+        return False
+    if placement.attempt != (replicas.get(placement.replica) or job.replica(placement.replica)).attempts + 1:
+        return False
+    if not job.spec.shares_nodes and held.replicas[node.id, job.id]:
+        return False
+    needs = job.spec.requirements
+    capabilities = node.capabilities
+    if needs.cpus_milli and needs.cpus_milli > capabilities.cpus_milli - held.cpus_milli[node.id]:
+        return False
+    if needs.memory_mib and needs.memory_mib > capabilities.memory_mib - held.memory_mib[node.id]:
+        return False
+    if needs.disk_mib and needs.disk_mib > capabilities.disk_usable_mib - held.disk_mib[node.id]:
+        return False
+    return _devices_hold(placement, needs, node, held)
+
+
+def _devices_hold(placement: cmd.Placement, needs: Requirements, node: Node, held: _Held) -> bool:
+    wanted = [MILLI] * (needs.gpus_milli // MILLI) if needs.gpus_milli >= MILLI else [needs.gpus_milli]
+    if [share.milli for share in placement.devices] != ([] if needs.gpus_milli == 0 else wanted):
+        return False
+    if len({share.uuid for share in placement.devices}) != len(placement.devices):
+        return False
+    accelerators = node.capabilities.accelerators
+    usable = {device.uuid: 0 if node.blocked(device) else device.usable_milli for device in accelerators}
+    together = {share.uuid for share in placement.devices}
+    for share in placement.devices:
+        if held.gpu_milli[node.id, share.uuid] + share.milli > usable.get(share.uuid, 0):
+            return False
+        if any(uuid in together or held.gpu_milli[node.id, uuid] for uuid in excluded_by(share.uuid, accelerators)):
+            return False
+    return True
+
+
+def _assignment(placement: cmd.Placement, job: Job, replica: Replica) -> Assignment:
+    return Assignment(
+        replica=ReplicaId(job.id, placement.replica),
+        attempt=placement.attempt,
+        node=placement.node,
+        revision=placement.revision,
+        devices=placement.devices,
+        cpus_milli=job.spec.requirements.cpus_milli,
+        memory_mib=job.spec.requirements.memory_mib,
+        disk_mib=job.spec.requirements.disk_mib,
+        restart_serial=replica.restart_serial,
+        carried_restarts=replica.carried_restarts,
+    )
+
+
+def _assigned_event(state: ClusterState, job: Job, assignment: Assignment, node: Node) -> Event:
+    gpus = sum(share.milli for share in assignment.devices)
+    with_gpus = f" with {format_gpus(gpus)} GPU{'s' if gpus > MILLI else ''}" if gpus else ""
+    return event_of(
+        state,
+        "replica.assigned",
+        f"{job.name}.{assignment.replica.index} placed on {node.name}{with_gpus}",
+        job=job.id,
+        replica=assignment.replica.index,
+        node=node.name,
+        data=(
+            ("attempt", str(assignment.attempt)),
+            ("devices", ",".join(f"{share.uuid}:{share.milli}" for share in assignment.devices)),
+        ),
+    )

@@ -1,0 +1,55 @@
+"""Retry the replicas of a batch job that fail or are lost, after a backoff (`--retries`).
+
+A backoff ends through a log entry (EndBackoff), never by a reader's clock, so that all nodes plan identically.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.commands import EndBackoff
+from gpulayer.core.cluster.instances import begun_anew, describe_outcome, failed_on, with_job, with_replica
+from gpulayer.model import backoff
+from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.event import Event
+from gpulayer.model.replica import Reason
+from gpulayer.model.units import format_duration
+
+
+def retried(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
+    """Requeue every replica that has failed or was lost, and has retries left."""
+    events: tuple[Event, ...] = ()
+    for replica in job.replicas:
+        outcome = replica.outcome
+        if outcome is None or outcome.result not in ("failed", "lost") or replica.retries >= job.spec.retries:
+            continue
+        number, cause = replica.retries + 1, describe_outcome(outcome)
+        delay = backoff.delay(number)
+        # The code tells a repeated report of this attempt from a new outcome.
+        again = begun_anew(replace(replica, outcome=replace(outcome, reason=Reason(code="retrying", text=cause))))
+        again = replace(
+            again,
+            losses=replica.losses,
+            retries=number,
+            retry_at_utc=state.time_utc + delay,
+            last_failure=replace(outcome.reason, text=cause),
+        )
+        if replica.last_node is not None:
+            again = failed_on(again, replica.last_node, state.time_utc)
+        job = with_replica(job, again)
+        whole = ", with the whole gang" if job.spec.nodes is not None else ""
+        text = f"{job.name}.{replica.index}: retry {number} of {job.spec.retries} in {format_duration(delay)}{whole}"
+        data = (("retry", str(number)), ("reason", outcome.reason.code))
+        events += (event_of(state, "replica.retrying", text, job=job.id, replica=replica.index, data=data),)
+    return job, events
+
+
+def end_backoff(state: ClusterState, command: EndBackoff) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None or not any(0 < each.retry_at_utc <= command.until_utc for each in job.replicas):
+        return rejected(state, "refused", f"no replica of job {command.job} is waiting for a retry")
+    replicas = tuple(
+        replace(each, retry_at_utc=0.0) if 0 < each.retry_at_utc <= command.until_utc else each for each in job.replicas
+    )
+    return Applied(state=with_job(state, replace(job, replicas=replicas)), result=Accepted(job=job.id, name=job.name))

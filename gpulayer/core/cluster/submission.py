@@ -1,0 +1,129 @@
+"""Apply the submission of a job, and changes to how a batch job is queued."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from gpulayer.core.cluster import commands as cmd
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
+from gpulayer.core.cluster.exposure import exposure_conflict
+from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.cluster.termination import after_end_of, finish
+from gpulayer.model import ranges
+from gpulayer.model.autoscaling import within_range
+from gpulayer.model.cluster import ClusterState, IdempotentResult, Job, Replica, Tasks
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.event import Event
+from gpulayer.model.ids import NAME_PATTERN, JobId
+from gpulayer.model.job import JobSpec
+from gpulayer.model.shared_map import shared
+from gpulayer.model.units import counted
+
+# The options that can change while a batch job is live.
+BATCH_UPDATES = ("parallelism", "priority", "preemptible")
+
+
+def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
+    key = command.idempotency_key
+    answer = state.answers.get(key) if key else None
+    if answer is not None:
+        return _replayed(state, command, answer)
+    if not NAME_PATTERN.fullmatch(command.job):
+        return rejected(state, "invalid_request", f"invalid job id {command.job!r}")
+    if command.job in state.jobs:
+        return rejected(state, "refused", f"job id {command.job} is already in use", "submit the job again")
+    in_use = name_in_use(state, command.spec.name)
+    if in_use is not None and not command.name_is_derived:
+        return Applied(state=state, result=in_use)
+    table, name = state.job_table, command.spec.name
+    if in_use is not None:
+        name = free_name(table.live_names, name, first=table.lowest_suffix(name))
+    spec = command.spec.named(name)
+    if (conflict := exposure_conflict(state, command.job, spec)) is not None:
+        return Applied(state=state, result=conflict)
+    if spec.is_autoscaled:
+        spec = replace(spec, replicas=within_range(spec, spec.replicas))
+    if not ranges.is_valid(command.indices, spec.completions or 0):
+        return rejected(state, "invalid_request", f"{name} does not have the requested tasks")
+    if (obstacle := obstacle_to_wait(state, spec)) is not None:
+        return Applied(state=state, result=obstacle)
+    job = new_job(state, command.job, spec, command.indices)
+    if key:
+        kept = IdempotentResult(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)
+        state = replace(state, answers=shared(state.answers).changed({key: kept}))
+    text = f"{spec.kind} {name} submitted with {counted(job.size, 'replica' if job.tasks is None else 'task')}"
+    event = event_of(state, "job.submitted", text, job=job.id, data=(("name", name), ("revision", "1")))
+    events: tuple[Event, ...] = (event,)
+    for id, _ in job.awaited:
+        other = state.jobs[id]
+        if other.is_live:
+            state = with_job(state, replace(other, dependents=(*other.dependents, job.id)))
+        elif job.stopping is None:
+            job, more = after_end_of(state, other, job)
+            events += more
+    return finish(state, job, events)
+
+
+def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Ranges = ()) -> Job:
+    """Return a job as it is submitted to `state`, which must have its dependencies."""
+    others = (state.jobs[JobId(each)] for each in dict.fromkeys(spec.after))
+    return Job(
+        id=id,
+        name=spec.name,
+        revision=1,
+        spec=spec,
+        submitted_at_utc=state.time_utc,
+        submitted_at_index=state.index,
+        replicas=() if spec.completions else tuple(Replica(index=index) for index in range(spec.replicas)),
+        tasks=Tasks(pending=indices or (0, spec.completions)) if spec.completions else None,
+        awaited=tuple(
+            (each.id, each.name) for each in others if not each.outcome or each.outcome.result != "succeeded"
+        ),
+    )
+
+
+def obstacle_to_wait(state: ClusterState, spec: JobSpec) -> Rejected | None:
+    """Return why a job cannot wait for the jobs whose ids are in `spec.after`."""
+    for id in spec.after:
+        other = state.jobs.get(JobId(id))
+        if other is None:
+            return Rejected(code="not_found", message=f"after: job {id} not found", hint="see gpulayer job list --all")
+        if other.spec.kind != "batch":
+            message = f"after: {other.name} is a service, which is not expected to end"
+            return Rejected(code="refused", message=message, hint="name a batch job")
+    return None
+
+
+def update_batch(state: ClusterState, command: cmd.UpdateBatch) -> Applied:
+    job = state.jobs.get(command.job)
+    if job is None or job.spec.kind != "batch":
+        return rejected(state, "not_found", f"batch job {command.job} not found", "see gpulayer job list")
+    if job.stopping is not None:
+        how = "is stopping" if job.is_live else "has ended"
+        return rejected(state, "refused", f"job {job.name} {how}", f"run it again with gpulayer job rerun {job.name}")
+    wanted: dict[str, Any] = {name: getattr(command, name) for name in BATCH_UPDATES}
+    try:
+        spec = replace(job.spec, **wanted)
+        spec.__post_init__()  # older versions of msgspec skip it in `replace`
+    except InvalidRequest as error:
+        return rejected(state, error.code, error.message, error.hint)
+    data = tuple((name, str(value)) for name, value in wanted.items() if value != getattr(job.spec, name))
+    text = f"{job.name} updated: " + ", ".join(f"{name} {value}" for name, value in data)
+    events = (event_of(state, "job.updated", text, job=job.id, data=data),) if data else ()
+    return finish(state, replace(job, spec=spec), events)
+
+
+def _replayed(state: ClusterState, command: cmd.SubmitJob, answer: IdempotentResult) -> Applied:
+    if answer.request_digest != command.request_digest:
+        return rejected(
+            state,
+            "idempotency_conflict",
+            f"Idempotency-Key {command.idempotency_key} was already used for a different request, which created "
+            f"job {answer.job}",
+            "use a new key for each new request",
+        )
+    first = state.jobs.get(answer.job)
+    name = first.name if first else command.spec.name
+    return Applied(state=state, result=Accepted(job=answer.job, name=name, replayed=True))

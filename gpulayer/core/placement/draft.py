@@ -1,0 +1,396 @@
+"""Build one plan: place each job of the queue in turn, or preempt or reserve nodes for it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from functools import cached_property
+from heapq import heappop, heappush, nsmallest
+from itertools import islice
+from typing import TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import Choice, Free, fit
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.preemption import Preemptor
+from gpulayer.core.placement.queue import class_of
+from gpulayer.core.placement.refusal import (
+    HeldForEarlier,
+    NotAllAtOnce,
+    NotPlaceable,
+    PinnedElsewhere,
+    Preempting,
+    Refusal,
+    SameJobAlreadyThere,
+    is_permanent,
+)
+from gpulayer.core.placement.reservations import Reservations
+from gpulayer.core.placement.reuse import ReuseRanking
+from gpulayer.core.placement.score import Score
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.ids import JobId, NodeId, ReplicaId
+from gpulayer.model.job import TOGETHER_MAX, Requirements
+from gpulayer.model.node import Node
+from gpulayer.model.replica import Assignment, DeviceShare
+
+# A plan is one log entry, which is limited to 1 MiB and 1,000 events (one per placement).
+PLACEMENTS_MAX = TOGETHER_MAX
+# How many runner-up nodes are recorded with each placement.
+NEXT_BEST = 5
+
+ReplicaKey: TypeAlias = tuple[JobId, int]
+
+
+class Placed(Struct, frozen=True, kw_only=True):
+    """One placement with its score. The log records it as cluster.commands.Placement."""
+
+    job: JobId
+    revision: int
+    replica: int
+    attempt: int
+    node: NodeId
+    devices: tuple[DeviceShare, ...]
+    score: Score
+    next_best: tuple[tuple[NodeId, int], ...]
+    """The runner-up nodes, best first, each with its `loss_milli`."""
+
+
+class Draft:
+    """A plan under construction. It modifies the index and restores it on exit.
+
+    Closed nodes, reserved nodes and the nodes of the job being placed are hidden in the index.
+    """
+
+    def __init__(
+        self,
+        index: Index,
+        placeable: Mapping[NodeId, str],
+        why_of: Collection[JobId] | None = None,
+        placements_max: int = PLACEMENTS_MAX,
+    ) -> None:
+        self.placements: list[Placed] = []
+        self.refusals: dict[ReplicaKey, tuple[Refusal, ...]] = {}
+        self.refusals_by_class: dict[Hashable, tuple[Refusal, ...]] = {}
+        """The refusals of the last job of each class that was considered."""
+        self.together: list[JobId] = []
+        self.preemptor = Preemptor(index)
+        self.was_futile = False
+        """The last job changed nothing, so neither would the later jobs of its class."""
+        self._taken: list[tuple[NodeId, Free]] = []
+        """For each placement, its node and what was free there before."""
+        self._changed: list[NodeId] = []
+        """The node of each placement that was made or undone."""
+        self._reuse_rankings: dict[tuple[str, Requirements], ReuseRanking] = {}
+        self._index = index
+        self._why_of = why_of
+        self._placements_max = placements_max
+        self._closed = {
+            **dict.fromkeys(index.lost, "declared lost"),
+            **{node: why for node, why in placeable.items() if why},
+            **{
+                node: index.state.nodes[node].why_closed(is_empty=not index.free[node].replicas)
+                for node in index.marked
+            },
+        }
+        self._reservations = Reservations(index, self._closed)
+        self._held = self._reservations.held
+        self._free_before: dict[NodeId, Free] = {}
+        # A plan only consumes capacity, so requirements that were refused to an unplaced job stay refused. The cached
+        # refusals are valid until the next placement or reservation.
+        self._refused: set[Requirements] = set()
+        self._refusal_cache: dict[Requirements, tuple[Refusal, ...]] = {}
+
+    @cached_property
+    def _by_name(self) -> list[Node]:
+        return sorted(self._index.state.nodes.values(), key=lambda node: (node.name, node.id))
+
+    def __enter__(self) -> Draft:
+        for node in self._closed:
+            self._index.hide(node)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for node in (*self._closed, *self._held):
+            self._index.show(node)
+        for node, free in self._free_before.items():
+            self._index.put(node, free)
+
+    def add(self, job: Job, *, is_last: bool) -> None:
+        """Place as many of the job's replicas as fit, and preempt or reserve nodes for the rest.
+
+        Replicas that start together are placed all or nothing. Replicas that are moving go first, individually.
+        """
+        self.was_futile = False
+        own = own_replicas(job, self._index.state)
+        hidden = [node for node in own if self._index.hide(node)]
+        waiting = job.waiting_replicas()
+        starting = _starting_together(job)
+        if starting:
+            waiting.sort(key=starting.__contains__)
+        tried = waiting[: self._placements_max - len(self.placements)]
+        is_new = not own
+        placed = 0
+        if not (is_new and job.spec.requirements in self._refused):
+            for replica in tried:
+                failed = job.replica(replica).failed_nodes(self._index.state.time_utc)
+                found = (failed and self.best_except(job, own, failed)) or self._best(job, own)
+                if not found:
+                    break
+                node = found[0][1]
+                self._take(job, replica, found[0][0], node, found[1:])
+                placed += 1
+                if job.tasks is None:
+                    own[node] += 1
+                    hidden += [node] if self._index.hide(node) else []
+            if placed < len(tried) and job.spec.spread == "any":
+                placed += self._place_beside(job, tried[placed:], own)
+        if placed < len(tried):
+            if is_new and not placed and job.spec.node is None:
+                self._refused.add(job.spec.requirements)
+            given_back = len(starting.intersection(tried[:placed]))
+            if given_back:
+                self._give_back(given_back)
+                placed -= given_back
+                own = own_replicas(job, self._index.state)
+                own.update(moving.node for moving in self.placements[len(self.placements) - placed :])
+            is_explained = self._why_of is None or job.id in self._why_of
+            # A job's replicas are identical, so the remaining ones get the same refusals.
+            refusals = self._refusals(job, own, given_back) if is_explained else ()
+            claims = self._preempt(job, len(tried) - placed, own, is_all_or_nothing=bool(starting))
+            if is_explained:
+                self.refusals_by_class[class_of(job)] = refusals
+                self.refusals |= {(job.id, replica): refusals for replica in waiting[placed:]}
+                self.refusals |= {
+                    (job.id, index): (each,) for index, each in zip(waiting[placed:], claims, strict=False)
+                }
+            if job.spec.nodes is not None:
+                self._show(hidden)  # a gang also reserves the nodes that it was tried on
+            has_reserved = not is_last and placed + len(claims) < len(tried) and self._reservations.reserve(job)
+            if claims or has_reserved:
+                self._refusal_cache = {}
+            self.was_futile = not (placed or claims or has_reserved)
+        elif starting:
+            self.together.append(job.id)
+        self._show(hidden)
+
+    def _show(self, hidden: list[NodeId]) -> None:
+        """Show the nodes that were hidden for one job again, unless they were reserved in the meantime."""
+        while hidden:
+            if (node := hidden.pop()) not in self._held:
+                self._index.show(node)
+
+    def _preempt(self, job: Job, count: int, own: Mapping[NodeId, int], *, is_all_or_nothing: bool) -> list[Preempting]:
+        """Make room for up to `count` replicas, and return what each of them waits for."""
+        if not self.preemptor.could_help(job):
+            return []
+        state, held = self._index.state, self._held
+        nodes = (
+            node
+            for node in (state.nodes if job.spec.node is None else self._pinned(job))
+            if node not in self._closed and (job.spec.shares_nodes or node not in own)
+            if node not in held or held[node].is_claim or not held[node].keeps_from(job)
+        )
+        claims = self.preemptor.make_room(job, count, nodes, is_all_or_nothing=is_all_or_nothing)
+        for claim in claims:
+            self._reservations.claim(claim.node, job)
+        return [
+            Preempting(
+                node=state.nodes[node].name,
+                stopping=tuple(f"{state.jobs[each.replica.job].name}.{each.replica.index}" for each in awaited),
+            )
+            for node, awaited in claims
+        ]
+
+    def place_up_to(self, placements_max: int) -> None:
+        self._placements_max = placements_max
+
+    def verdicts(self, job: Job) -> dict[NodeId, Score | Refusal]:
+        """Return each node's verdict, sorted by name and including this draft's placements."""
+        there = {node: free.replicas.get(job.id, ()) for node, free in self._index.free.items()}
+        own = Counter({node: len(indexes) for node, indexes in there.items() if indexes and job.tasks is None})
+        return {node.id: self._verdict(job, node, own) for node in self._by_name}
+
+    def verdict_without(self, job: Job, assignment: Assignment) -> Score | Refusal:
+        """Return the verdict of the assignment's node, as if the assignment were released."""
+        node = self._index.state.nodes[assignment.node]
+        free = self._index.free[node.id]
+        self._index.put(node.id, free.given_back(assignment))
+        try:
+            own = own_replicas(job, self._index.state)
+            own[node.id] -= not assignment.leaving
+            return self._verdict(job, node, +own)
+        finally:
+            self._index.put(node.id, free)
+
+    def _best(self, job: Job, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
+        """Return the best node and the runners-up among the nodes that have no replica of the job."""
+        if job.spec.node is not None:
+            return self._ranked(job, own, [node for node in self._pinned(job) if node not in own])
+        if job.spec.reuse is not None and (preferred := self._with_stopped_sandbox(job, job.spec.reuse, own)):
+            return preferred
+        needs = job.spec.requirements
+        found = self._index.best(needs, 1 + NEXT_BEST)
+        kept = [
+            (score, node)
+            for node, hold in self._held.items()
+            if node not in own and not hold.keeps_from(job) and (score := self._index.offer(needs, node)) is not None
+        ]
+        if not kept:
+            return found
+        return sorted([*found, *kept], key=lambda place: (place[0], *self._named(place[1])))[: 1 + NEXT_BEST]
+
+    def _with_stopped_sandbox(self, job: Job, key: str, own: Mapping[NodeId, int]) -> list[tuple[Score, NodeId]]:
+        """Like `_best`, among the nodes that have a stopped sandbox with the key."""
+        needs, nodes = job.spec.requirements, self._index.state.nodes
+        if (key, needs) not in self._reuse_rankings:
+            self._reuse_rankings[key, needs] = ReuseRanking(self._index, key, needs, self._changed)
+        ranked = (node for node in self._reuse_rankings[key, needs].nodes() if node not in own)
+        verdicts = ((self._verdict(job, nodes[node], own), node) for node in ranked)
+        return list(islice(((found, node) for found, node in verdicts if isinstance(found, Score)), 1 + NEXT_BEST))
+
+    def _pinned(self, job: Job) -> list[NodeId]:
+        """Return the node to which the job is pinned, or nothing if no node has that name."""
+        node = self._index.by_name.get(job.spec.node or "")
+        return [] if node is None else [node]
+
+    def _ranked(self, job: Job, own: Mapping[NodeId, int], nodes: Iterable[NodeId]) -> list[tuple[Score, NodeId]]:
+        """Return those of `nodes` that can take a replica, best first."""
+        verdicts = ((self._verdict(job, self._index.state.nodes[node], own), node) for node in nodes)
+        places = [(verdict, node) for verdict, node in verdicts if isinstance(verdict, Score)]
+        return sorted(places, key=lambda place: (place[0], *self._named(place[1])))
+
+    def best_except(
+        self, job: Job, own: Mapping[NodeId, int], excluded: Collection[NodeId]
+    ) -> list[tuple[Score, NodeId]]:
+        """Return the best places outside `excluded`. Asks every node, so it is only for replicas that have failed."""
+        return self._ranked(job, own, (node for node in self._index.state.nodes if node not in excluded))[
+            : 1 + NEXT_BEST
+        ]
+
+    def _place_beside(self, job: Job, waiting: list[int], own: Mapping[NodeId, int]) -> int:
+        """Place replicas on nodes that already have one of the same job (spread=any). Return how many were placed."""
+        needs = job.spec.requirements
+        places: list[tuple[Score, str, NodeId, int]] = []
+
+        def offer(node: NodeId, there: int) -> None:
+            answer = self._index.answer(needs, node)
+            if isinstance(answer, Score) and not self._reservations.keeps_from(node, job):
+                heappush(places, (answer._replace(own_replicas=there), *self._named(node), there))
+
+        for node, there in own.items():
+            if node not in self._closed and job.spec.node in (None, self._index.state.nodes[node].name):
+                offer(node, there)
+        for number, replica in enumerate(waiting):
+            if not places:
+                return number
+            score, _, node, there = heappop(places)
+            # A heap's NEXT_BEST smallest items are among its first 2^NEXT_BEST.
+            others = [(place[0], place[2]) for place in nsmallest(NEXT_BEST, places[: 2**NEXT_BEST])]
+            self._take(job, replica, score, node, others)
+            offer(node, there + 1)
+        return len(waiting)
+
+    def _take(self, job: Job, replica: int, score: Score, node: NodeId, others: Sequence[tuple[Score, NodeId]]) -> None:
+        needs = job.spec.requirements
+        free = self._index.free[node]
+        found = fit(needs, self._index.state.nodes[node], free)
+        assert isinstance(found, Choice), f"the index says that {job.id} fits {node}, but it does not"
+        placed = Placed(
+            job=job.id,
+            revision=job.revision,
+            replica=replica,
+            attempt=job.replica(replica).attempts + 1,
+            node=node,
+            devices=found.devices,
+            score=score,
+            next_best=tuple((other, found.loss_milli) for found, other in others),
+        )
+        self.placements.append(placed)
+        self._free_before.setdefault(node, free)
+        self._taken.append((node, free))
+        self._changed.append(node)
+        self._index.put(
+            node,
+            free.without(
+                Assignment(
+                    replica=ReplicaId(job.id, replica),
+                    attempt=placed.attempt,
+                    node=node,
+                    revision=job.revision,
+                    devices=found.devices,
+                    cpus_milli=needs.cpus_milli,
+                    memory_mib=needs.memory_mib,
+                    disk_mib=needs.disk_mib,
+                )
+            ),
+        )
+        self._refusal_cache = {}
+
+    def _give_back(self, number: int) -> None:
+        """Undo the last `number` placements."""
+        for _ in range(number):
+            self._changed.append(self.placements.pop().node)
+            self._index.put(*self._taken.pop())
+        self._refusal_cache = {}
+
+    def _refusals(self, job: Job, own: Mapping[NodeId, int], given_back: int) -> tuple[Refusal, ...]:
+        """Return each node's refusal. `given_back` counts placements that were undone because the rest did not fit."""
+        needs = job.spec.requirements
+        is_shared = not own and not given_back and job.spec.node is None
+        known = self._refusal_cache.get(needs) if is_shared else None
+        if known is None:
+            verdicts = [(node, self._verdict(job, node, own)) for node in self._by_name]
+            needed = len(_starting_together(job))
+            known = tuple(
+                NotAllAtOnce(node=node.name, needed=needed, found=given_back) if isinstance(found, Score) else found
+                for node, found in verdicts
+                if given_back or not isinstance(found, Score)
+            )
+            if is_shared:
+                self._refusal_cache[needs] = known
+        return known
+
+    def _verdict(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
+        if job.spec.node is not None and job.spec.node != node.name:
+            return PinnedElsewhere(node=node.name, pinned=job.spec.node)
+        if node.id in self._closed:
+            # Report a permanent refusal first, as `obstacle` does.
+            never = self._index.answer(job.spec.requirements, node.id)
+            if not isinstance(never, Score) and is_permanent(never):
+                return replace(never, node=node.name)
+            return NotPlaceable(node=node.name, reason=self._closed[node.id])
+        if node.id in own and job.spec.spread == "node":
+            there = self._index.free[node.id].replicas[job.id]
+            is_ending = all(_ends_on(node.id, job.replica(index)) for index in there)
+            return SameJobAlreadyThere(node=node.name, replica=there[0], is_ending=is_ending)
+        found = self._index.answer(job.spec.requirements, node.id)
+        if isinstance(found, Score):
+            hold = self._held.get(node.id)
+            if hold is not None and hold.keeps_from(job):
+                return HeldForEarlier(node=node.name, job=hold.job)
+            return found._replace(own_replicas=own.get(node.id, 0))
+        return replace(found, node=node.name)
+
+    def _named(self, node: NodeId) -> tuple[str, NodeId]:
+        return self._index.state.nodes[node].name, node
+
+
+def _starting_together(job: Job) -> frozenset[int]:
+    """Return the unplaced replicas of a job whose replicas start together."""
+    if not job.starts_together:
+        return frozenset()
+    return frozenset(index for index in job.waiting_replicas() if job.replicas[index].assignment is None)
+
+
+def own_replicas(job: Job, state: ClusterState) -> Counter[NodeId]:
+    """Count the job's instances on each node, except those that are leaving. An array's tasks are not spread."""
+    copies = [copy for replica in job.replicas for copy in replica.copies] if job.tasks is None else []
+    return Counter(copy.node for copy in copies if copy.node in state.nodes and not copy.leaving)
+
+
+def _ends_on(node: NodeId, replica: Replica) -> bool:
+    """Return whether all of the replica's instances on the node are stopping."""
+    there = [copy for copy in replica.copies if copy.node == node]
+    return bool(there) and all(copy.withdrawn is not None or replica.outcome is not None for copy in there)

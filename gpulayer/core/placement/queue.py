@@ -1,0 +1,136 @@
+"""Keep the waiting jobs in queue order: by priority, then by submission.
+
+Jobs that no plan can tell apart share a class. Once one of them gets nothing, a plan skips the rest of its class, so a
+long queue of jobs that do not fit costs no more than a short one. Every update is independent of the queue's length.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Callable, Collection, Hashable, Iterator
+from hashlib import blake2b
+from heapq import heapify, heappop, heappush
+from typing import TypeAlias
+
+from gpulayer.model.cluster import Job
+from gpulayer.model.ids import JobId
+
+# How many replicas of later jobs with the same priority may overtake a waiting job. Enough to backfill short work, and
+# few enough that a whole-node job does not starve.
+PASSED_OVER_MAX = 20
+
+_Position: TypeAlias = tuple[int, int, JobId]
+
+
+def class_of(job: Job) -> Hashable:
+    """Return a key that is equal for waiting jobs of which either none fits, or the first does."""
+    spec = job.spec
+    if job.tasks is None and any(replica.copies for replica in job.replicas):
+        return job.id  # its own replicas exclude nodes
+    return spec.priority, spec.requirements, spec.node, spec.nodes, job.starts_together and job.size
+
+
+def _position(job: Job) -> _Position:
+    return -job.spec.priority, job.submitted_at_index, job.id
+
+
+class Queue:
+    def __init__(self) -> None:
+        self.jobs: dict[JobId, Job] = {}
+        """The live jobs that have a waiting replica."""
+        self.preemptible: dict[JobId, Job] = {}
+        """The preemptible jobs that hold resources."""
+        self._classes: dict[Hashable, list[_Position]] = {}
+        self._started: dict[int, list[tuple[int, JobId, int]]] = {}
+        """By priority: the submit index, id and attempts of each job that has been placed, sorted."""
+        self._digests: dict[JobId, int] = {}
+        self._digest = 0
+        self._changed: set[JobId] = set()
+
+    def update(self, old: Job | None, new: Job | None) -> None:
+        if old is not None:
+            self._remove(old)
+        if new is not None:
+            self._add(new)
+
+    def _add(self, job: Job) -> None:
+        if attempts := job.attempts:
+            insort(self._started.setdefault(job.spec.priority, []), (job.submitted_at_index, job.id, attempts))
+        if job.spec.preemptible and any(replica.copies for replica in job.replicas):
+            self.preemptible[job.id] = job
+            self._changed.add(job.id)
+        if job.is_live and job.waiting_replicas():
+            self.jobs[job.id] = job
+            self._changed.add(job.id)
+            insort(self._classes.setdefault(class_of(job), []), _position(job))
+
+    def _remove(self, job: Job) -> None:
+        if job.attempts:
+            started = self._started[job.spec.priority]
+            del started[bisect_left(started, (job.submitted_at_index, job.id))]
+        self.preemptible.pop(job.id, None)
+        self._changed.discard(job.id)
+        self._digest ^= self._digests.pop(job.id, 0)
+        if self.jobs.pop(job.id, None) is not None:
+            positions = self._classes[key := class_of(job)]
+            del positions[bisect_left(positions, _position(job))]
+            if not positions:
+                del self._classes[key]
+
+    def walk(self, may_skip: Callable[[], bool], wanted: Collection[JobId] = ()) -> Iterator[tuple[Job, bool]]:
+        """Yield the jobs in order, each with whether it is the last in the queue.
+
+        If `may_skip` returns true after a job, the rest of its class is skipped, except for the `wanted` jobs.
+        """
+        heap = [(positions[0], 0, positions) for positions in self._classes.values()]
+        last = max((positions[-1] for positions in self._classes.values()), default=None)
+        heap += [
+            (position, 1, [position]) for position in (_position(self.jobs[id]) for id in wanted if id in self.jobs)
+        ]
+        heapify(heap)
+        previous = None
+        while heap:
+            position, _, positions = heappop(heap)
+            if position == previous:
+                continue
+            previous = position
+            yield self.jobs[position[2]], position == last
+            if not may_skip() and (at := bisect_left(positions, position) + 1) < len(positions):
+                heappush(heap, (positions[at], 0, positions))
+
+    def is_overtaken_too_often(self, job: Job) -> bool:
+        """Return whether later jobs of the same or a lower priority have had PASSED_OVER_MAX attempts.
+
+        This needs no history, because every attempt of a later job started later. Removed jobs do not count.
+        """
+        passed = 0
+        for priority, started in self._started.items():
+            for submitted, _, attempts in reversed(started) if priority <= job.spec.priority else ():
+                if submitted <= job.submitted_at_index or passed >= PASSED_OVER_MAX:
+                    break
+                passed += attempts
+        return passed >= PASSED_OVER_MAX
+
+    def digest(self) -> int:
+        """Return a digest of what plans read from the waiting and the preemptible jobs."""
+        for id in self._changed:
+            job = self.jobs.get(id) or self.preemptible[id]
+            history = [
+                (each.index, each.retries, each.preemptions, [(f.node, f.at_utc) for f in each.failed_placements])
+                for each in job.replicas
+                if each.retries or each.preemptions or each.failed_placements
+            ]
+            victims = [
+                (each.index, copy.attempt, copy.withdrawn is None and each.outcome is None)
+                for each in (job.replicas if id in self.preemptible else ())
+                for copy in each.copies
+            ]
+            self._digests[id] = digest_of(id, job.revision, job.spec.priority, job.waiting_replicas(), history, victims)
+            self._digest ^= self._digests[id]
+        self._changed = set()
+        return self._digest
+
+
+def digest_of(*values: object) -> int:
+    """Hash values that have a canonical repr."""
+    return int.from_bytes(blake2b(repr(values).encode(), digest_size=8).digest(), "big")

@@ -1,0 +1,154 @@
+"""Reserve nodes for waiting jobs during one plan, so that smaller jobs behind them cannot starve them.
+
+Later jobs may backfill around a job that does not fit, except on its reserved node: the one closest to having room for
+it. There, the resource that it lacks (GPUs, CPUs, memory or disk) is withheld from lower priorities at once, and from
+its own priority after it was overtaken too often (queue.py). A gang reserves one node for each replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from itertools import islice
+from typing import Any
+
+from msgspec import Struct
+
+from gpulayer.core.placement.fit import Choice, fit, left_of
+from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.refusal import (
+    DevicesInUse,
+    NoShareFree,
+    NotEnoughGpusFree,
+    Refusal,
+    TooFewCpus,
+    TooLittleDisk,
+    TooLittleMemory,
+    is_permanent,
+)
+from gpulayer.core.placement.score import Score
+from gpulayer.model.cluster import Job
+from gpulayer.model.ids import NodeId
+from gpulayer.model.job import Requirements
+from gpulayer.model.units import MILLI
+
+# Only the first jobs in the queue get a reserved node. More reservations would idle usable capacity.
+HOLDS_MAX = 16
+_RESOURCES = ("gpus", "cpus", "memory", "disk")
+
+
+class Reservation(Struct, frozen=True, kw_only=True):
+    job: str
+    priority: int
+    is_firm: bool
+    """The reservation also applies to the job's own priority."""
+    resources: tuple[str, ...]
+    is_claim: bool = False
+    """Preemption makes room on the node. Later jobs may preempt there too, because the room is accounted for."""
+
+    def keeps_from(self, job: Job) -> bool:
+        applies = self.is_firm or job.spec.priority < self.priority
+        return applies and any(_asks_for(job.spec.requirements, each) for each in self.resources)
+
+
+class Reservations:
+    """Hides the reserved nodes in the index. The caller shows them again."""
+
+    def __init__(self, index: Index, closed: Collection[NodeId]) -> None:
+        self.held: dict[NodeId, Reservation] = {}
+        self._index, self._closed = index, closed
+
+    def keeps_from(self, node: NodeId, job: Job) -> bool:
+        return node in self.held and self.held[node].keeps_from(job)
+
+    def claim(self, node: NodeId, job: Job) -> None:
+        """Keep the room that preemption makes from all later jobs, until the last victim has stopped."""
+        earlier = self.held[node].resources if node in self.held else ()
+        resources = tuple(each for each in _RESOURCES if each in earlier or _asks_for(job.spec.requirements, each))
+        self._hold(node, job, is_firm=True, resources=resources, is_claim=True)
+
+    def reserve(self, job: Job) -> bool:
+        """Reserve the nodes that are closest to having room for a waiting job, and return whether there are any.
+
+        A reserved node only gets emptier, so the choice is stable. A firm reservation displaces a loose one, whose job
+        has not waited as long.
+        """
+        is_firm = self._index.queue.is_overtaken_too_often(job)
+        if len(self.held) >= HOLDS_MAX and not is_firm:
+            return False
+        displaceable = [node for node, hold in self.held.items() if is_firm and not hold.is_firm]
+        if job.spec.nodes is None:
+            found = list(islice(self._for_replica(job, displaceable), 1))
+        else:
+            found = self._for_gang(job, job.spec.nodes, displaceable)
+        for node, resources in found:
+            self._hold(node, job, is_firm=is_firm, resources=resources)
+        return bool(found)
+
+    def _hold(self, node: NodeId, job: Job, **details: Any) -> None:
+        self._index.hide(node)
+        self.held[node] = Reservation(job=job.name, priority=job.spec.priority, **details)
+
+    def _for_replica(self, job: Job, displaceable: list[NodeId]) -> Iterator[tuple[NodeId, tuple[str, ...]]]:
+        index, needs, is_full = self._index, job.spec.requirements, len(self.held) >= HOLDS_MAX
+        if job.spec.node is None:
+            answers, single = [] if is_full else list(index.groups(needs)), displaceable
+        else:
+            pinned = index.by_name.get(job.spec.node)
+            is_free = pinned is not None and (pinned in displaceable or not (is_full or index.is_hidden(pinned)))
+            answers, single = [], [pinned] if pinned is not None and is_free else []
+        answers += [(index.answer(needs, node), (index.state.nodes[node].name, node)) for node in single]
+        lacking = [
+            (_missing(answer), named, _lacks(answer))
+            for answer, named in answers
+            if not isinstance(answer, Score) and _lacks(answer)
+        ]
+        return ((node, (lacks,)) for _, (_, node), lacks in sorted(lacking) if self._fits_empty(needs, node))
+
+    def _for_gang(self, job: Job, size: int, displaceable: list[NodeId]) -> list[tuple[NodeId, tuple[str, ...]]]:
+        """Return a node for each replica, including nodes that have room now, or none if too few could ever run it."""
+        needs, ranked = job.spec.requirements, []
+        for id, node in self._index.state.nodes.items():
+            if id not in self._closed and (id not in self.held or id in displaceable):
+                answer = self._index.answer(needs, id)
+                if isinstance(answer, Score) or _lacks(answer):
+                    ranked.append((0 if isinstance(answer, Score) else _missing(answer), node.name, id))
+        nodes = list(islice((id for _, _, id in sorted(ranked) if self._fits_empty(needs, id)), size))
+        resources = tuple(each for each in _RESOURCES if _asks_for(needs, each))
+        return [(node, resources) for node in nodes] if len(nodes) == size and resources else []
+
+    def _fits_empty(self, needs: Requirements, id: NodeId) -> bool:
+        node = self._index.state.nodes[id]
+        return isinstance(fit(needs, node, left_of(node)), Choice)
+
+
+def _lacks(refusal: Refusal) -> str:
+    """Return the resource that is lacking, if other jobs could release it."""
+    if is_permanent(refusal):
+        return ""
+    match refusal:
+        case NotEnoughGpusFree() | NoShareFree() | DevicesInUse():
+            return "gpus"
+        case TooFewCpus():
+            return "cpus"
+        case TooLittleMemory():
+            return "memory"
+        case TooLittleDisk():
+            return "disk"
+        case _:
+            return ""
+
+
+def _asks_for(needs: Requirements, what: str) -> bool:
+    asked = {"gpus": needs.gpus_milli, "cpus": needs.cpus_milli, "memory": needs.memory_mib, "disk": needs.disk_mib}
+    return bool(asked[what])
+
+
+def _missing(refusal: Refusal) -> int:
+    """Return how many GPUs must become free. Any other shortage counts as one."""
+    match refusal:
+        case NotEnoughGpusFree(needed=needed, free=free):
+            return needed - free
+        case DevicesInUse(needed_milli=needed_milli, free=free):
+            return max(1, needed_milli // MILLI - free)
+        case _:
+            return 1

@@ -1,0 +1,96 @@
+"""The parts of a job's status that concern arrays, retries, dependencies and preemption. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from gpulayer.model import ranges
+from gpulayer.model.cluster import Job, Replica
+from gpulayer.model.replica import Reason
+
+_NAMED_MAX = 3
+
+
+class TasksView(Struct, frozen=True, kw_only=True):
+    """The tasks of an array by state. Each task is in exactly one set."""
+
+    succeeded: ranges.Ranges
+    failed: ranges.Ranges
+    cancelled: ranges.Ranges
+    running: ranges.Ranges
+    waiting: ranges.Ranges
+    """Not started, or waiting to start again. When the array has ended, they never started."""
+    retries: int
+    parallelism: int
+
+
+def tasks_view(job: Job) -> TasksView | None:
+    if (tasks := job.tasks) is None:
+        return None
+    return TasksView(
+        succeeded=tasks.succeeded,
+        failed=tasks.failed,
+        cancelled=tasks.cancelled,
+        running=ranges.of(each.index for each in job.replicas if each.copies),
+        waiting=ranges.joined((tasks.pending, ranges.of(each.index for each in job.replicas if not each.copies))),
+        retries=tasks.retries + sum(each.retries for each in job.replicas),
+        parallelism=job.spec.tasks_at_once,
+    )
+
+
+def shown_replicas(job: Job, also: Iterable[int] = ()) -> Iterable[Replica]:
+    """Return the replicas of a status. An array shows the tasks in progress, the latest failures, and `also`."""
+    if (tasks := job.tasks) is None:
+        return job.replicas
+    indices = {*also, *(each.index for each in tasks.records if ranges.contains(tasks.failed, each.index))}
+    if job.stopping is None and not job.replicas:
+        indices.update(tasks.pending[:1])  # its reason explains why nothing runs
+    shown = {index: job.replica(index) for index in indices} | {each.index: each for each in job.replicas}
+    if job.stopping is not None:
+        never = replace(
+            job.stopping, result="cancelled", exit=None, reason=Reason(code="cancelled", text="not started")
+        )
+        shown |= {at: replace(each, outcome=never) for at, each in shown.items() if ranges.contains(tasks.pending, at)}
+    return [shown[index] for index in sorted(shown)]
+
+
+def reason_not_queued(job: Job, replica: Replica) -> Reason | None:
+    """Return why an unplaced replica is not in the queue, if it waits for something other than resources."""
+    if job.awaited:
+        names = ", ".join(name for _, name in job.awaited[:_NAMED_MAX])
+        more = f" and {len(job.awaited) - _NAMED_MAX} more" if len(job.awaited) > _NAMED_MAX else ""
+        hint = f"see `gpulayer job status {job.awaited[0][1]}`"
+        return Reason(code="dependency", text=f"waiting for {names}{more} to succeed", hint=hint)
+    if replica.retry_at_utc and replica.last_failure is not None:
+        text = f"retry {replica.retries} of {job.spec.retries} after: {replica.last_failure.text}"
+        return Reason(code="retrying", text=text)
+    stopping = (copy.withdrawn for copy in replica.others if copy.withdrawn is not None)
+    if job.spec.is_at_most_once and (why := next((each for each in stopping if each.code == "preempted"), None)):
+        return replace(why, text=f"{why.text}; stopping, and then back in the queue")
+    return None
+
+
+def next_while_waiting(replica: Replica, reason: Reason | None, now_utc: float) -> str:
+    """Return what happens next, if one of this module's reasons decides that."""
+    match reason.code if reason is not None else "":
+        case "dependency":
+            return "starts when these jobs have succeeded, and fails if one does not"
+        case "retrying":
+            return f"returns to the queue in {max(1, math.ceil(replica.retry_at_utc - now_utc))} s"
+        case _:
+            return ""
+
+
+def history_of(job: Job, replica: Replica) -> Iterable[str]:
+    """Describe a replica's retries, and both sides of preemption, for `job explain`."""
+    if replica.last_failure is not None:
+        yield f"used {replica.retries} of {job.spec.retries} retries; the last one after: {replica.last_failure.text}"
+    if replica.preemptions:
+        times = "once" if replica.preemptions == 1 else f"{replica.preemptions} times, last"
+        yield f"preempted {times} by {replica.preempted_by}, which used no retry"
+    if job.preempted:
+        yield f"this job preempted {', '.join(job.preempted)}"

@@ -1,0 +1,83 @@
+"""The jobs of the replicated state, with indexes that keep a long queue from slowing other work.
+
+The indexes are derived from the jobs and are not stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Protocol, TypeVar
+
+from gpulayer.model.ids import JobId
+from gpulayer.model.shared_map import SharedMap
+
+# Bounds the bit set of a name's suffixes to 4 KiB. Higher suffixes are found by searching.
+_SUFFIX_MAX = 2**15
+
+
+class _Indexed(Protocol):
+    @property
+    def id(self) -> JobId: ...
+    @property
+    def name(self) -> str: ...
+    @property
+    def is_live(self) -> bool: ...
+    @property
+    def is_active(self) -> bool: ...
+
+
+Job = TypeVar("Job", bound=_Indexed)
+
+
+class JobTable(SharedMap[JobId, Job]):
+    __slots__ = ("_suffixes", "active", "live_names")
+
+    def __init__(self, jobs: Mapping[JobId, Job] | None = None) -> None:
+        super().__init__(jobs)
+        self.live_names: SharedMap[str, JobId] = SharedMap()
+        self.active: SharedMap[JobId, Job] = SharedMap()
+        self._suffixes: SharedMap[str, int] = SharedMap()
+        """Bit n is set if a live job is named KEY-n."""
+        self._index((None, job) for job in self.values())
+
+    def with_jobs(self, jobs: Iterable[Job]) -> JobTable[Job]:
+        return self._with({job.id: job for job in jobs})
+
+    def without(self, ids: Iterable[JobId]) -> JobTable[Job]:
+        return self._with(dict.fromkeys(ids))
+
+    def lowest_suffix(self, name: str) -> int:
+        """Return a number from 2 on, below which every NAME-n is in use."""
+        taken: int = self._suffixes.get(name, 0) | 0b11
+        return (~taken & (taken + 1)).bit_length() - 1
+
+    def _with(self, changes: Mapping[JobId, Job | None]) -> JobTable[Job]:
+        if not changes:
+            return self
+        made, jobs = JobTable.__new__(JobTable), self.changed(changes)
+        made._base, made._recent, made._merged, made._size = jobs._base, jobs._recent, jobs._merged, jobs._size
+        made.live_names, made.active, made._suffixes = self.live_names, self.active, self._suffixes
+        made._index((self.get(id), job) for id, job in changes.items())
+        return made
+
+    def _index(self, changes: Iterable[tuple[Job | None, Job | None]]) -> None:
+        names: dict[str, JobId | None] = {}
+        active: dict[JobId, Job | None] = {}
+        for old, new in changes:
+            was_live, is_live = old is not None and old.is_live, new is not None and new.is_live
+            if old is not None and was_live and not is_live:
+                names.setdefault(old.name, None)
+            elif new is not None and is_live and not was_live:
+                names[new.name] = new.id
+            if new is not None and is_live and new.is_active:
+                active[new.id] = new
+            elif old is not None and old.id in self.active:
+                active[old.id] = None
+        suffixes: dict[str, int] = {}
+        for name, id in names.items():
+            stem, _, digits = name.rpartition("-")
+            if digits.isdecimal() and digits[0] != "0" and (number := int(digits)) < _SUFFIX_MAX:
+                taken = suffixes.get(stem, self._suffixes.get(stem, 0))
+                suffixes[stem] = taken & ~(1 << number) if id is None else taken | 1 << number
+        self.live_names, self.active = self.live_names.changed(names), self.active.changed(active)
+        self._suffixes = self._suffixes.changed({stem: taken or None for stem, taken in suffixes.items()})
