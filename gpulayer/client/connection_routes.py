@@ -5,15 +5,17 @@ Pure. The transports try the routes in order, starting with the one that worked 
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Iterator
 from functools import cached_property
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from gpulayer.client.address import Address, Secure, Trust, not_logged_in
 from gpulayer.client.exchange import CONNECT_SECONDS_MAX, request_headers
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
 from gpulayer.model.redaction import WithSecrets
+
+if TYPE_CHECKING:
+    import ssl
 
 # A host that is off never refuses a connection. A second allows for three round trips around the world.
 FIRST_TRY_SECONDS = 1.0
@@ -38,6 +40,8 @@ class Route(WithSecrets, frozen=True, dict=True):
     @cached_property
     def context(self) -> ssl.SSLContext:
         """A TLS context that trusts only this CA, for any host name."""
+        import ssl  # takes almost as long as Python takes to start
+
         assert self.trust is not None
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3

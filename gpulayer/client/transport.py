@@ -1,4 +1,4 @@
-"""Send requests with http.client. Every wait is bounded, and every failure is a GpulayerError.
+"""Send requests on blocking sockets. Every wait is bounded, and every failure is a GpulayerError.
 
 httpx takes longer to import than most commands take to run. Each request has its own connection, which costs 0.1 ms
 locally and leaves nothing to share between threads.
@@ -6,16 +6,12 @@ locally and leaves nothing to share between threads.
 
 from __future__ import annotations
 
-import http.client
 import socket
-import ssl
 import struct
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import closing
 from typing import Any, TypeAlias, TypeVar, assert_never
-
-from msgspec import Struct
 
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.client.calls import Call, Feed
@@ -23,7 +19,6 @@ from gpulayer.client.connection_routes import Route, Routes, wrong_authority
 from gpulayer.client.exchange import (
     ANSWER_BYTES_MAX,
     ANSWER_SECONDS_MAX,
-    CONNECT_SECONDS_MAX,
     NoAnswer,
     connectable,
     document_in,
@@ -33,25 +28,12 @@ from gpulayer.client.exchange import (
     no_answer,
     not_connected,
 )
+from gpulayer.client.http_connection import HttpConnection
 from gpulayer.client.stream import Lines, OutageReporter, StreamLost, StreamState
 from gpulayer.model.errors import GpulayerError, PermissionDenied, Unreachable
 
 T = TypeVar("T")
-IdleConnections: TypeAlias = list[tuple[http.client.HTTPConnection, Route]]
-
-_READ_BYTES = 256 * 1024
-
-
-class OpenResponse(Struct, frozen=True):
-    """A response whose body is still arriving. Readers use `socket` to set a timeout for each read."""
-
-    response: http.client.HTTPResponse
-    socket: socket.socket
-    connection: http.client.HTTPConnection
-
-    def close(self) -> None:
-        self.response.close()
-        self.connection.close()
+IdleConnections: TypeAlias = list[tuple[HttpConnection, Route]]
 
 
 class Transport:
@@ -65,8 +47,8 @@ class Transport:
         """Send a request and return its result. Raises the error that the response describes."""
         opened = self.open(call, call.path)
         try:
-            content = _whole(opened.response)
-        except (OSError, http.client.HTTPException) as error:
+            content = opened.read_all(ANSWER_BYTES_MAX)
+        except OSError as error:
             raise self._no_answer(error) from error
         finally:
             opened.close()
@@ -100,30 +82,28 @@ class Transport:
                 pause_seconds = stream.pause_after(error, time.monotonic())
             time.sleep(pause_seconds)
 
-    def open(self, call: Call[Any] | Feed[Any], path: str, seconds: float = ANSWER_SECONDS_MAX) -> OpenResponse:
+    def open(self, call: Call[Any] | Feed[Any], path: str, seconds: float = ANSWER_SECONDS_MAX) -> HttpConnection:
         """Send a request and return once a successful response has begun. The caller reads and closes it."""
         connection, route = self._connected()
         try:
-            connection.sock.settimeout(seconds)
-            connected = connection.sock
+            connection.socket.settimeout(seconds)
             headers = route.headers | (dict(call.headers) if isinstance(call, Call) else {})
             content = None
             if call.body is not None:
                 content = encoded(call.body)
                 headers["Content-Type"] = "application/json"
             try:
-                connection.request(call.method, path, body=content, headers=headers)
-                response = connection.getresponse()
-                if response.status < 400:
-                    return OpenResponse(response, connected, connection)
-                content = _whole(response)
-            except (OSError, http.client.HTTPException) as error:
+                status = connection.request(call.method, path, headers, content)
+                if status < 400:
+                    return connection
+                content = connection.read_all(ANSWER_BYTES_MAX)
+            except OSError as error:
                 raise self._no_answer(error) from error
         except BaseException:
             connection.close()
             raise
         connection.close()
-        raise error_in(content, response.status)
+        raise error_in(content, status)
 
     def post_bytes(self, path: str, content: bytes, idle: IdleConnections) -> None:
         """Send a binary body on a connection from `idle` or a new one, and leave the connection there for reuse."""
@@ -132,22 +112,24 @@ class Transport:
         except IndexError:
             connection, route = self._connected()
         try:
-            connection.sock.settimeout(ANSWER_SECONDS_MAX)
-            connection.request("POST", path, content, route.headers | {"Content-Type": "application/octet-stream"})
-            response = connection.getresponse()
-            answer = _whole(response)
-        except (OSError, http.client.HTTPException) as error:
+            connection.socket.settimeout(ANSWER_SECONDS_MAX)
+            headers = route.headers | {"Content-Type": "application/octet-stream"}
+            status = connection.request("POST", path, headers, content)
+            answer = connection.read_all(ANSWER_BYTES_MAX)
+        except OSError as error:
             connection.close()
             raise self._no_answer(error) from error
-        if not response.will_close:
+        if connection.is_reusable:
             idle.append((connection, route))
-        if response.status >= 400:
-            raise error_in(answer, response.status)
+        else:
+            connection.close()
+        if status >= 400:
+            raise error_in(answer, status)
 
     def connect(self) -> tuple[socket.socket, Mapping[str, str]]:
         """Return a new connection to the daemon, and the headers that a request on it needs."""
         connection, route = self._connected()
-        return connection.sock, route.headers
+        return connection.socket, route.headers
 
     def peer_pid(self) -> int | None:
         """Return the pid of the daemon behind a Unix socket, or None for other addresses."""
@@ -155,11 +137,11 @@ class Transport:
             return None
         connection, _ = self._connected()
         try:
-            return pid_behind(connection.sock)
+            return pid_behind(connection.socket)
         finally:
             connection.close()
 
-    def _connected(self) -> tuple[http.client.HTTPConnection, Route]:
+    def _connected(self) -> tuple[HttpConnection, Route]:
         failed: list[GpulayerError] = []
         for route, seconds in self._routes:
             try:
@@ -168,10 +150,7 @@ class Transport:
                 failed.append(error)
                 continue
             self._routes.mark_working(route)
-            # http.client does not use this name, because the Host header is set explicitly.
-            connection = http.client.HTTPConnection("localhost", timeout=CONNECT_SECONDS_MAX)
-            connection.sock = connected
-            return connection, route
+            return HttpConnection(connected), route
         raise self._routes.best_error(failed)
 
     def _no_answer(self, error: Exception) -> NoAnswer:
@@ -186,18 +165,17 @@ def pid_behind(connected: socket.socket) -> int | None:
     return pid or None
 
 
-def _documents(opened: OpenResponse, stream: StreamState) -> Generator[Any, None, None]:
+def _documents(opened: HttpConnection, stream: StreamState) -> Generator[Any, None, None]:
     """Yield the documents of one connection until the daemon ends the stream."""
     lines = Lines()
     try:
         while True:
             opened.socket.settimeout(stream.read_timeout(time.monotonic()))
             try:
-                chunk = opened.response.read1(_READ_BYTES)
+                chunk = opened.read_some()
             except TimeoutError:
                 raise stream.silence(time.monotonic()) from None
-            except (OSError, http.client.HTTPException, ValueError) as error:
-                # http.client raises ValueError for a truncated chunk length.
+            except OSError as error:
                 raise StreamLost() from error
             if not chunk:
                 break
@@ -205,14 +183,6 @@ def _documents(opened: OpenResponse, stream: StreamState) -> Generator[Any, None
         yield from lines.rest()
     finally:
         opened.close()
-
-
-def _whole(response: http.client.HTTPResponse) -> bytes:
-    """Read the whole body. With a size limit, http.client does not report a truncated one by itself."""
-    content = response.read(ANSWER_BYTES_MAX)
-    if response.length:
-        raise http.client.IncompleteRead(content, response.length)
-    return content
 
 
 def _connect(route: Route, seconds: float) -> socket.socket:
@@ -226,8 +196,6 @@ def _connect(route: Route, seconds: float) -> socket.socket:
                 return _connect_tls(route, seconds)
             case _:
                 assert_never(route.address)
-    except ssl.SSLCertVerificationError as error:
-        raise wrong_authority(route) from error
     except OSError as error:
         raise not_connected(route.address, error) from error
 
@@ -239,12 +207,16 @@ def _connect_tcp(host: str, port: int, seconds: float) -> socket.socket:
 
 
 def _connect_tls(route: Route, seconds: float) -> socket.socket:
+    import ssl
+
     context = route.context  # report an invalid CA before connecting
     connected = _connect_tcp(*route.endpoint, seconds)
     try:
         return context.wrap_socket(connected, server_hostname=route.endpoint[0])
-    except BaseException:
+    except BaseException as error:
         connected.close()
+        if isinstance(error, ssl.SSLCertVerificationError):
+            raise wrong_authority(route) from error
         raise
 
 
