@@ -1,10 +1,12 @@
 """Measure the cost of consensus through the API, and the outage after a leader fails.
 
     python -m tests.bench.bench_cluster_api latency|throughput|kill|power|handover|hang|idle [--nodes 3] [--turns 20]
+    python -m tests.bench.bench_cluster_api submits [--release] [--turns 5]
 
 Needs root: each daemon runs in its own network namespace, and all share one disk. The last line of output is JSON, in
 seconds unless a key names another unit. Write measurements are interleaved with a bare fsync as a baseline. If etcd is
-installed, latency and idle also measure it on the same hosts.
+installed, latency and idle also measure it on the same hosts. `submits --release` alternates between the current code
+and the release in tests/compat, with a new cluster for each turn.
 """
 
 from __future__ import annotations
@@ -12,13 +14,14 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import selectors
 import socket
 import statistics
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from http.client import HTTPException
 from pathlib import Path
@@ -27,11 +30,13 @@ from gpulayer.client.exchange import connectable
 from tests.bench import etcd
 from tests.bench.bench_log_commit import bare_fsync
 from tests.bench.etcd import read_answer
+from tests.compat.release import extract
 from tests.hosts.chaos import wait_until_all_vote
 from tests.hosts.hosts import Cluster, Node
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import GPULAYER, Daemon, wait_for
 
 CLIENTS = 64
+SUBMITS_SECONDS = 4.0
 # 200: the previous leader committed the request, but its response was lost.
 DONE = (200, 201)
 JOB = b'{"kind": "batch", "command": ["true"], "cpus": 100000}'
@@ -39,9 +44,11 @@ JOB = b'{"kind": "batch", "command": ["true"], "cpus": 100000}'
 
 
 @contextmanager
-def cluster_of(nodes: int) -> Iterator[Cluster]:
+def cluster_of(nodes: int, command: Sequence[str] = GPULAYER) -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory(dir=os.environ.get("BENCH_DIRECTORY")) as directory:
         cluster = Cluster(Path(directory), nodes)
+        for node in cluster.nodes:
+            node.command = list(node.host.inside(*command))
         try:
             cluster.start()
             wait_until_all_vote(cluster)
@@ -64,31 +71,35 @@ def leader_of(cluster: Cluster, *, but: Node | None = None) -> Node:
 class Caller:
     """A minimal HTTP client on one persistent connection, so that the daemon dominates the measurement."""
 
-    def __init__(self, node: Node) -> None:
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._socket.settimeout(30)
+    def __init__(self, node: Daemon) -> None:
+        self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.socket.settimeout(30)
         with connectable(str(node.socket)) as path:
-            self._socket.connect(path)
+            self.socket.connect(path)
         self.last = ""
 
     def submit(self, key: str = "") -> int:
-        status, answer = self._call("/v1/jobs", JOB, key)
+        self.send("/v1/jobs", JOB, key)
+        return self.receive()
+
+    def cancel_last(self) -> None:
+        """Cancel the last job, so that the queue stays short."""
+        self.send(f"/v1/jobs/{self.last}/cancel", b"{}")
+        self.receive()
+
+    def receive(self) -> int:
+        status, answer = read_answer(self.socket)
         if status == 201:
             self.last = answer.partition(b'"id":')[2].split(b'"')[1].decode()
         return status
 
-    def cancel_last(self) -> None:
-        """Cancel the last job, so that the queue, which the leader scans on every submit, stays short."""
-        self._call(f"/v1/jobs/{self.last}/cancel", b"{}", "")
-
-    def _call(self, path: str, body: bytes, key: str) -> tuple[int, bytes]:
+    def send(self, path: str, body: bytes, key: str = "") -> None:
         more = f"Idempotency-Key: {key}\r\n" if key else ""
         head = (
             f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
             f"{more}Content-Length: {len(body)}\r\n\r\n"
         )
-        self._socket.sendall(head.encode() + body)
-        return read_answer(self._socket)
+        self.socket.sendall(head.encode() + body)
 
 
 def spread(seconds: list[float]) -> dict[str, float]:
@@ -153,6 +164,65 @@ def throughput(cluster: Cluster, turns: int) -> dict[str, object]:
     for thread in threads:
         thread.join()
     return {"clients": CLIENTS, "seconds": turns, "writes_per_second": round(sum(counts) / turns)}
+
+
+def load(cluster: Cluster, seconds: float, *, cancels: bool) -> dict[str, float]:
+    """Keep CLIENTS requests in flight at the leader, from one thread. With `cancels`, every job is cancelled again."""
+    leader = leader_of(cluster)
+    before = {node.name: cpu_seconds(node.pid) for node in cluster.nodes}
+    began, writes = time.perf_counter(), 0
+    with selectors.DefaultSelector() as waiting:
+        for _ in range(CLIENTS):
+            caller = Caller(leader)
+            caller.send("/v1/jobs", JOB)
+            waiting.register(caller.socket, selectors.EVENT_READ, caller)
+        while waiting.get_map():
+            for ready, _ in waiting.select():
+                caller = ready.data
+                status = caller.receive()
+                assert status in (200, 201, 202), status
+                writes += 1
+                if cancels and status == 201:
+                    caller.send(f"/v1/jobs/{caller.last}/cancel", b"{}")
+                elif time.perf_counter() < began + seconds:
+                    caller.send("/v1/jobs", JOB)
+                else:
+                    waiting.unregister(caller.socket)
+                    caller.socket.close()
+    elapsed = time.perf_counter() - began
+    time.sleep(0.5)  # the followers finish applying
+    cpu = {node.name: 1000 * (cpu_seconds(node.pid) - before[node.name]) / writes for node in cluster.nodes}
+    return {"per_second": writes / elapsed, "leader_cpu_ms": cpu[leader.name], "all_cpu_ms": sum(cpu.values())}
+
+
+def submits(nodes: int, turns: int, *, with_release: bool) -> dict[str, object]:
+    """Measure writes per second and CPU per write: with a short queue (`submit_and_cancel`), then with a growing one.
+
+    The figures are medians of the turns, and `ratio` is the median of each turn's ratio to the release.
+    """
+    found: dict[str, dict[str, list[dict[str, float]]]] = {"submit_and_cancel": {}, "submit": {}}
+    with tempfile.TemporaryDirectory() as directory:
+        commands = {"current": GPULAYER} | ({"release": extract(Path(directory)).command} if with_release else {})
+        for turn in range(turns):
+            for version in sorted(commands, reverse=turn % 2 == 1):
+                with cluster_of(nodes, commands[version]) as cluster:
+                    load(cluster, 0.5, cancels=True)
+                    for kind, versions in found.items():
+                        figures = load(cluster, SUBMITS_SECONDS, cancels=kind == "submit_and_cancel")
+                        versions.setdefault(version, []).append(figures)
+                        print(f"turn {turn}: {version} {kind} {_medians([figures])}", file=sys.stderr)
+    result: dict[str, object] = {"clients": CLIENTS}
+    for kind, versions in found.items():
+        row: dict[str, object] = {version: _medians(each) for version, each in versions.items()}
+        if with_release:
+            pairs = zip(versions["current"], versions["release"], strict=True)
+            row["ratio"] = round(statistics.median(new["per_second"] / old["per_second"] for new, old in pairs), 2)
+        result[kind] = row
+    return result
+
+
+def _medians(turns: list[dict[str, float]]) -> dict[str, float]:
+    return {key: round(statistics.median(each[key] for each in turns), 3) for key in turns[0]}
 
 
 def outages(cluster: Cluster, turns: int, end: Callable[[Node], None]) -> dict[str, object]:
@@ -276,9 +346,9 @@ def idle(cluster: Cluster, turns: int) -> dict[str, object]:
     time.sleep(10.0)
     pids = {node.name: node.pid for node in cluster.nodes}
     pids |= {f"etcd-{number}": each.pid for number, each in enumerate(yardstick.processes if yardstick else (), 1)}
-    before = {name: _cpu_seconds(pid) for name, pid in pids.items()}
+    before = {name: cpu_seconds(pid) for name, pid in pids.items()}
     time.sleep(3 * turns)
-    cpu = {name: round(100 * (_cpu_seconds(pid) - before[name]) / (3 * turns), 2) for name, pid in pids.items()}
+    cpu = {name: round(100 * (cpu_seconds(pid) - before[name]) / (3 * turns), 2) for name, pid in pids.items()}
     if yardstick is not None:
         yardstick.close()
 
@@ -301,9 +371,9 @@ def idle(cluster: Cluster, turns: int) -> dict[str, object]:
     }
 
 
-def _cpu_seconds(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of all threads of a process, from the clock that clock_getcpuclockid(3) names."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def _rss_mib(pid: int) -> float:
@@ -324,12 +394,16 @@ MEASURES: dict[str, Callable[[Cluster, int], dict[str, object]]] = {
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=sorted(MEASURES))
+    parser.add_argument("what", choices=sorted([*MEASURES, "submits"]))
     parser.add_argument("--nodes", type=int, default=3)
-    parser.add_argument("--turns", type=int, default=20)
+    parser.add_argument("--turns", type=int, help="default: 20, or 5 for submits")
+    parser.add_argument("--release", action="store_true", help="for submits: also measure the release")
     given = parser.parse_args()
-    with cluster_of(given.nodes) as cluster:
-        found = MEASURES[given.what](cluster, given.turns)
+    if given.what == "submits":
+        found = submits(given.nodes, given.turns or 5, with_release=given.release)
+    else:
+        with cluster_of(given.nodes) as cluster:
+            found = MEASURES[given.what](cluster, given.turns or 20)
     print(json.dumps({"what": given.what, "nodes": given.nodes} | found))
     return 0
 
