@@ -13,6 +13,8 @@ from starlette.responses import Response
 from gpulayer import __version__
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import ClusterView, view_of
+from gpulayer.core.views.job_status import is_waiting
+from gpulayer.model import ranges
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.nodes import gpu_stock, resources_to_json
 
@@ -75,22 +77,32 @@ class _Scrape:
         return _gauges("gpulayer_gpus", "GPUs by model and state; each counts once.", ("model", "state"), counts)
 
     def _jobs(self) -> Iterator[Metric]:
+        """Count jobs and replicas. Thousands of jobs may be queued or have ended, so no view is built for those."""
         jobs: Counter[tuple[str, ...]] = Counter()
         replicas: Counter[tuple[str, ...]] = Counter()
         restarts = 0
-        for job in self._moment.state.jobs.values():
-            if job.outcome is not None:  # thousands of ended jobs may be kept, so no view is built for them
+        table = self._moment.state.job_table
+        for job in table.values():
+            if job.outcome is not None:
                 jobs[(job.outcome.result,)] += 1
                 restarts += job.outcome.restarts
                 replicas[("ended",)] += job.size
                 continue
-            seen = self._moment.view(job)
-            jobs[(seen.state,)] += 1
-            restarts += seen.restarts
-            for replica in seen.replicas:
-                replicas[(replica.state,)] += 1
+            if job.id not in table.active and is_waiting(job):
+                jobs[("waiting",)] += 1
+                replicas[("waiting",)] += len(job.wanted)
+            else:
+                seen = self._moment.view(job)
+                jobs[(seen.state,)] += 1
+                restarts += seen.restarts
+                stored = {replica.index for replica in job.replicas}
+                replicas.update((replica.state,) for replica in seen.replicas if replica.index in stored)
+            if job.tasks is not None:
+                pending = ranges.count(job.tasks.pending) if job.stopping is None else 0
+                replicas[("waiting",)] += pending
+                replicas[("ended",)] += job.size - len(job.replicas) - pending
         yield _gauges("gpulayer_jobs", "Retained jobs by state.", ("state",), jobs)
-        yield _gauges("gpulayer_replicas", "Replicas of retained jobs by state.", ("state",), replicas)
+        yield _gauges("gpulayer_replicas", "Replicas of retained jobs by state.", ("state",), +replicas)
         total = CounterMetricFamily("gpulayer_replica_restarts", "Restarts of the replicas of retained jobs.")
         total.add_metric([], restarts)
         yield total
