@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping
 from hashlib import sha256
 from io import BytesIO
 from threading import RLock
-from typing import Any, Literal, NewType, NoReturn, TypeGuard, TypeVar, Union, cast, overload
+from typing import Any, Literal, NewType, NoReturn, TypeAlias, TypeGuard, TypeVar, Union, cast, overload
 
 import cbor2
 from msgspec import NODEFAULT, UNSET, Struct
@@ -31,6 +31,9 @@ from gpulayer.model.wire_names import wire_fields, wire_name
 
 T = TypeVar("T")
 _Coder = Callable[[Any], Any]
+_Entries: TypeAlias = dict[str, tuple[object, bytes]]
+EntryCache: TypeAlias = dict[str, _Entries]
+"""By field and key: each value of a large mapping, with the encoded entry."""
 
 # Limits what a peer can make this node read; a normal message has at most 1 MiB of entries.
 BYTES_MAX = 16 * 1024 * 1024
@@ -40,7 +43,7 @@ INT_MIN = -(2**63)
 INT_MAX = 2**64 - 1
 _TAG = ""
 _TEXT_MAX_IN_MESSAGE = 80
-_ENTRIES_AT_ONCE = 64
+_SMALL_MAP_MAX = 64
 
 
 class DecodeError(ValueError):
@@ -62,10 +65,13 @@ def encode(value: Any) -> bytes:
         raise EncodeError(f"{type(value).__name__}: invalid Unicode: {exc.reason}") from exc
 
 
-def encode_large(value: Any) -> bytes:
-    """Return the same bytes as `encode`, but encode large mappings in chunks, to save memory and yield the GIL."""
+def encode_large(value: Any, cache: EntryCache | None = None) -> bytes:
+    """Return the same bytes as `encode`, but encode large mappings by entry, to save memory and yield the GIL.
+
+    With the `cache` of an earlier call, only the entries that have been replaced since then are encoded.
+    """
     record = _record(type(value))
-    fields_written = record.encode_parts(value)
+    fields_written = record.encode_parts(value, {} if cache is None else cache)
     name = cbor2.dumps(_TAG) + cbor2.dumps(record.name)
     return b"".join([_map_head(len(fields_written) + 1), name, *(part for each in fields_written for part in each)])
 
@@ -137,13 +143,15 @@ def _is_str(value: object) -> bool:
     return type(value) is str
 
 
-def _map_parts(content: Mapping[str, Any], write: _Coder) -> list[bytes]:
-    names = [name for name, _ in sorted(((name, None) for name in content), key=_by_encoded_text)]
-    parts = [_map_head(len(names))]
-    for start in range(0, len(names), _ENTRIES_AT_ONCE):
-        some = write({name: content[name] for name in names[start : start + _ENTRIES_AT_ONCE]})
-        parts += [cbor2.dumps(name) + cbor2.dumps(item) for name, item in some.items()]
-    return parts
+def _encoded_entries(content: Mapping[str, Any], write: _Coder, known: _Entries) -> _Entries:
+    """Return the entries in canonical order."""
+    entries: _Entries = {}
+    for name, item in sorted(content.items(), key=_by_encoded_text):
+        entry = known.get(name)
+        if entry is None or entry[0] is not item:
+            entry = item, cbor2.dumps(write({name: item}))[1:]  # without the head of the map
+        entries[name] = entry
+    return entries
 
 
 def _map_head(size: int) -> bytes:
@@ -222,7 +230,7 @@ class _Record:
                 written[name] = raw
         return written
 
-    def encode_parts(self, value: object) -> list[list[bytes]]:
+    def encode_parts(self, value: object, cache: EntryCache) -> list[list[bytes]]:
         """Return the CBOR chunks of each field that `encode` would write."""
         if type(value) is not self.kind:
             raise EncodeError(f"expected {self.name}, found {type(value).__name__}")
@@ -230,9 +238,11 @@ class _Record:
         for name, attribute, write, _, written_default in self._writers:
             content = getattr(value, attribute)
             try:
-                if isinstance(content, Mapping) and len(content) > _ENTRIES_AT_ONCE and all(map(_is_str, content)):
-                    parts = _map_parts(content, write)
+                if isinstance(content, Mapping) and len(content) > _SMALL_MAP_MAX and all(map(_is_str, content)):
+                    entries = cache[name] = _encoded_entries(content, write, cache.get(name, {}))
+                    parts = [_map_head(len(entries)), *(data for _, data in entries.values())]
                 else:
+                    cache.pop(name, None)
                     raw = write(content)
                     if raw == written_default:
                         continue

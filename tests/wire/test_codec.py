@@ -146,6 +146,16 @@ def test_a_state_is_written_in_parts_and_the_same(state: ClusterState) -> None:
     assert encode_large(many) == encode(many)
 
 
+@given(st.lists(st.dictionaries(st.integers(0, 99).map(str), st.none() | st.integers(0, 9)), max_size=5))
+@settings(max_examples=30)
+def test_cached_entries_never_change_the_bytes(changes):
+    counts, cache = dict.fromkeys(map(str, range(70)), 0), {}
+    for change in [{}, *changes]:
+        counts = {host: count for host, count in (counts | change).items() if count is not None}
+        assert encode_large(Counted(by_host=counts), cache) == encode(Counted(by_host=counts))
+        assert cache.get("by_host", {}).keys() <= counts.keys()
+
+
 def test_maps_are_in_the_order_of_canonical_cbor() -> None:
     raw = cbor2.loads(encode(Everything(**{**_fields(PLAIN), "by_host": {Host("bb"): 1, Host("c"): 2, Host("a"): 3}})))
     assert list(raw["by_host"]) == ["a", "c", "bb"]

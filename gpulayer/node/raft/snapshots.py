@@ -16,7 +16,7 @@ from gpulayer.core.replicated_state import ReplicatedState
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId
 from gpulayer.runtime.storage.raft_store import LogStore
-from gpulayer.wire.codec import decode, encode_large
+from gpulayer.wire.codec import EntryCache, decode, encode_large
 
 log = structlog.get_logger()
 
@@ -33,6 +33,7 @@ class Snapshots:
         self._every, self._index = every, 0
         self._bases: deque[ClusterState] = deque(maxlen=BASES_KEPT)
         self._received: dict[int, tuple[ClusterState, bytes]] = {}
+        self._encoded: EntryCache = {}
         self._replays = trio.CapacityLimiter(1)
 
     def start_from(self, state: ClusterState) -> None:
@@ -54,8 +55,8 @@ class Snapshots:
     async def save(self, state: ClusterState, current_store: Callable[[], LogStore | None]) -> bool:
         """Store a snapshot and return True, unless the leader sent a newer one or the log was discarded meanwhile."""
         try:
-            # In a thread, because 10,000 jobs take 0.25 s to encode. The state is immutable.
-            blob = await trio.to_thread.run_sync(encode_large, state)
+            # In a thread, because 10,000 new jobs take 0.25 s to encode. The state is immutable.
+            blob = await trio.to_thread.run_sync(encode_large, state, self._encoded)
             store = current_store()
             if state.index <= self._index or store is None:
                 return False
