@@ -43,17 +43,16 @@ OUTPUT_CLOSED = 128 + 13
 _NEAR = 0.6
 
 # Hints for submit options that other schedulers have.
-_NO_RETRIES = (
-    "a failed batch is not retried; use a shell loop: sh -c 'for i in 1 2 3; do CMD && exit; done; exit 1'. "
-    "Services have --restart and --max-restarts"
-)
-_OPTIONS_ELSEWHERE = dict.fromkeys(("--retry", "--retries", "--max-retries", "--backoff-limit"), _NO_RETRIES)
+_RETRIES = "did you mean --retries? Services have --restart and --max-restarts"
+_OPTIONS_ELSEWHERE = dict.fromkeys(("--retry", "--max-retries", "--backoff-limit", "--requeue"), _RETRIES)
 _OPTIONS_ELSEWHERE |= dict.fromkeys(("--cwd", "--chdir", "--dir", "--working-dir"), "did you mean --workdir?")
-_OPTIONS_ELSEWHERE |= dict.fromkeys(("-n", "--count", "--array", "--instances"), "did you mean --replicas?")
+_OPTIONS_ELSEWHERE |= dict.fromkeys(("-n", "--count", "--instances"), "did you mean --replicas?")
 _OPTIONS_ELSEWHERE |= {
     "--gres": "did you mean --gpus?",
     "--nodelist": "did you mean --node?",
-    "--nodes": "did you mean --replicas?",
+    "--array": "use --completions N, with --parallelism M; the index is in $GPULAYER_INDEX and starts at 0",
+    "--dependency": "did you mean --after?",
+    **dict.fromkeys(("-N", "--nnodes", "--num-nodes"), "did you mean --nodes?"),
 }
 
 _OUTPUT_REFUSED = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO))

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from gpulayer.cli.arrays import ArrayProgress
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
@@ -23,6 +24,8 @@ from gpulayer.model.units import format_duration
 # The last lines may still be in transit when the job has ended. After this time the rest is fetched.
 _LOG_END_SECONDS_MAX = 2.0
 _LOCK_SECONDS_MAX = 0.1
+# A daemon merges at most this many logs.
+_MERGED_TASKS_MAX = 100
 
 
 def until_ready(
@@ -187,6 +190,8 @@ class _Output(threading.Thread):
 
     def finish(self) -> None:
         """Show the remaining output, and then nothing more. Daemon errors are not raised: the exit code is known."""
+        if self.ident is None:
+            return
         self.join(_LOG_END_SECONDS_MAX)
         with self._lock:
             self._is_over = True
@@ -217,18 +222,29 @@ class _Output(threading.Thread):
             self._lock.release()
 
 
-def until_ended(job: Job, wait_seconds: float | None, *, replicas: int, in_foreground: bool = False) -> int:
-    """Show a batch's output until it ends. Returns its exit code, 128+n for signal n, or 125 if it has none.
+def until_ended(
+    job: Job, wait_seconds: float | None, *, replicas: int, tasks: int | None = None, in_foreground: bool = False
+) -> int:
+    """Show a batch's output, or an array's progress, until it ends.
 
-    Raises WaitTimeout or Interrupted while the batch keeps running. With `in_foreground`, Ctrl-C stops it.
+    Returns its exit code, 128+n for signal n, or 125 if it has none. Raises WaitTimeout or Interrupted while the batch
+    keeps running. With `in_foreground`, Ctrl-C stops it.
     """
-    output = _Output(job, prefixed=replicas > 1)
-    progress = BatchProgress(job, in_foreground=in_foreground)
+    output = _Output(job, prefixed=replicas > 1 or tasks is not None)
+    # A local run keeps no logs, so it also shows the output of an array.
+    shows_output = tasks is None or (in_foreground and tasks <= _MERGED_TASKS_MAX)
+    progress = (
+        BatchProgress(job, in_foreground=in_foreground) if tasks is None else ArrayProgress(has_bar=not shows_output)
+    )
+    if not shows_output:
+        kept = f"a local run of over {_MERGED_TASKS_MAX} tasks does not show their output"
+        note(f"gpulayer: {kept if in_foreground else f'see the output of a task with: gpulayer job logs {job.name}.N'}")
     progress.begin()
     status: Document | None = None
     before = signal.signal(signal.SIGURG, output.interrupt_if_failed)
     try:
-        output.start()
+        if shows_output:
+            output.start()
         for status in job.watch(wait_seconds):
             progress.tell(status)
             if status["state"] in ENDED_STATES:
@@ -270,8 +286,8 @@ def _own_exit_code(status: Mapping[str, Any]) -> int:
         if error.hint:
             note(f"hint: {clean(error.hint)}")
         return NO_JOB_EXIT_CODE
-    if "--gpu-ids" in error.hint:
-        # A batch's own output usually explains its failure, but it cannot name this fix.
+    if "--gpu-ids" in error.hint or (status.get("tasks") and error.hint):
+        # A batch's own output usually explains its failure, but it cannot name these fixes.
         note(f"hint: {clean(error.hint)}")
     first = failed[0]
     return int(first["code"]) if first["code"] else 128 + int(first["signal"])

@@ -27,7 +27,7 @@ from gpulayer.client.calls import Document
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, waiting_for
-from gpulayer.model.errors import GpulayerError, JobEnded, Refused, Unreachable, WaitTimeout
+from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, Refused, Unreachable, WaitTimeout
 from gpulayer.model.units import format_duration
 
 # A cancel commits within milliseconds, and a hung node is killed anyway.
@@ -58,6 +58,10 @@ def run_locally(connection: Connection, request: JobRequest, wait_seconds: float
             hint="add --spread any",
             code="never_fits",
         )
+    if spec.after or (spec.nodes or 1) > 1:
+        option = "--after" if spec.after else f"--nodes {spec.nodes}"
+        hint = "start a daemon with `gpulayer up`, or remove the option"
+        raise InvalidRequest(f"{option} needs a cluster, but this job would run locally", hint=hint)
     with Signals() as signals:
         try:
             with private_node(connection, signals, spec.stop_grace_seconds) as client:
@@ -104,12 +108,12 @@ def _refuse_what_never_fits(client: Client, job: Job, warning: Mapping[str, str]
 
 
 def _follow(job: _LocalJob, request: JobRequest, wait_seconds: float | None, signals: Signals, *, json: bool) -> int:
-    stopper = _Stopper(job, request, wait_seconds, signals.kill)
+    spec, stopper = request.spec, _Stopper(job, request, wait_seconds, signals.kill)
     signals.on_first(stopper.stop)
     try:
         try:
             if request.spec.kind == "batch":
-                code = until_ended(job, None, replicas=request.spec.replicas, in_foreground=True)
+                code = until_ended(job, None, replicas=spec.replicas, tasks=spec.completions, in_foreground=True)
             else:
                 code = _follow_service(job, request, stopper, json=json)
         finally:

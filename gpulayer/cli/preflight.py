@@ -20,7 +20,7 @@ from gpulayer.client.sync import Client
 from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.shell_line import read
 from gpulayer.model.errors import GpulayerError
-from gpulayer.model.job import JobSpec
+from gpulayer.model.job import OPTIONS, JobSpec
 
 
 def warn_before_submit(request: JobRequest, client: Client) -> None:
@@ -35,6 +35,10 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
         said += _programs_here(spec, client)
     if _has_waiting_input():
         said.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
+    if spec.preemptible and spec.priority == OPTIONS["priority"].default:
+        said.append(
+            f"only jobs with --priority above {spec.priority} preempt this job; --priority 0 yields to all others"
+        )
     if suggestion := command_lint.missing_check(spec):
         said.append(str(suggestion))
     for text in said:

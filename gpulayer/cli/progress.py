@@ -19,7 +19,7 @@ _NORMAL_START_REASONS = frozenset(("starting", "not_listening", "queued"))
 # Reasons for a restart that do not indicate a failure.
 _NO_FAILURES = frozenset(("restart_requested", "interrupted"))
 # The events of a batch that is placed again after it had started.
-_START_OVER_EVENTS = frozenset(("replica.drained", "replica.lost"))
+_START_OVER_EVENTS = frozenset(("replica.drained", "replica.lost", "replica.preempted"))
 # Most services are ready by then, and need no progress report.
 _QUIET_SECONDS = 1.0
 _REMIND_SECONDS = 5.0
@@ -57,6 +57,8 @@ def waiting_line(replica: Mapping[str, Any]) -> ProgressLine:
     sentence = reason_sentence(reason)
     if reason["code"] == "never_fits":
         return ProgressLine(sentence, reason["hint"], is_warning=True)
+    if reason["code"] in ("retrying", "dependency"):
+        return ProgressLine(sentence)
     return ProgressLine(f"waiting: {sentence}", reason["hint"])
 
 
@@ -322,7 +324,8 @@ class BatchProgress(_Progress):
             begun = self._begun.get(index, attempt)
             if index in self._begun and (replica["state"] == "waiting" or attempt > begun):
                 del self._begun[index]
-                self._report_start_over(index, begun)
+                if (replica["reason"] or {}).get("code") not in ("retrying", "gang_restart"):  # these name the cause
+                    self._report_start_over(index, begun)
             if replica["pid"]:
                 self._begun[index] = attempt
         super()._tell(status)

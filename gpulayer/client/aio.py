@@ -119,6 +119,7 @@ class Client:
         return self._transport.address.is_local
 
     dry_run = _method(cluster_calls.dry_run)
+    prune = _method(cluster_calls.prune)
     status = _method(cluster_calls.status)
     resources = _method(cluster_calls.resources)
     fits = _method(cluster_calls.fits)
@@ -232,6 +233,7 @@ class Job:
     watch_endpoints = _stream(job_calls.watch_endpoints)
     events = _stream(job_calls.events)
     logs = _stream(job_calls.logs)
+    rerun_document = _method(job_calls.rerun_document)
     restart = _method(job_calls.restart)
     hold = _method(job_calls.hold)
     release = _method(job_calls.release)
@@ -265,6 +267,15 @@ class Job:
         seconds = seconds_to_wait(wait)
         response = await self._call(job_calls.cancel(self))
         return response if seconds is None else await self.wait(seconds)
+
+    async def rerun(self, failed: bool = False) -> Job:
+        """Submit this ended job again, and return the new job. Raises Refused if it has not ended.
+
+        With `failed`, an array runs only the tasks that did not succeed.
+        """
+        response = await self.rerun_document(failed)
+        calls.warn_if_blocked(response)
+        return Job(self._client, response["id"], response["name"])
 
     async def exec(
         self,

@@ -80,8 +80,8 @@ def ready() -> Call[None]:
     return Call(path="/readyz", read=lambda response: None)
 
 
-def find_job(name: str) -> Call[Document]:
-    return Call(path=job_path(name), read=_job_document)
+def find_job(name: str, task: int | None = None) -> Call[Document]:
+    return Call(path=path_of(job_path(name), task=task), read=_job_document)
 
 
 # --- submit -----------------------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 
 from gpulayer.client.calls import (
@@ -22,7 +23,7 @@ from gpulayer.client.calls import (
 )
 
 if TYPE_CHECKING:
-    from gpulayer.client.requests import JobRequest
+    from gpulayer.client.requests import JobName, JobRequest
 
 _PAGE_JOBS = 1000
 
@@ -41,6 +42,26 @@ def jobs_page(state: str, stale: bool, cursor: str | None) -> Call[tuple[list[Do
     """Request one page of jobs and the cursor of the next."""
     path = path_of("/v1/jobs", state=state, limit=_PAGE_JOBS, cursor=cursor, stale="ok" if stale else None)
     return Call(path=path, read=lambda page: (array(page["jobs"]), page["next"]))
+
+
+def prune(
+    self: object,
+    jobs: JobName | Iterable[JobName] | None = None,
+    *,
+    state: Literal["succeeded", "failed", "cancelled", "lost"] | None = None,
+    older_than: float = 0.0,
+    dry_run: bool = False,
+) -> Call[list[Document]]:
+    """Remove ended jobs (default: all), and return the `id` and `name` of each.
+
+    Their logs and files can no longer be requested.
+    `state` and `older_than`, in seconds since a job ended, narrow the selection. Raises Refused if a named job is live.
+    """
+    from gpulayer.client.requests import job_names
+
+    names = None if jobs is None else list(job_names("jobs", jobs))
+    body = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
+    return Call(method="POST", path="/v1/prune", body=body, read=lambda response: array(response["jobs"]))
 
 
 def status(self: object) -> Call[Document]:

@@ -36,9 +36,13 @@ class Handle(Protocol):
     id: str
 
 
-def status(self: Handle) -> Call[Document]:
-    """Return the job's `state`, `reason` and `replicas`, each with `state`, `reason`, `node`, `endpoint` and more."""
-    return find_job(self.id)
+def status(self: Handle, task: int | None = None) -> Call[Document]:
+    """Return the job's `state`, `reason` and `replicas`, each with `state`, `reason`, `node`, `endpoint` and more.
+
+    An array also has counts in `tasks`, and `task_indices`. Its `replicas` are the tasks in progress, the latest that
+    failed, and `task`.
+    """
+    return find_job(self.id, None if task is None else _whole(task, "task"))
 
 
 def spec(self: Handle) -> Call[Document]:
@@ -153,6 +157,11 @@ def cancel(self: Handle) -> Call[Document]:
     return post(f"{job_path(self.id)}/cancel")
 
 
+def rerun_document(self: Handle, failed: bool = False) -> Call[Document]:
+    """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
+    return post(f"{job_path(self.id)}/rerun", {"failed": failed})
+
+
 def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[Document]:
     """Start a new run of each of `replicas` (default: all) on the same node."""
     if replicas is not None and (isinstance(replicas, str | bytes) or not isinstance(replicas, Sequence)):
@@ -186,7 +195,7 @@ def scale(self: Handle, replicas: int) -> Call[Document]:
 
 
 def stop(self: Handle, replica: int, shrink: bool = False) -> Call[Document]:
-    """Stop one replica of a service. Another one replaces it, unless `shrink` is true."""
+    """Cancel one task of an array, or stop one replica of a service, which is replaced unless `shrink` is true."""
     return post(f"{job_path(self.id)}/stop", {"replica": _whole(replica, "replica"), "shrink": shrink})
 
 
@@ -210,7 +219,9 @@ def update(
     `labels` it removes that name. Alternatively pass a whole `request`, with no other change than `replicas`. `renew`
     also replaces processes whose specification is unchanged, such as after a file that they read has changed.
 
-    Raises Refused if the job is no longer at `revision`, is a batch, or has ended.
+    A batch job accepts only `parallelism`, `priority` and `preemptible`, which stop nothing.
+
+    Raises Refused if the job is no longer at `revision`, or has ended.
     """
     from gpulayer.client.requests import bundle_source, changes_of
 

@@ -128,7 +128,7 @@ def test_a_client_command_imports_neither_rich_nor_the_daemon() -> None:
         (["job", "update", "web"], 2),
         (["job", "update", "web.0", "--env", "A=1"], 2),
         (["job", "update", "web", "--gpu-model", "A100", "--unset", "gpu-model"], 2),
-        (["submit", "--detach", "--retries", "3", "--", "ls"], 2),
+        (["submit", "--detach", "--max-retries", "3", "--", "ls"], 2),
         (["submit", "--detach", "--cwd", ".", "--", "ls"], 2),
         (["submit", "--detach", "-n", "3", "--", "ls"], 2),
         (["token", "rm", "t"], 2),

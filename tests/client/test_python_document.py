@@ -65,5 +65,5 @@ gl.connect(user="me")
 def test_every_call_is_in_the_document() -> None:
     text = DOCUMENT.read_text()
     calls = {name for kind in (gl.Client, gl.Job) for name in vars(kind) if not name.startswith("_")}
-    internal = {"submit_document", "daemon_pid", "is_local", "url"}
+    internal = {"submit_document", "rerun_document", "daemon_pid", "is_local", "url"}
     assert not {name for name in calls - internal if f".{name}(" not in text}

@@ -140,10 +140,10 @@ def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Sel
     chosen = named if named is not None else index
     replicas = _every_index(job) if chosen is None else (chosen,)
     if len(replicas) > REPLICAS_MAX:
-        what = "replica" if job.tasks is None else "task"
+        what, one = ("replica", " --replica 0") if job.tasks is None else ("task", ".0")
         raise InvalidRequest(
             f"{job.name} has {len(replicas)} {what}s, and at most {REPLICAS_MAX} logs can be merged",
-            hint=f"select one {what}: gpulayer job logs {job.name} --replica 0 (over HTTP: replica=0)",
+            hint=f"select one {what}: gpulayer job logs {job.name}{one} (over HTTP: replica=0)",
         )
     previous, run = query.previous, query.run
     if previous and run is not None:

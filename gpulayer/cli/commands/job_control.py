@@ -143,7 +143,7 @@ def job_stop(
     json: Json = False,
     connection: Connection = LOCAL,
 ) -> None:
-    """Stop one replica of a service, and wait for its replacement.
+    """Stop one replica of a service and wait for its replacement, or cancel one task of an array.
 
     Parameters
     ----------
@@ -163,6 +163,9 @@ def job_stop(
     before = asked.status()
     check_replica(before, index)
     answer = asked.stop(index, shrink)
+    if before.get("tasks"):
+        say_json(answer) if json else note(f"cancelling task {index} of {answer['name']}; the other tasks go on")
+        return
     then = f"the service shrinks to {counted(answer['replicas'], 'replica')}" if shrink else "it will be replaced"
     told = f"stopping {answer['name']}.{index}; {then}"
     follow_change(asked, before, answer, told, wait_seconds, detach=detach, json=json)
@@ -219,7 +222,7 @@ def job_cancel(*job: str, wait: str | None = None, json: Json = False, connectio
     if not job:
         raise InvalidRequest("no job was given", hint="use gpulayer job cancel JOB; gpulayer job list shows the jobs")
     for name in job:
-        whole_job(name, "cancel", "to restart only that replica: gpulayer job restart")
+        whole_job(name, "cancel", "to stop only that replica or task: gpulayer job stop")
     client = connection.client()
     try:
         handles = [client.job(name) for name in job]

@@ -81,10 +81,10 @@ def job_logs(
         asked = Job(client, name, name)
     if chosen is not None and status is not None:
         check_replica(status, chosen)
-    prefixed = chosen is None and (status is None or len(status["replicas"]) > 1)
+    prefixed = chosen is None and (status is None or len(status["replicas"]) > 1 or bool(status.get("tasks")))
     which: dict[str, Any] = {"replica": chosen, "previous": previous, "run": run, "since": since_utc, "tail": tail}
     lines = followed_lines(asked, **which) if follow and not json else asked.logs(follow=follow, **which)
-    line = None
+    line, is_batch = None, status is not None and status["kind"] == "batch"
     last: dict[int, LogLine] = {}
     with_header: set[int] = set()
     unavailable: dict[tuple[int, int], LogLine] = {}
@@ -102,7 +102,8 @@ def job_logs(
             if line.unfinished_at is None:  # a preview may not be printed at all
                 before = last.get(line.replica, line)
                 # A run's start line shows whose lines follow, but must not appear under another instance's header.
-                if before.attempt != line.attempt and (line.kind != "run_started" or line.replica in with_header):
+                is_marked = line.kind == "run_started" and line.replica not in with_header and not is_batch
+                if before.attempt != line.attempt and not is_marked:
                     with_header.add(line.replica)
                     printer.show(_whose(line, before))
                 last[line.replica] = line

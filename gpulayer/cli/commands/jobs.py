@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
 
+from gpulayer.cli.arrays import progress_text
 from gpulayer.cli.commands.status import say_events
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Follow, JobName, JobOrReplica, Json, JsonLines, job_and_replica, whole_job
@@ -41,6 +42,8 @@ from gpulayer.model.units import counted, format_duration, parse_duration
 GOSSIP_SECONDS_MAX = 3.0
 # A shortened endpoint is useless, so WHERE is shortened only if it is wider than an IPv4 endpoint with a count.
 _ENDPOINT_WIDTH = 25
+_RANGES_SHOWN_MAX = 40
+_TASKS_SHOWN_MAX = 8
 _LIMITS = {
     "max_replicas": "the service is at --max-replicas",
     "no_capacity": "no capacity is free for another replica; the running replicas continue",
@@ -80,7 +83,7 @@ def job_list(
                 job["id"],
                 job["kind"],
                 job_state(job),
-                "-" if job["state"] in ENDED_STATES else f"{job['ready']}/{job['replicas']}",
+                "-" if job["state"] in ENDED_STATES or job.get("tasks") else f"{job['ready']}/{job['replicas']}",
                 job["restarts"],
                 f"{job['gpus']:g}" if job["gpus"] else "-",
                 ago(job["submitted_at_utc"]),
@@ -101,17 +104,24 @@ def job_list(
 def _list_reason(job: Mapping[str, Any]) -> str:
     reason = job["warning"] if job_state(job) == "crash-looping" else job["reason"] or job["warning"]
     # On a terminal, the code would leave no room for the text.
-    return reason_sentence(reason) if sys.stdout.isatty() else reason_text(reason)
+    text = reason_sentence(reason) if sys.stdout.isatty() else reason_text(reason)
+    if not job.get("tasks"):
+        return text
+    return progress_text(job["tasks"]) + (f"; {text}" if text and job["state"] != "succeeded" else "")
 
 
 def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
-    """Show a job's state, and each replica's endpoint, reason and last exit."""
+    """Show a job's state, and each replica's endpoint, reason and last exit.
+
+    For an array, it shows the indices in each state, and the first tasks that run or have failed.
+    """
     name, index = job_and_replica(job)
     handle = job_handle(connection.client(), name)
     found = handle.status()
     count = sum(not replica["surplus"] for replica in found["replicas"])
     if index is not None:
         check_replica(found, index)
+        found = handle.status(index) if found.get("tasks") else found
         found["replicas"] = [replica for replica in found["replicas"] if replica["index"] == index]
     if json:
         say_json(found)
@@ -128,7 +138,7 @@ def say_status(found: Mapping[str, Any], count: int, addresses: Sequence[str] = 
             id=found["id"],
             kind=found["kind"],
             state=job_state(found),
-            ready=None if found["state"] in ENDED_STATES else f"{found['ready']}/{count}",
+            ready=None if found["state"] in ENDED_STATES or found.get("tasks") else f"{found['ready']}/{count}",
             revision=found["revision"],
             restarts=found["restarts"],
         )
@@ -144,12 +154,34 @@ def say_status(found: Mapping[str, Any], count: int, addresses: Sequence[str] = 
         say(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
     if found.get("autoscaling"):  # absent from a 0.1.0 daemon's response
         _say_autoscaling(found["autoscaling"])
+    if found.get("tasks"):
+        _say_array(found)
+        return
     told = None
     if count != 1 or not _is_same(found["reason"], found["replicas"][0]["reason"]):
         told = found["reason"]
         _say_reason(told, "")
     for alike in _grouped(found["replicas"]):
         _say_replica(alike[0], told, last=alike[-1]["index"])
+
+
+def _say_array(found: Mapping[str, Any]) -> None:
+    tasks, has_ended = found["tasks"], found["state"] in ENDED_STATES
+    limits = pairs(parallelism=None if has_ended else tasks["parallelism"], retries=tasks["retries"] or None)
+    say(f"tasks: {progress_text(tasks)}{limits and f' ({limits})'}")
+    for state, indices in found["task_indices"].items():
+        if indices:
+            listed = indices.split(",")
+            more = f",… ({tasks[state]} in all; see --json)" if len(listed) > _RANGES_SHOWN_MAX else ""
+            label = "not started" if state == "waiting" and has_ended else state
+            say(f"  {label}: {','.join(listed[:_RANGES_SHOWN_MAX])}{more}")
+    _say_reason(found["reason"], "")
+    ended = [task for task in found["replicas"] if task["state"] == "ended"]
+    others = [task for task in found["replicas"] if task["state"] != "ended"]
+    for task in (*ended[:_TASKS_SHOWN_MAX], *others[:_TASKS_SHOWN_MAX]):
+        _say_replica(task, found["reason"], last=task["index"])
+    if max(len(ended), len(others)) > _TASKS_SHOWN_MAX:
+        say(f"see any other task with: gpulayer job status {found['name']}.N")
 
 
 def _say_autoscaling(scaling: Mapping[str, Any]) -> None:
@@ -215,6 +247,8 @@ def _say_replica(replica: Mapping[str, Any], told: Mapping[str, Any] | None, *, 
             endpoint=replica["endpoint"],
             verified="no" if replica["endpoint_verified"] is False else None,
             restarts=replica["restarts"],
+            retries=replica.get("retries") or None,
+            preemptions=replica.get("preemptions") or None,
             attempt=replica["attempt"] or None,
             run=replica["run"] or None,
             pid=replica["pid"],
@@ -296,8 +330,9 @@ def job_explain(
     """
     name, index = job_and_replica(job)
     found = job_handle(connection.client(), name).explain(then)
-    if index is not None:
-        check_replica(found, index)
+    if index is not None and all(replica["index"] != index for replica in found["replicas"]):
+        # An array explains only some of its tasks unless one is named.
+        found = job_handle(connection.client(), job).explain(then)
     if json:
         say_json(found)
         return
@@ -398,7 +433,8 @@ def _note_unverified(listed: Sequence[Mapping[str, Any]]) -> None:
 
 
 def check_replica(status: Mapping[str, Any], index: int) -> None:
-    if all(replica["index"] != index for replica in status["replicas"]):
+    """Raise NotFound if the job has no such replica. An array's status omits tasks, so the daemon checks those."""
+    if not status.get("tasks") and all(replica["index"] != index for replica in status["replicas"]):
         raise NotFound(f"job {status['name']} has no replica {index}", hint=f"see gpulayer job status {status['name']}")
 
 

@@ -175,7 +175,7 @@ def _follow(job: Job, request: JobRequest, wait_seconds: float | None, *, json: 
         from gpulayer.cli.follow import until_ended, until_ready
 
         if request.spec.kind == "batch":
-            return until_ended(job, wait_seconds, replicas=request.spec.replicas)
+            return until_ended(job, wait_seconds, replicas=request.spec.replicas, tasks=request.spec.completions)
         until_ready(job, wait_seconds, restarts_forever=_restarts_forever(request), json=json)
         return 0
     except KeyboardInterrupt:

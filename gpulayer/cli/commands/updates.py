@@ -52,6 +52,8 @@ def job_update(
     Options that are not given keep their values. If a new replica fails, the service is rolled back and the command
     exits with 1.
 
+    A batch job accepts --parallelism, --priority and --preemptible, which stop nothing.
+
     Parameters
     ----------
     command
@@ -94,6 +96,10 @@ def job_update(
         answer = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)
     except InvalidRequest as error:
         raise (request is None and error.field and _as_typed(handle, changes)) or error from None
+    if before["kind"] == "batch":
+        what = f"updated (changed: {', '.join(answer['changed'])})" if answer["changed"] else "unchanged"
+        say_json(answer) if json else note(f"{answer['name']} is {what}")
+        return
     _followed(handle, before, answer, wait_seconds, detach=detach, json=json)
 
 

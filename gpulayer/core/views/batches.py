@@ -25,7 +25,8 @@ class TasksView(Struct, frozen=True, kw_only=True):
     waiting: ranges.Ranges
     """Not started, or waiting to start again. When the array has ended, they never started."""
     retries: int
-    parallelism: int
+    parallelism: int | None
+    """None if as many run as fit."""
 
 
 def tasks_view(job: Job) -> TasksView | None:
@@ -38,7 +39,7 @@ def tasks_view(job: Job) -> TasksView | None:
         running=ranges.of(each.index for each in job.replicas if each.copies),
         waiting=ranges.joined((tasks.pending, ranges.of(each.index for each in job.replicas if not each.copies))),
         retries=tasks.retries + sum(each.retries for each in job.replicas),
-        parallelism=job.spec.tasks_at_once,
+        parallelism=job.spec.parallelism or (1 if job.spec.tasks_at_once == 1 else None),
     )
 
 

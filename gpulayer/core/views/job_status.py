@@ -311,7 +311,7 @@ def _replica_view(
         view = replace(view, successor=successor, next=then if view.state == "ready" else view.next)
     return replace(
         view,
-        reason=with_hint(view.reason, job.name) if view.reason is not None else None,
+        reason=None if view.reason is None else _with_own_hint(view.reason, job, replica.index),
         warning=with_hint(view.warning, job.name) if view.warning is not None else None,
     )
 
@@ -385,6 +385,14 @@ def _with_node_warning(
     if view.state == "stopping" and node.state != "suspect":
         view = replace(view, next=_next_of_unreached(job.spec, view.node, node.state))
     return replace(view, is_verified=node.is_verified, warning=with_hint(warning, job.name))
+
+
+def _with_own_hint(reason: Reason, job: Job, index: int) -> Reason:
+    """Add the hint. For a task, it names that task's log."""
+    hinted = with_hint(reason, job.name)
+    if job.tasks is None:
+        return hinted
+    return replace(hinted, hint=hinted.hint.replace(f"job logs {job.name}`", f"job logs {job.name}.{index}`"))
 
 
 def _hint_without_retries(spec: JobSpec, replica: Replica, now_utc: float) -> str:

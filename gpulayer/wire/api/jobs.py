@@ -121,7 +121,7 @@ class TasksJson(TypedDict):
     running: Count
     waiting: Annotated[Count, doc("If the job has ended, these tasks never started.")]
     retries: Count
-    parallelism: Positive
+    parallelism: Annotated[Positive | None, doc("Null if as many tasks run as fit.")]
 
 
 class TaskIndicesJson(TypedDict):

@@ -141,7 +141,7 @@ def test_an_unknown_parameter_is_named_with_the_nearest(daemon: Daemon) -> None:
     for query in ("limit=0", "limit=1001", "limit=x", "limit=1&limit=2", "cursor=-1", "state=dead", "limit=%D9%A1"):
         refusal(daemon.ask("GET", f"/v1/jobs?{query}"), 400, "invalid_request")
     job = daemon.submit("true")
-    for query in ("tail=-1", "since=yesterday", "after=1.2.3", "replica=10000", "run=0", "follow=maybe", "since=nan"):
+    for query in ("tail=-1", "since=yesterday", "after=1.2.3", "replica=100000", "run=0", "follow=maybe", "since=nan"):
         refusal(daemon.ask("GET", f"/v1/jobs/{job}/logs?{query}"), 400, "invalid_request")
     refusal(daemon.ask("GET", "/v1/events?after=nonsense"), 400, "invalid_request")
 

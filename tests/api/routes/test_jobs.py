@@ -130,6 +130,10 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         **dict.fromkeys(("target_concurrency", "scale_down_after_seconds")),
         "model": [],
         "hold_timeout_seconds": 600,
+        **dict.fromkeys(("completions", "parallelism", "max_failures", "nodes")),
+        "retries": 0,
+        "after": [],
+        "preemptible": True,
     }
     assert daemon.ask("POST", "/v1/jobs", given).status == 201
     assert daemon.ask("GET", "/v1/jobs/full/spec").json == given | {"revision": 1}

@@ -137,7 +137,7 @@ def test_what_cannot_be_changed_is_refused_and_changes_nothing(daemon: Daemon) -
         answer = daemon.ask("POST", "/v1/jobs/firm/update", body)
         assert answer.status == status, answer.json
         pin(answer.json["message"])
-    assert daemon.ask("POST", "/v1/jobs/once/update", {"changes": {"priority": 7}}).status == 409
+    assert daemon.ask("POST", "/v1/jobs/once/update", {"changes": {"cpus": 1}}).status == 409
     assert daemon.ask("POST", "/v1/jobs/firm/rollback").status == 409, "there is nothing earlier"
     assert daemon.status("firm")["revision"] == 1
     for name in ("firm", "once"):

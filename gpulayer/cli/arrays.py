@@ -1,0 +1,103 @@
+"""Describe the tasks of an array, and show their progress on stderr."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from gpulayer.cli.render import clean, note, reason_sentence
+from gpulayer.model.units import format_duration
+
+_BAR_WIDTH = 24
+# Without a terminal, a changed progress line is printed at most this often.
+_LINE_SECONDS = 5.0
+_TICK_SECONDS = 1.0
+_FAILURES_SHOWN_MAX = 10
+# Every array passes through these between two tasks.
+_ROUTINE_REASONS = frozenset(("starting", "queued", "retrying", "setting_up"))
+
+
+def progress_text(tasks: Mapping[str, int]) -> str:
+    """Return a text such as `17/20 done, 1 failed, 2 running`, where done means succeeded."""
+    others = (f", {tasks[state]} {state}" for state in ("failed", "cancelled", "running") if tasks[state])
+    return f"{tasks['succeeded']}/{tasks['total']} done{''.join(others)}"
+
+
+class ArrayProgress:
+    """Shows a progress bar, the first failures, and why no task runs. With `has_bar` false, it prints whole lines."""
+
+    def __init__(self, *, has_bar: bool) -> None:
+        self._has_bar = has_bar and sys.stderr.isatty()
+        self._began_at = self._printed_at = time.monotonic()
+        self._tasks: Mapping[str, int] | None = None
+        self._printed = ""
+        self._reason_code = ""
+        self._failed: set[int] = set()
+        self._lock = threading.Lock()
+        self._has_ended = threading.Event()
+
+    def begin(self) -> None:
+        threading.Thread(target=self._tick, name="progress", daemon=True).start()
+
+    def end(self) -> None:
+        """Print the final counts, once."""
+        with self._lock:
+            if not self._has_ended.is_set() and self._tasks is not None:
+                self._note(f"gpulayer: {progress_text(self._tasks)} in {self._elapsed()}")
+            self._has_ended.set()
+
+    def tell(self, status: Mapping[str, Any]) -> None:
+        with self._lock:
+            self._tasks = status["tasks"]
+            self._report_wait(status)
+            for task in status["replicas"]:
+                self._report_failure(task)
+            self._draw()
+
+    def _report_wait(self, status: Mapping[str, Any]) -> None:
+        reason = status["reason"]
+        is_stuck = status["state"] == "waiting" and reason and reason["code"] not in _ROUTINE_REASONS
+        if is_stuck and reason["code"] != self._reason_code:
+            self._reason_code = reason["code"]
+            self._note(f"gpulayer: waiting: {reason_sentence(reason)}")
+            if reason["hint"]:
+                self._note(f"hint: {clean(reason['hint'])}")
+
+    def _report_failure(self, task: Mapping[str, Any]) -> None:
+        reason = task["reason"]
+        has_failed = (
+            task["state"] == "ended" and reason and reason["code"] not in ("exit_zero", "cancelled", "tasks_failed")
+        )
+        if has_failed and task["index"] not in self._failed and len(self._failed) < _FAILURES_SHOWN_MAX:
+            self._note(f"gpulayer: task {task['index']} failed: {reason_sentence(reason)}")
+            for line in () if self._failed else task["last_lines"]:
+                self._note(f"  {clean(line)}")
+            self._failed.add(task["index"])
+
+    def _tick(self) -> None:
+        while not self._has_ended.wait(_TICK_SECONDS):
+            with self._lock:
+                self._draw()
+
+    def _draw(self) -> None:
+        if (tasks := self._tasks) is None or self._has_ended.is_set():
+            return
+        text = progress_text(tasks)
+        if self._has_bar:
+            filled = _BAR_WIDTH * (tasks["succeeded"] + tasks["failed"] + tasks["cancelled"]) // tasks["total"]
+            line = f"[{'#' * filled:-<{_BAR_WIDTH}}] {text}, {self._elapsed()}"
+            sys.stderr.write(f"\x1b[K{line[: shutil.get_terminal_size().columns - 1]}\r")
+            sys.stderr.flush()
+        elif text != self._printed and time.monotonic() - self._printed_at >= _LINE_SECONDS:
+            self._printed, self._printed_at = text, time.monotonic()
+            note(f"gpulayer: {text}")
+
+    def _note(self, text: str) -> None:
+        note(f"\x1b[K{text}" if self._has_bar else text)
+
+    def _elapsed(self) -> str:
+        return format_duration(round(time.monotonic() - self._began_at))

@@ -1,0 +1,94 @@
+"""gpulayer job rerun and prune."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from gpulayer.cli.commands.job_control import wait_limit
+from gpulayer.cli.commands.jobs import job_handle
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import JobName, Json, whole_job
+from gpulayer.cli.render import clean, note, reason_sentence, say, say_json
+from gpulayer.client.sync import Job
+from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.units import counted, parse_duration
+
+
+def job_rerun(
+    job: JobName,
+    /,
+    *,
+    failed: bool = False,
+    wait: str | None = None,
+    detach: bool = False,
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> int:
+    """Submit an ended job again, as a new job with the same name and options, and follow it as submit does.
+
+    Parameters
+    ----------
+    failed
+        Run only the tasks of an array that did not succeed. They keep their indices.
+    wait
+        Wait up to this long, such as 5m. On a timeout, exit with 124 and leave the job running.
+    detach
+        Print the new job's id and return.
+    json
+        Print JSON. Implies --detach.
+    """
+    whole_job(job, "rerun")
+    wait_seconds, client = wait_limit(wait, detach or json), connection.client()
+    answer = job_handle(client, job).rerun_document(failed)
+    what = answer["name"] if answer["tasks"] is None else f"{counted(answer['tasks'], 'task')} of {answer['name']}"
+    note(f"rerunning {what}; the earlier job remains available as {answer['rerun_of']}")
+    if detach or json:
+        say_json(answer) if json else say(answer["id"])
+        if answer["warning"]:
+            note(f"warning: {reason_sentence(answer['warning'])}")
+            note(f"hint: {clean(answer['warning']['hint'])}")
+        return 0
+    from gpulayer.cli.follow import until_ended, until_ready
+
+    again = Job(client, answer["id"], answer["name"])
+    spec = again.spec()
+    if spec["kind"] == "batch":
+        return until_ended(again, wait_seconds, replicas=spec["replicas"], tasks=answer["tasks"])
+    until_ready(again, wait_seconds, restarts_forever=False, json=False)
+    return 0
+
+
+def job_prune(
+    *job: str,
+    state: Literal["succeeded", "failed", "cancelled", "lost"] | None = None,
+    older_than: str | None = None,
+    dry_run: bool = False,
+    json: Json = False,
+    connection: Connection = LOCAL,
+) -> None:
+    """Remove ended jobs from the cluster, and print their ids and names. Live jobs are never removed.
+
+    The logs and files of a removed job can no longer be requested, so copy its results first.
+
+    Parameters
+    ----------
+    job
+        Only these jobs. A name stands for every ended job of that name. Default: all ended jobs.
+    state
+        Only the jobs that ended this way.
+    older_than
+        Only the jobs that ended at least this long ago, such as 2d.
+    dry_run
+        List the jobs without removing them.
+    """
+    for name in job:
+        if not whole_job(name, "prune"):
+            raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
+    seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
+    removed = connection.client().prune(job or None, state=state, older_than=seconds, dry_run=dry_run)
+    if json:
+        say_json(removed)
+        return
+    for each in removed:
+        say(f"{each['id']} {each['name']}")
+    note(f"{'would remove' if dry_run else 'removed'} {counted(len(removed), 'ended job')}")
