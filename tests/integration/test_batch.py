@@ -149,7 +149,7 @@ def test_a_local_array_shows_its_output(make_daemon):
 
 TRAIN = """
 import os, pathlib, sys
-print("rank", os.environ.get("RANK"))
+os.write(1, b"rank %s\\n" % os.environb.get(b"RANK", b""))
 once = pathlib.Path({marker!r})
 if sys.argv[1:] == ["--seed", "7"] and len(list(once.iterdir())) < 2:
     (once / os.environ["GPULAYER_ATTEMPT"]).touch()
