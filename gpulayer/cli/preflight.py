@@ -35,14 +35,19 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
         said += _programs_here(spec, client)
     if _has_waiting_input():
         said.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
-    if spec.preemptible and spec.priority == OPTIONS["priority"].default:
-        said.append(
-            f"only jobs with --priority above {spec.priority} preempt this job; --priority 0 yields to all others"
-        )
+    said += _ineffective_options(spec)
     if suggestion := command_lint.missing_check(spec):
         said.append(str(suggestion))
     for text in said:
         note(f"note: {clean(text)}")
+
+
+def _ineffective_options(spec: JobSpec) -> Iterator[str]:
+    if spec.preemptible and spec.priority == OPTIONS["priority"].default:
+        yield f"only jobs with --priority above {spec.priority} preempt this job; --priority 0 yields to all others"
+    for flag, count in (("--parallelism", spec.parallelism), ("--max-failures", spec.max_failures)):
+        if count and spec.completions and count > spec.completions:
+            yield f"{flag} {count} is never reached, because it exceeds --completions {spec.completions}"
 
 
 def _has_waiting_input() -> bool:

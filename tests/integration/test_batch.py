@@ -120,6 +120,15 @@ def test_an_attached_batch_shows_each_attempt(daemon):
 
 @full
 @shared
+def test_limits_without_an_effect_are_pointed_out(daemon):
+    said = run(daemon, "submit --detach --completions 2 --parallelism 3 --max-failures 4 --preemptible -- true")
+    assert "--parallelism 3 is never reached" in said
+    assert "--max-failures 4 is never reached" in said
+    assert "only jobs with --priority above 50 preempt this job" in said
+
+
+@full
+@shared
 def test_a_terminal_gets_a_progress_bar(daemon):
     reader, writer = pty.openpty()
     command = [
