@@ -57,8 +57,6 @@ from gpulayer.wire.peer.messages import RequestHead
 
 # Allows a megabyte at 35 kB/s.
 BODY_SECONDS_MAX = 30.0
-# Up to this much of a refused body is discarded, so that a client that is still sending can read the error.
-DISCARDED_BYTES_MAX = 256 * 1024 * 1024
 OPERATIONS = operations_in(
     liveness,
     ca,
@@ -375,26 +373,10 @@ def _check_media_type(content_type: str, expected: str) -> None:
 
 
 async def _refuse(response: Response, scope: Scope, receive: Receive, send: Send) -> None:
-    """Send an error while discarding the request body, which would otherwise fill the server's queue and block it."""
-    if BODY in scope or not _has_body(Headers(scope=scope)):
-        await response(scope, receive, send)
-        return
-    # The connection cannot be reused, because the rest of the body is unread.
-    response.headers["Connection"] = "close"
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(_discard, receive)
-        await response(scope, receive, send)
-        nursery.cancel_scope.cancel()
+    if BODY not in scope and _has_body(Headers(scope=scope)):
+        response.headers["Connection"] = "close"  # the rest of the body is unread
+    await response(scope, receive, send)
 
 
 def _has_body(headers: Headers) -> bool:
     return "transfer-encoding" in headers or headers.get("content-length", "0") != "0"
-
-
-async def _discard(receive: Receive) -> None:
-    left = DISCARDED_BYTES_MAX
-    while left > 0:
-        message = await receive()
-        if message["type"] == "http.disconnect":
-            return
-        left -= len(message.get("body", b""))

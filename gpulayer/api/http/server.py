@@ -1,44 +1,29 @@
-"""Bind the API's sockets and serve HTTP/1.1 on them with hypercorn's protocol classes.
+"""Bind the API's sockets and accept connections on them. connection.py serves each one.
 
 Loopback uses plain HTTP and every other address uses TLS; there is no switch to forget. The sockets are bound before
-the rest of the daemon starts, so a port in use is a clean error. hypercorn's own `serve` is not used, because it cannot
-limit connections, handle unread bodies and stalled clients, or shut down within a second.
+the rest of the daemon starts, so a port in use is a clean error.
 """
 
 from __future__ import annotations
 
 import errno
-import json
 import os
 import socket
 import ssl
 import stat
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from http import HTTPStatus
+from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, TypeAlias, cast
+from typing import TypeAlias, cast
 
-import h11
 import structlog
 import trio
-from hypercorn.app_wrappers import ASGIWrapper
-from hypercorn.config import Config
-from hypercorn.events import RawData
-from hypercorn.protocol import ProtocolWrapper
-from hypercorn.protocol.events import Request
-from hypercorn.protocol.h11 import STREAM_ID, H11Protocol
-from hypercorn.protocol.http_stream import HTTPStream
-from hypercorn.trio.task_group import TaskGroup
-from hypercorn.trio.tcp_server import TCPServer
-from hypercorn.trio.worker_context import WorkerContext
-from hypercorn.typing import ConnectionState
-from hypercorn.utils import parse_socket_addr
 from msgspec import Struct
 from starlette.types import ASGIApp
 
+from gpulayer.api.http.connection import Connection, closing_error
 from gpulayer.model.errors import StorageFailed
 from gpulayer.runtime.net.tcp_listener import listen_tcp
 from gpulayer.runtime.net.tls import Tls as TlsChannel
@@ -51,26 +36,11 @@ CONNECTIONS_MAX = 512
 CONNECTIONS_PER_ADDRESS_MAX = 128
 # A handshake takes a few round trips, and a slow one occupies a connection slot.
 HANDSHAKE_SECONDS_MAX = 5.0
-# The time allowed for a request header, including the next one on a kept-alive connection.
-HEADER_SECONDS_MAX = 10.0
-HEADER_BYTES_MAX = 32 * 1024
 # The time that in-flight requests get at shutdown. Streams end at once.
 GRACE_SECONDS = 0.8
-# Closing a socket with unread input resets the connection, and the client may lose the response (RFC 9112 §9.6).
-# Remaining input is therefore discarded, within these bounds.
-LINGER_SECONDS = 2.0
-LINGER_BYTES_MAX = 256 * 1024 * 1024
 BACKLOG = 128
 # sockaddr_un holds 108 bytes including the terminating zero (unix(7)).
 UNIX_PATH_BYTES_MAX = 107
-
-_BUSY = (
-    b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\nconnection: close\r\n"
-    b"content-length: %d\r\n\r\n%b"
-)
-_PLAIN = (
-    b"HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\nconnection: close\r\ncontent-length: %d\r\n\r\n%b"
-)
 
 Tls: TypeAlias = Callable[[], ssl.SSLContext]
 """Called for each connection, so that a certificate can change without a restart. The provider caches it."""
@@ -184,26 +154,15 @@ async def serve(
         for scope in accepting:
             scope.cancel()
         for side in sides:
-            side.hurry()
-            await side.context.terminated.set()
+            for connection in side.connections:
+                connection.stop()
         with trio.move_on_after(GRACE_SECONDS):
             for side in sides:
                 await side.wait_for_none()
         for side in sides:
-            side.abort()
+            for connection in side.connections:
+                connection.abort()
         nursery.cancel_scope.cancel()
-
-
-def _config() -> Config:
-    config = Config()
-    # The application logs request failures in the daemon's own format.
-    config.errorlog = None
-    config.accesslog = None
-    config.include_server_header = False
-    config.h11_max_incomplete_size = HEADER_BYTES_MAX
-    config.keep_alive_timeout = HEADER_SECONDS_MAX
-    config.keep_alive_max_requests = 1_000_000
-    return config
 
 
 class _Listener:
@@ -212,17 +171,15 @@ class _Listener:
     def __init__(
         self, app: ASGIApp, listener: socket.socket, shutdown: trio.Event, nursery: trio.Nursery, tls: Tls | None
     ) -> None:
-        self.context = WorkerContext(None)
-        self.streams: set[_Stream] = set()
-        self._app = ASGIWrapper(cast(Any, app))
-        self._config = _config()
+        self.connections: set[Connection] = set()
+        self._app = app
         self._listener = listener
         self._nursery = nursery
         self._tls = tls
         self._sources: Counter[str] = Counter()
         self._gone = trio.lowlevel.ParkingLot()
         # Endless streams find this in scope["state"] and end when it is set.
-        self._state = ConnectionState({"shutdown": shutdown})
+        self._state = {"shutdown": shutdown}
 
     async def accept(self, *, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
         # trio closes the descriptor that it is given, and the original belongs to the caller.
@@ -232,43 +189,36 @@ class _Listener:
             # serve_listeners retries after EMFILE and similar errors.
             await trio.serve_listeners(self._handle, [listener], handler_nursery=self._nursery)
 
-    async def _handle(self, connection: trio.SocketStream) -> None:
-        source = _source_of(connection)
-        if len(self.streams) >= CONNECTIONS_MAX or (
+    async def _handle(self, stream: trio.SocketStream) -> None:
+        source = _source_of(stream)
+        if len(self.connections) >= CONNECTIONS_MAX or (
             self._tls is not None and self._sources[source] >= CONNECTIONS_PER_ADDRESS_MAX
         ):
-            await _reject(connection, is_plain=self._tls is None)
+            await _reject(stream, is_plain=self._tls is None)
             return
-        stream = _Stream(connection)
-        self.streams.add(stream)
+        connection = Connection(stream)
+        self.connections.add(connection)
         self._sources[source] += 1
         try:
-            if self._tls is None or await stream.secure(self._tls()):
-                await _Connection(self._app, self._config, self.context, self._state, cast(Any, stream))
+            tls = None if self._tls is None else await _secured(stream, self._tls())
+            if self._tls is None or tls is not None:
+                await connection.serve(self._app, self._state, tls)
         except* (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
             pass  # the client is gone
         except* Exception:
             # A failure on one connection must not end the daemon.
             log.exception("api.connection_failed")
         finally:
-            self.streams.discard(stream)
+            self.connections.discard(connection)
             self._sources[source] -= 1
             if not self._sources[source]:
                 del self._sources[source]
             self._gone.unpark_all()
-            connection.socket.close()
+            stream.socket.close()
 
     async def wait_for_none(self) -> None:
-        while self.streams:
+        while self.connections:
             await self._gone.park()
-
-    def hurry(self) -> None:
-        for stream in self.streams:
-            stream.linger_seconds = 0.1
-
-    def abort(self) -> None:
-        for stream in self.streams:
-            stream.abort()
 
 
 def _source_of(connection: trio.SocketStream) -> str:
@@ -282,224 +232,26 @@ def _source_of(connection: trio.SocketStream) -> str:
 async def _reject(connection: trio.SocketStream, *, is_plain: bool) -> None:
     if is_plain:  # a TLS handshake is too expensive for a refusal
         message = f"the limit of {CONNECTIONS_MAX} open connections has been reached"
-        await _send_error(connection, _BUSY, {"code": "unreachable", "message": message, "hint": "try again"})
+        await _send_error(connection, closing_error(503, "unreachable", message, "try again"))
     connection.socket.close()
 
 
-async def _send_error(connection: trio.SocketStream, answer: bytes, document: object) -> None:
-    body = json.dumps(document).encode()
-    with trio.move_on_after(1):
+async def _send_error(connection: trio.SocketStream, response: bytes) -> None:
+    with trio.move_on_after(1), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+        await connection.send_all(response)
+
+
+async def _secured(connection: trio.SocketStream, context: ssl.SSLContext) -> TlsChannel | None:
+    """Perform the TLS handshake. Returns None unless it succeeds in time."""
+    # Clients close without a TLS close_notify, and HTTP framing detects truncation.
+    channel = TlsChannel(connection, context, server_side=True)
+    with trio.move_on_after(HANDSHAKE_SECONDS_MAX):
         try:
-            await connection.send_all(answer % (len(body), body))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass
-
-
-class _Stream:
-    """A connection for hypercorn's TCPServer that closes without losing its last response and can be aborted.
-
-    hypercorn shields its sends, so a client that never reads would otherwise block the daemon's shutdown.
-    """
-
-    def __init__(self, connection: trio.SocketStream) -> None:
-        self.linger_seconds = LINGER_SECONDS
-        self.is_secure = False
-        self._connection = connection
-        self._channel: trio.SocketStream | TlsChannel = connection
-        """Used for sending and receiving. Closing acts on the underlying connection."""
-        self._sending = trio.CancelScope()
-        self._aborted = False
-        self._closing = False
-        self._is_reading = False
-        self._peer_ended = trio.Event()
-        self._drained_bytes = 0
-
-    @property
-    def socket(self) -> trio.socket.SocketType:
-        return self._connection.socket
-
-    async def secure(self, context: ssl.SSLContext) -> bool:
-        """Perform the TLS handshake, and return whether it succeeded in time."""
-        # Clients close without a TLS close_notify, and HTTP framing detects truncation.
-        channel = TlsChannel(self._connection, context, server_side=True)
-        with trio.move_on_after(HANDSHAKE_SECONDS_MAX):
-            try:
-                await channel.do_handshake()
-                self._channel, self.is_secure = channel, True
-            except trio.BrokenResourceError as error:
-                if isinstance(error.__cause__, ssl.SSLError) and error.__cause__.reason == "HTTP_REQUEST":
-                    message = "this port requires TLS, but the request was plain HTTP"
-                    document = {"code": "invalid_request", "message": message, "hint": "use https:// in the URL"}
-                    await _send_error(self._connection, _PLAIN, document)
-        return self.is_secure
-
-    async def send_all(self, data: bytes) -> None:
-        if self._aborted:
-            raise trio.BrokenResourceError
-        # A cancel scope cannot be reused, so each send gets a new one.
-        self._sending = trio.CancelScope()
-        with self._sending as scope:
-            try:
-                await self._channel.send_all(data)
-            except trio.BusyResourceError as error:  # hypercorn locks its sends, but not its `send_eof`
-                raise trio.BrokenResourceError from error
-        if scope.cancelled_caught:
-            raise trio.BrokenResourceError
-
-    async def receive_some(self, max_bytes: int) -> bytes:
-        self._is_reading = True
-        try:
-            while True:
-                data = bytes(await self._channel.receive_some(max_bytes))
-                if not data:
-                    self._peer_ended.set()
-                if not self._closing:
-                    return data
-                if not self._goes_on_draining(data):
-                    self._peer_ended.set()
-                    raise trio.ClosedResourceError
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            self._peer_ended.set()
-            raise
-        finally:
-            self._is_reading = False
-
-    async def send_eof(self) -> None:
-        await self._connection.send_eof()
-
-    async def aclose(self) -> None:
-        if self._closing:
-            return
-        self._closing = True
-        with trio.move_on_after(self.linger_seconds):
-            try:
-                await self._connection.send_eof()
-                if self._is_reading:
-                    await self._peer_ended.wait()
-                while not self._peer_ended.is_set() and self._goes_on_draining(
-                    bytes(await self._connection.receive_some(65536))
-                ):
-                    pass
-            except (trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError):
-                pass
-        self._connection.socket.close()
-
-    def abort(self) -> None:
-        self._aborted = True
-        self._sending.cancel()
-        self._peer_ended.set()
-        self._connection.socket.close()
-
-    def _goes_on_draining(self, data: bytes) -> bool:
-        self._drained_bytes += len(data)
-        return bool(data) and self._drained_bytes <= LINGER_BYTES_MAX
-
-
-class _Connection(TCPServer):
-    """hypercorn's connection, restricted to HTTP/1.1 without upgrades to HTTP/2 or WebSocket."""
-
-    async def run(self) -> None:
-        server_stream = cast(Any, self.stream)
-        try:
-            family = server_stream.socket.family
-            client = parse_socket_addr(family, server_stream.socket.getpeername())
-            server = parse_socket_addr(family, server_stream.socket.getsockname())
-            async with TaskGroup() as task_group:
-                self._task_group = task_group
-                self.protocol = _Protocol(
-                    self.app,
-                    self.config,
-                    self.context,
-                    task_group,
-                    ConnectionState(self.state),
-                    server_stream.is_secure,
-                    client,
-                    server,
-                    self.protocol_send,
-                )
-                await self.protocol.initiate()
-                await self.idle_task.restart(self._task_group, self._idle_timeout)
-                await self._read_data()
-                # Otherwise a disconnected client would keep its slot until the header timeout.
-                await self.idle_task.stop()
-        finally:
-            await self._close()
-
-
-def _has_length(response: h11.Response) -> bool:
-    return any(name == b"content-length" for name, _ in response.headers)
-
-
-def _origin_form(target: bytes) -> bytes:
-    """Convert an absolute URL to a path. Servers must accept both forms (RFC 9112 §3.2.2)."""
-    scheme, separator, rest = target.partition(b"://")
-    if not separator or scheme.lower() not in (b"http", b"https"):
-        return target
-    return b"/" + rest.partition(b"/")[2]
-
-
-class _Protocol(ProtocolWrapper):
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self.protocol = _Http1(*arguments)
-
-
-class _Http1(H11Protocol):
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._unsent = b""
-
-    async def _send_h11_event(self, event: Any) -> None:
-        """Send a header together with its fixed-length body, so that no other task runs between the two."""
-        try:
-            self._unsent += self.connection.send(event) or b""
-        except h11.LocalProtocolError:
-            if self.connection.their_state != h11.ERROR:
-                raise
-            return
-        if self._unsent and not (isinstance(event, h11.Response) and _has_length(event)):
-            unsent, self._unsent = self._unsent, b""
-            await self.send(RawData(data=unsent))
-
-    async def _check_protocol(self, event: h11.Request) -> None:
-        """Ignore upgrade requests (RFC 9110 §7.8)."""
-
-    async def _create_stream(self, request: h11.Request) -> None:
-        self.stream = HTTPStream(
-            self.app,
-            self.config,
-            self.context,
-            self.task_group,
-            self.ssl,
-            self.client,
-            self.server,
-            self.stream_send,
-            STREAM_ID,
-        )
-        await self.stream.handle(
-            Request(
-                stream_id=STREAM_ID,
-                headers=list(request.headers),
-                http_version=request.http_version.decode(),
-                method=request.method.decode("ascii"),
-                raw_path=_origin_form(request.target),
-                state=self.connection_state,
-            )
-        )
-        self.keep_alive_requests += 1
-
-    async def _send_error_response(self, status_code: int) -> None:
-        """Report a protocol error in the API's usual error format."""
-        reason = HTTPStatus(status_code).phrase
-        hint = f"headers are limited to {HEADER_BYTES_MAX // 1024} KiB" if status_code == 431 else "send HTTP/1.1"
-        body = json.dumps(
-            {"code": "invalid_request", "message": f"malformed HTTP request: {reason}", "hint": hint}
-        ).encode()
-        headers = [
-            (b"content-type", b"application/json"),
-            (b"content-length", str(len(body)).encode()),
-            (b"connection", b"close"),
-        ]
-        await self._send_h11_event(h11.Response(status_code=status_code, headers=headers))
-        await self._send_h11_event(h11.Data(data=body))
-        await self._send_h11_event(h11.EndOfMessage())
+            await channel.do_handshake()
+        except trio.BrokenResourceError as error:
+            if isinstance(error.__cause__, ssl.SSLError) and error.__cause__.reason == "HTTP_REQUEST":
+                message = "this port requires TLS, but the request was plain HTTP"
+                await _send_error(connection, closing_error(400, "invalid_request", message, "use https:// in the URL"))
+        else:
+            return channel
+    return None

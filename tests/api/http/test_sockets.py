@@ -10,9 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import trio
 
-from gpulayer.api.http.server import _Stream, bind_sockets
+from gpulayer.api.http.server import bind_sockets
 from gpulayer.model.errors import GpulayerError, StorageFailed
 
 
@@ -91,14 +90,3 @@ def test_a_path_longer_than_a_socket_address_works(tmp_path: Path) -> None:
             client.connect(f"/proc/self/fd/{directory}/gpulayer.sock")
         os.close(directory)
     assert list(deep.iterdir()) == []
-
-
-async def test_a_send_that_meets_the_closing_of_its_connection_counts_as_a_lost_client():
-    ours, theirs = trio.socket.socketpair()
-    with ours, theirs:
-        stream = _Stream(trio.SocketStream(ours))
-        closing = stream.send_eof()
-        closing.send(None)  # suspended at its checkpoint, as when the client has just disconnected
-        with pytest.raises(trio.BrokenResourceError):
-            await stream.send_all(b"end")
-        closing.close()
