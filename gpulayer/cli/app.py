@@ -1,7 +1,7 @@
 """The entry point of the command line.
 
-For a fast start, only the requested command is imported, and the command lists are printed without cyclopts, whose
-import takes 75 ms.
+For a fast start, only the requested command is imported, and the command lists and an ordinary submit do without
+cyclopts, whose import takes 75 ms.
 """
 
 from __future__ import annotations
@@ -97,6 +97,11 @@ def _run(words: list[str]) -> int:
         print(page)
         return 0
     tokens = with_command_marked(with_globals_last(words))
+    if tokens[:1] == ["submit"]:
+        from gpulayer.cli import plain_submit, submission
+
+        if (parsed := plain_submit.parse(tokens[1:])) is not None:
+            return submission.submit(*parsed[0], **parsed[1])
     code = make_app()(tokens, exit_on_error=False, print_error=False)
     return code if isinstance(code, int) else 0
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gpulayer.cli.command_tree import GROUPS
+from gpulayer.model.errors import InvalidRequest
 
 GLOBALS = ("--url", "--token", "--data-dir")
 
@@ -81,3 +82,11 @@ def is_attached_batch(words: Sequence[str]) -> bool:
     return not {"--service", "--detach", "--dry-run", "--help", "-h", "--version"} & {
         word.partition("=")[0] for word in own
     }
+
+
+def key_value(what: str, text: str) -> tuple[str, str]:
+    """Split `K=V`."""
+    key, separator, value = text.partition("=")
+    if not separator or not key:
+        raise InvalidRequest(f"{what}: {text!r} is not K=V", hint=f"use a form such as --{what} zone=a")
+    return key, value

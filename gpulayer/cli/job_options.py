@@ -1,21 +1,20 @@
 """The job options of `submit` and `job update`, derived from the declarations in model/job.py.
 
-Values are passed around as `keys`: a mapping by option name with underscores, as in a job file.
+Values are passed around as `keys`: a mapping by option name with underscores, as in a job file. cyclopts is imported
+only where it is used, because plain_submit.py does without it.
 """
 
 # No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
-import inspect
 import os
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Literal
 
-from cyclopts import CoercionError, Group, Parameter, Token
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import replace
 
+from gpulayer.cli.argv import key_value
 from gpulayer.cli.check_options import CHECK_FLAGS, CHECK_OPTIONS, whole_check
-from gpulayer.cli.options import key_value
 from gpulayer.client.bundle_source import script_source
 from gpulayer.client.requests import JobRequest, Retry, request_of
 from gpulayer.model.errors import InvalidRequest
@@ -23,16 +22,17 @@ from gpulayer.model.job import OPTIONS
 from gpulayer.model.options import Option
 from gpulayer.model.units import format_duration, parse_duration
 
+# The title and the position of each group in the help.
 _GROUPS = {
-    "needs": Group("Resources of each replica", sort_key=10),
-    "policy": Group("Placement and restarts", sort_key=20),
-    "batch": Group("Arrays, gangs and retries", sort_key=22),
-    "check": Group("Health check", sort_key=25),
-    "process": Group("Process", sort_key=30),
-    "gateway": Group("Gateway", sort_key=33),
-    "autoscaling": Group("Autoscaling", sort_key=36),
+    "needs": ("Resources of each replica", 10),
+    "policy": ("Placement and restarts", 20),
+    "batch": ("Arrays, gangs and retries", 22),
+    "check": ("Health check", 25),
+    "process": ("Process", 30),
+    "gateway": ("Gateway", 33),
+    "autoscaling": ("Autoscaling", 36),
 }
-_REPEATED = tuple[str, ...]
+REPEATED = tuple[str, ...]
 # Kind -> the type that cyclopts converts to, the placeholder for its value, and an addition to its help.
 _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "flag": (bool, "", ""),
@@ -47,11 +47,11 @@ _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "directory": (str, "DIR", " Use . for the current one."),
     "bundle": (str, "DIR", " Use . for the current one."),
     "shell": (str, "CMD", ""),
-    "patterns": (_REPEATED, "PATTERN", " Repeatable."),
-    "models": (_REPEATED, "NAME", " Repeatable."),
-    "names": (_REPEATED, "NAME", " Repeatable."),
-    "labels": (_REPEATED, "K=V", " Repeatable."),
-    "env": (_REPEATED, "K=V", " K alone takes its value from this shell. Repeatable."),
+    "patterns": (REPEATED, "PATTERN", " Repeatable."),
+    "models": (REPEATED, "NAME", " Repeatable."),
+    "names": (REPEATED, "NAME", " Repeatable."),
+    "labels": (REPEATED, "K=V", " Repeatable."),
+    "env": (REPEATED, "K=V", " K alone takes its value from this shell. Repeatable."),
 }
 
 
@@ -79,7 +79,7 @@ def _flags_of(option: Option) -> Iterator[Flag]:
     yield Flag(key=key, option=option, type=value_type, metavar=metavar, help=help, default_text=_default_text(option))
     if option.kind == "env":
         help = "File of NAME=VALUE lines, in .env syntax. --env overrides it. Repeatable."
-        yield Flag(key="env_file", option=option, type=_REPEATED, metavar="FILE", help=help)
+        yield Flag(key="env_file", option=option, type=REPEATED, metavar="FILE", help=help)
 
 
 def _default_text(option: Option) -> str:
@@ -95,6 +95,11 @@ FLAGS: Mapping[str, Flag] = {
 
 def add_job_options(command: Callable[..., Any], *, is_update: bool = False, only: Container[str] = FLAGS) -> None:
     """Replace the `**options` of a command by the job options, in the signature that cyclopts reads."""
+    import inspect
+
+    from cyclopts import Group, Parameter
+
+    groups = {name: Group(title, sort_key=position) for name, (title, position) in _GROUPS.items()}
     signature = inspect.signature(command)
     parameters = [each for each in signature.parameters.values() if each.kind is not inspect.Parameter.VAR_KEYWORD]
     for flag in FLAGS.values():
@@ -102,10 +107,10 @@ def add_job_options(command: Callable[..., Any], *, is_update: bool = False, onl
             continue
         # An option that an update does not name keeps its value, so it has no default there.
         help = flag.help + (f" Default: {flag.default_text}." if flag.default_text and not is_update else "")
-        described = Parameter(help=help, group=_GROUPS.get(flag.option.group), metavar=flag.metavar or None)
+        described = Parameter(help=help, group=groups.get(flag.option.group), metavar=flag.metavar or None)
         if flag.option.kind == "choice":
             described = Parameter.combine(described, Parameter(converter=partial(_choice, flag.option)))
-        unset: Any = False if flag.type is bool else () if flag.type == _REPEATED else None
+        unset: Any = False if flag.type is bool else () if flag.type == REPEATED else None
         annotation = Annotated[flag.type | None if unset is None else flag.type, described]  # type: ignore[valid-type]
         parameters.append(
             inspect.Parameter(flag.key, inspect.Parameter.KEYWORD_ONLY, default=unset, annotation=annotation)
@@ -114,7 +119,9 @@ def add_job_options(command: Callable[..., Any], *, is_update: bool = False, onl
     command.__annotations__ = {each.name: each.annotation for each in parameters}
 
 
-def _choice(option: Option, _type: Any, tokens: Sequence[Token]) -> str:
+def _choice(option: Option, _type: Any, tokens: Sequence[Any]) -> str:
+    from cyclopts import CoercionError
+
     if (value := option.choice(tokens[0].value)) not in option.choices:
         raise CoercionError(token=tokens[0], target_type=Literal[option.choices])  # type: ignore[arg-type]
     return value

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Literal
 
-from gpulayer.cli.connection import Connection
+from gpulayer.cli.daemon_choice import DaemonChoice
 from gpulayer.cli.follow import until_ended, until_ready
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.preflight import warn_before_submit
@@ -45,7 +45,7 @@ _BAD_COMMAND_HINT = (
 )
 
 
-def run_locally(connection: Connection, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
+def run_locally(connection: DaemonChoice, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
     """Run the job to its end. Returns a batch's own exit code, or 128+n after signal n.
 
     Raises WaitTimeout if a batch has not ended or a service is not ready after `wait_seconds`, JobEnded if a service
@@ -79,7 +79,7 @@ def run_locally(connection: Connection, request: JobRequest, wait_seconds: float
 
 
 @contextmanager
-def local_client(connection: Connection) -> Iterator[Client]:
+def local_client(connection: DaemonChoice) -> Iterator[Client]:
     """Start a private node for queries such as a dry run."""
     with Signals() as signals, private_node(connection, signals, 0.0) as client:
         yield client

@@ -24,14 +24,6 @@ Wait = Annotated[
 ]
 
 
-def key_value(what: str, text: str) -> tuple[str, str]:
-    """Split `K=V`."""
-    key, separator, value = text.partition("=")
-    if not separator or not key:
-        raise InvalidRequest(f"{what}: {text!r} is not K=V", hint=f"use a form such as --{what} zone=a")
-    return key, value
-
-
 def parse_time(what: str, text: str) -> float:
     """Parse a time as UTC seconds: an age such as `15m`, or ISO 8601, which defaults to UTC."""
     if ":" not in text:  # 12:00:00 could be an age or a time of day

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from gpulayer.cli.connection import Connection
+from gpulayer.cli.daemon_choice import DaemonChoice
 from gpulayer.cli.render import clean, note
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.sync import Client, connect
@@ -71,7 +71,7 @@ class Signals:
 
 
 @contextmanager
-def private_node(connection: Connection, signals: Signals, grace_seconds: float) -> Iterator[Client]:
+def private_node(connection: DaemonChoice, signals: Signals, grace_seconds: float) -> Iterator[Client]:
     """Run a private node for the block. Stopping it and its replicas may take a little over `grace_seconds`."""
     signals.on_first(lambda: None)  # checked below
     node = _Node(connection.data_dir, signals)

@@ -1,7 +1,8 @@
 """Measure the CLI's startup time: `python -m tests.bench.bench_cli [RUNS]`.
 
 Limits: `gpulayer --help` takes at most 150 ms more than `python -c pass`; `gpulayer submit --detach` at most 200 ms in
-total; `gpulayer submit --target local` at most 1 s until its command starts.
+total; `gpulayer submit --target local` at most 1 s until its command starts; a typed `submit --detach` at most 10
+times `python -c pass` until its command starts.
 
 The baseline is interleaved with the other measurements, because load on the machine affects all of them.
 """
@@ -19,12 +20,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.integration.daemon import Daemon
+from tests.integration.daemon import Daemon, wait_for
 
 HELP_MILLISECONDS_MAX = 150.0
 SUBMIT_MILLISECONDS_MAX = 200.0
 LOCAL_MILLISECONDS_MAX = 1000.0
+TYPED_RATIO_MAX = 10.0
 RUNS = 20
+TYPED = "submit --detach, to start"
 LOCAL = "submit --target local --"
 
 
@@ -41,11 +44,22 @@ def milliseconds(words: Sequence[str], env: dict[str, str]) -> float:
     return ((float(done.stdout) if CLOCK in words else ended) - begun) * 1000
 
 
+def until_started(words: Sequence[str], env: dict[str, str]) -> float:
+    """Return the milliseconds from typing a detached submit until its command runs."""
+    with tempfile.TemporaryDirectory() as directory:
+        stamp = Path(directory, "started")
+        begun = time.time()
+        milliseconds([*words, "sh", "-c", f"date +%s.%N > {stamp}"], env)
+        started = float(wait_for(lambda: stamp.exists() and stamp.read_text()))
+        time.sleep(0.1)  # the daemon finishes the job before the next measurement
+    return (started - begun) * 1000
+
+
 def measure(commands: dict[str, Sequence[str]], runs: int, env: dict[str, str]) -> dict[str, list[float]]:
     taken: dict[str, list[float]] = {name: [] for name in commands}
     for turn in range(runs + 1):
         for name, words in commands.items():
-            value = milliseconds(words, env)
+            value = (until_started if name == TYPED else milliseconds)(words, env)
             # The first round warms the file cache and writes .pyc files.
             if turn:
                 taken[name].append(value)
@@ -76,6 +90,7 @@ def main(runs: int) -> int:
                     "gpulayer submit --help": [*gpulayer, "submit", "--help"],
                     "gpulayer job list": [*gpulayer, "job", "list"],
                     "gpulayer submit --detach": [*gpulayer, "submit", "--detach", "--", "true"],
+                    TYPED: [*gpulayer, "submit", "--detach", "--"],
                     LOCAL: [*gpulayer, "submit", "--target", "local", "--", sys.executable, "-I", "-S", "-c", CLOCK],
                     f"{LOCAL} true": [*gpulayer, "submit", "--target", "local", "--", "true"],
                 },
@@ -92,8 +107,10 @@ def main(runs: int) -> int:
     print(f"submit --detach: {submit:.1f} ms in total (limit {SUBMIT_MILLISECONDS_MAX:g})")
     local = statistics.median(taken[LOCAL])
     print(f"submit --target local: {local:.1f} ms until its command runs (limit {LOCAL_MILLISECONDS_MAX:g})")
+    typed = statistics.median(taken[TYPED]) / yardstick
+    print(f"submit --detach: {typed:.1f} times the baseline until its command runs (limit {TYPED_RATIO_MAX:g})")
     is_good = more <= HELP_MILLISECONDS_MAX and submit <= SUBMIT_MILLISECONDS_MAX and local <= LOCAL_MILLISECONDS_MAX
-    return 0 if is_good else 1
+    return 0 if is_good and typed <= TYPED_RATIO_MAX else 1
 
 
 if __name__ == "__main__":

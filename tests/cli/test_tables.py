@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from gpulayer.cli.commands import submit
+from gpulayer.cli import submission
 from gpulayer.cli.commands.jobs import job_list
 from gpulayer.cli.commands.nodes import node_list
 from gpulayer.cli.commands.resources import resources_list
@@ -120,7 +120,7 @@ def test_dry_run_groups_equal_replicas_and_equal_refusals(render: Render) -> Non
     waiting = [{"node": None, "devices": [], "refusals": refusals}] * 17
     replicas = [each | {"index": index} for index, each in enumerate(placed + waiting)]
     document = {"fits": False, "summary": "17 of 20 would wait", "replicas": replicas}
-    output = render(100, lambda: submit._say_dry_run(document, json=False))
+    output = render(100, lambda: submission._say_dry_run(document, json=False))
     groups = [line.split()[0] for line in output.splitlines() if line.startswith("replica=")]
     assert groups == ["replica=0-1", "replica=2", "replica=3-19"]
     assert output.count("0 of 4 GPUs free") == 1

@@ -1,244 +1,30 @@
-"""gpulayer submit: build a request from options or a job file, submit it, and follow the job."""
+"""gpulayer submit, as cyclopts sees it. cli/submission.py has its options and does the work."""
 
-# No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
-import os
-from itertools import groupby
-from typing import Annotated, Any, Literal
+import inspect
+from typing import Annotated, Any
 
 from cyclopts import Group, Parameter
-from msgspec.structs import replace
 
+from gpulayer.cli import submission
 from gpulayer.cli.connection import LOCAL, Connection
-from gpulayer.cli.errors import Interrupted, SubmitFailed
-from gpulayer.cli.job_file import with_file
-from gpulayer.cli.job_options import add_job_options, given_keys, request_from_keys
-from gpulayer.cli.preflight import warn_before_submit
-from gpulayer.cli.render import clean, note, pairs, refusal_lines, say, say_json
-from gpulayer.cli.upload_progress import UploadPrinter
-from gpulayer.cli.urls import url_lines
-from gpulayer.client.calls import Document, files_of
-from gpulayer.client.requests import JobRequest
-from gpulayer.client.sync import Client, Job
-from gpulayer.model.errors import GpulayerError, InvalidRequest
-from gpulayer.model.exposure import GROUPS
-from gpulayer.model.job import OPTIONS, REPLICAS_MAX, JobSpec
-from gpulayer.model.units import counted, format_bytes, parse_duration
+from gpulayer.cli.job_options import add_job_options
 
-_SHOW = Group("Submission", sort_key=40)
+_SHOW = Parameter(group=Group("Submission", sort_key=40))
 
 
-def submit(
-    *command: str,
-    service: bool = False,
-    file: Annotated[str | None, Parameter(group=_SHOW)] = None,
-    target: Annotated[Literal["remote", "local"] | None, Parameter(group=_SHOW)] = None,
-    wait: Annotated[str | None, Parameter(group=_SHOW)] = None,
-    detach: Annotated[bool, Parameter(group=_SHOW)] = False,
-    dry_run: Annotated[bool, Parameter(group=_SHOW)] = False,
-    json: Annotated[bool, Parameter(group=_SHOW)] = False,
-    connection: Connection = LOCAL,
-    **options: Any,
-) -> int:
-    """Submit a job: gpulayer submit [options] -- CMD ARG…
-
-    For a service, the command returns when every replica is ready, and prints the job's id and one host:port per
-    replica, and on stderr the URL of an exposed service. For a batch, it shows the output and exits with the job's exit
-    code: 128+n for signal n, or 125 if there is none. Ctrl-C leaves the job running, except with --target local.
-
-    Parameters
-    ----------
-    command
-        The program and its arguments. No shell interprets them.
-    service
-        Keep it running. Without this option, the job is a batch that runs to completion.
-    file
-        Read the job from a TOML file, whose keys are the option names and `command`. Options given here override it.
-    target
-        remote submits to a daemon. local runs the job here in the foreground, and Ctrl-C stops it. Default: remote if a
-        daemon is configured or running, else local.
-    wait
-        Wait up to this long, such as 5m, for a service to be ready or a batch to end. On a timeout, exit with 124 and
-        leave the job running; with --target local, stop it.
-    detach
-        Print the job's id and return.
-    dry_run
-        Show where the job would be placed and why other nodes refuse it, without submitting.
-    json
-        Print JSON.
-    """
-    asked = given_keys({**options, "command": command, "service": service})
-    keys = asked if file is None else with_file(file, asked)
-    is_attached_batch = not keys.get("service") and not detach and not dry_run
-    try:
-        if is_attached_batch and json:
-            raise InvalidRequest("--json cannot be used with an attached batch", hint="add --detach")
-        if detach and wait is not None:
-            raise InvalidRequest("--wait and --detach cannot be combined", hint="remove one of them")
-        wait_seconds = None if wait is None else parse_duration(wait, "wait")
-        request = request_from_keys(keys)
-        if _is_local(target, connection, detach=detach):
-            return _submit_locally(request, connection, wait_seconds, dry_run=dry_run, json=json)
-        client = connection.client()
-        client.on_upload = UploadPrinter()
-        _check_workdir(request, is_local=client.is_local)
-        warn_before_submit(request, client)
-        if dry_run:
-            _check_bundle(request)
-            return _say_dry_run(client.dry_run(request), json=json)
-        answer = _submitted(client, request)
-        job = Job(client, answer["id"], answer["name"])
-        code = _detach(job, answer, json=json) if detach else _follow(job, request, wait_seconds, json=json)
-        if request.spec.is_exposed:
-            for line in url_lines(job, wait=True):
-                note(line)
-        return code
-    except GpulayerError as error:
-        raise SubmitFailed(error, is_attached_batch=is_attached_batch) from error
+def submit(*command: str, connection: Connection = LOCAL, **options: Any) -> int:
+    return submission.submit(*command, connection=connection, **options)
 
 
-def _is_local(target: Literal["remote", "local"] | None, connection: Connection, *, detach: bool) -> bool:
-    if target == "local" and connection.url:
-        raise InvalidRequest("--url and --target local cannot be combined", hint="remove one of them")
-    if target == "local" and detach:
-        raise InvalidRequest(
-            "--detach and --target local cannot be combined, because nothing would supervise the job",
-            hint="start a daemon with `gpulayer up`, or remove one of the options",
-        )
-    if target == "local" and connection.token:
-        raise InvalidRequest("--token and --target local cannot be combined", hint="remove one of them")
-    if target == "local":
-        return True
-    if connection.names_a_daemon() or connection.wait_for_start() or target == "remote" or detach:
-        return False
-    from gpulayer.client.address import UnixSocket
-    from gpulayer.client.discovery import find_address
-    from gpulayer.client.exchange import login_hint
-    from gpulayer.client.system_daemon import no_access
-
-    address = find_address(connection.url, connection.data_dir, os.environ)
-    if isinstance(address, UnixSocket) and (refusal := no_access(address.path)):
-        refusal.hint += "; --target local runs the job here without a daemon"
-        raise refusal
-    note(f"no daemon is running, so the job runs in the foreground; `gpulayer up` starts one{login_hint()}")
-    return True
+def _declared(parameter: inspect.Parameter) -> inspect.Parameter:
+    if parameter.name == "connection":
+        return parameter.replace(annotation=Connection, default=LOCAL)
+    if parameter.kind is parameter.KEYWORD_ONLY and parameter.name != "service":
+        return parameter.replace(annotation=Annotated[parameter.annotation, _SHOW])
+    return parameter
 
 
-def _submit_locally(
-    request: JobRequest, connection: Connection, wait_seconds: float | None, *, dry_run: bool, json: bool
-) -> int:
-    from gpulayer.cli.local_run import local_client, run_locally
-
-    _check_workdir(request, is_local=True)
-    if request.spec.is_exposed:
-        note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")
-        request = replace(request, spec=_without_gateway(request.spec))
-    if request.spec.reuse is not None:
-        note("note: --reuse has no effect, because a local run deletes its sandbox; --workdir keeps files")
-    if request.spec.node is not None:
-        note("note: --node has no effect, because a local run uses this machine")
-        request = replace(request, spec=replace(request.spec, node=None))
-    if dry_run:
-        _check_bundle(request)
-        with local_client(connection) as client:
-            return _say_dry_run(client.dry_run(request), json=json)
-    return run_locally(connection, request, wait_seconds, json=json)
-
-
-def _without_gateway(spec: JobSpec) -> JobSpec:
-    """Reset the gateway and autoscaling options. The replica count is one that autoscaling would have allowed."""
-    defaults = {name: each.default for name, each in OPTIONS.items() if each.group in GROUPS}
-    replicas = min(max(spec.replicas, spec.min_replicas or 1), spec.max_replicas or REPLICAS_MAX)
-    return replace(spec, replicas=replicas, **defaults)
-
-
-def _submitted(client: Client, request: JobRequest) -> Document:
-    try:
-        return client.submit_document(request)
-    except KeyboardInterrupt:
-        raise Interrupted(
-            f"interrupted before the daemon confirmed the job {request.spec.name}",
-            hint="it may have been submitted; see gpulayer job list",
-        ) from None
-
-
-def _detach(job: Job, answer: Document, *, json: bool) -> int:
-    if json:
-        say_json(answer)
-    else:
-        say(answer["id"])
-    _say_warning(answer.get("warning"))
-    return 0
-
-
-def _follow(job: Job, request: JobRequest, wait_seconds: float | None, *, json: bool) -> int:
-    try:
-        from gpulayer.cli.follow import until_ended, until_ready
-
-        if request.spec.kind == "batch":
-            return until_ended(job, wait_seconds, replicas=request.spec.replicas, tasks=request.spec.completions)
-        until_ready(job, wait_seconds, restarts_forever=_restarts_forever(request), json=json)
-        return 0
-    except KeyboardInterrupt:
-        # The job was accepted, but following it had not begun.
-        from gpulayer.cli.follow import left_running
-
-        raise left_running(job) from None
-
-
-def _restarts_forever(request: JobRequest) -> bool:
-    return request.spec.max_restarts is None and request.spec.restart == "always"
-
-
-def _say_warning(reason: Document | None) -> None:
-    """Print why the job cannot start until a user intervenes, if there is such a reason."""
-    if reason:
-        waits = "" if reason["code"] == "never_fits" else "the job is waiting: "
-        note(f"warning: {waits}{clean(reason['text'])}")
-        note(f"hint: {clean(reason['hint'])}")
-
-
-def _check_bundle(request: JobRequest) -> None:
-    """Read the files as a submit would, and describe them. Raises InvalidRequest if a submit would refuse them."""
-    if (source := files_of(request)) is None or source.script is not None:
-        return
-    from gpulayer.files.bundle_pack import PackedBundle
-    from gpulayer.files.bundle_scan import largest_files, scan
-
-    entries = scan(source.directory)
-    PackedBundle(source.directory, entries)
-    files, size = sum(entry.kind != "directory" for entry in entries), sum(entry.size for entry in entries)
-    largest = f"; largest: {clean(largest_files(entries))}" if size else ""
-    note(f"bundle: {counted(files, 'file')}, {format_bytes(size)}, not uploaded{largest}")
-
-
-def _say_dry_run(found: Document, *, json: bool) -> int:
-    """Print a dry run. Returns 0 if the job fits, and otherwise 1, without an error message."""
-    if json:
-        say_json(found)
-        _say_warning(found.get("warning"))
-        return 0 if found["fits"] else 1
-    for _, group in groupby(found["replicas"], key=lambda each: (each["node"], each["devices"], each["refusals"])):
-        first, *others = group
-        indexes = f"{first['index']}-{others[-1]['index']}" if others else first["index"]
-        devices = ",".join(device["uuid"] for device in first["devices"])
-        say(pairs(replica=indexes, node=first["node"] or "none", devices=devices or None))
-        for line in refusal_lines(first["refusals"]):
-            say(f"  {line}")
-    say(clean(found["summary"]))
-    if found.get("warning"):
-        note(f"hint: {clean(found['warning']['hint'])}")
-    return 0 if found["fits"] else 1
-
-
-def _check_workdir(request: JobRequest, *, is_local: bool) -> None:
-    if request.bundle is not None and not os.path.isdir(request.bundle.directory):
-        raise InvalidRequest(
-            f"bundle: {request.bundle.directory} is not a directory", hint="check the path", field="bundle"
-        )
-    workdir = request.spec.workdir
-    if workdir is not None and is_local and not os.path.isdir(workdir):
-        what = "is not a directory" if os.path.exists(workdir) else "does not exist"
-        raise InvalidRequest(f"workdir: {workdir} {what}", hint="create it, or omit --workdir to use a sandbox")
-
-
+_parameters = [_declared(each) for each in inspect.signature(submission.submit).parameters.values()]
+submit.__signature__ = inspect.Signature(_parameters)  # type: ignore[attr-defined]
+submit.__doc__ = submission.submit.__doc__
 add_job_options(submit)

@@ -1,7 +1,7 @@
 """Detect common mistakes in a job's command, and suggest fixes. docs/services.md lists them.
 
 Pure. The inputs are the command, how its run ended, or its live processes. Findings appear as notes at submission
-(cli/commands/submit.py), as hints (reasons.py) and in port probe results (runtime/checks/listening_port.py).
+(cli/preflight.py), as hints (reasons.py) and in port probe results (runtime/checks/listening_port.py).
 
 Nothing is rejected. Rules fire only when there is little doubt, because false alarms teach users to ignore the hints.
 """
