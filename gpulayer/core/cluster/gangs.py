@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.instances import stopped
+from gpulayer.core.cluster.instances import MOVES_MAX, stopped
 from gpulayer.model.batch import MASTER_PORTS
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.replica import Gang, Reason
@@ -36,6 +36,9 @@ def regrouped(job: Job) -> Job:
     first = max(waiting, key=lambda replica: (replica.retries, replica.losses))
     cause = first.last_failure.text if first.retry_at_utc and first.last_failure else "it returned to the queue"
     why = Reason(code="gang_restart", text=f"the gang starts again because of replica {first.index}: {cause}")
+    # Every rank avoids the nodes on which any has failed.
+    failed = {each for replica in job.replicas for each in replica.failed_placements}
+    failed_placements = tuple(sorted(failed, key=lambda each: (each.at_utc, each.node))[-MOVES_MAX:])
     replicas = tuple(
         replace(
             replica,
@@ -46,6 +49,7 @@ def regrouped(job: Job) -> Job:
             retry_at_utc=first.retry_at_utc,
             last_failure=first.last_failure,
             losses=first.losses,
+            failed_placements=failed_placements,
         )
         for replica in job.replicas
     )

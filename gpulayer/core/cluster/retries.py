@@ -26,10 +26,13 @@ def retried(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
             continue
         number, cause = replica.retries + 1, describe_outcome(outcome)
         delay = backoff.delay(number)
-        # The code tells a repeated report of this attempt from a new outcome.
-        again = begun_anew(replace(replica, outcome=replace(outcome, reason=Reason(code="retrying", text=cause))))
+        again = replica
+        if replica.assignment is not None:
+            # This code tells a repeated report of the attempt from a new outcome, so it replaces any earlier reason.
+            counted = replace(replica.assignment, withdrawn=Reason(code="retrying", text=cause), recalled=None)
+            again = replace(replica, assignment=counted)
         again = replace(
-            again,
+            begun_anew(again),
             losses=replica.losses,
             retries=number,
             retry_at_utc=state.time_utc + delay,

@@ -3,18 +3,22 @@
 Later jobs may backfill around a job that does not fit, except on its reserved node: the one closest to having room for
 it. There, the resource that it lacks (GPUs, CPUs, memory or disk) is withheld from lower priorities at once, and from
 its own priority after it was overtaken too often (queue.py). A gang reserves one node for each replica.
+
+Instances that the job could preempt do not count towards that distance. Otherwise, an eviction for a later job would
+attract the reservation, and the later job would lose the room that was made for it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
+from functools import reduce
 from itertools import islice
 from typing import Any
 
 from msgspec import Struct
 
-from gpulayer.core.placement.fit import Choice, fit, left_of
-from gpulayer.core.placement.index import Index
+from gpulayer.core.placement.fit import Choice, Free, fit, left_of
+from gpulayer.core.placement.index import Answer, Index
 from gpulayer.core.placement.refusal import (
     DevicesInUse,
     NoShareFree,
@@ -29,6 +33,7 @@ from gpulayer.core.placement.score import Score
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import NodeId
 from gpulayer.model.job import Requirements
+from gpulayer.model.replica import Assignment
 from gpulayer.model.units import MILLI
 
 # Only the first jobs in the queue get a reserved node. More reservations would idle usable capacity.
@@ -56,6 +61,7 @@ class Reservations:
     def __init__(self, index: Index, closed: Collection[NodeId]) -> None:
         self.held: dict[NodeId, Reservation] = {}
         self._index, self._closed = index, closed
+        self._yielding: dict[int, dict[NodeId, list[Assignment]]] = {}
 
     def keeps_from(self, node: NodeId, job: Job) -> bool:
         return node in self.held and self.held[node].keeps_from(job)
@@ -91,14 +97,16 @@ class Reservations:
     def _for_replica(self, job: Job, displaceable: list[NodeId]) -> Iterator[tuple[NodeId, tuple[str, ...]]]:
         index, needs, is_full = self._index, job.spec.requirements, len(self.held) >= HOLDS_MAX
         if job.spec.node is None:
-            answers, single = [] if is_full else list(index.groups(needs)), displaceable
+            answers = [] if is_full else list(index.groups(needs))
+            yielding = () if is_full else (node for node in self._yielding_to(job) if not index.is_hidden(node))
+            single = [*displaceable, *yielding]
         else:
             pinned = index.by_name.get(job.spec.node)
             is_free = pinned is not None and (pinned in displaceable or not (is_full or index.is_hidden(pinned)))
             answers, single = [], [pinned] if pinned is not None and is_free else []
         answers += [(index.answer(needs, node), (index.state.nodes[node].name, node)) for node in single]
         lacking = [
-            (_missing(answer), named, _lacks(answer))
+            (self._distance(job, named[1], answer), named, _lacks(answer))
             for answer, named in answers
             if not isinstance(answer, Score) and _lacks(answer)
         ]
@@ -111,10 +119,30 @@ class Reservations:
             if id not in self._closed and (id not in self.held or id in displaceable):
                 answer = self._index.answer(needs, id)
                 if isinstance(answer, Score) or _lacks(answer):
-                    ranked.append((0 if isinstance(answer, Score) else _missing(answer), node.name, id))
+                    ranked.append((self._distance(job, id, answer), node.name, id))
         nodes = list(islice((id for _, _, id in sorted(ranked) if self._fits_empty(needs, id)), size))
         resources = tuple(each for each in _RESOURCES if _asks_for(needs, each))
         return [(node, resources) for node in nodes] if len(nodes) == size and resources else []
+
+    def _distance(self, job: Job, id: NodeId, answer: Answer) -> int:
+        """Return how many GPUs the node lacks, not counting those that the job could preempt."""
+        if isinstance(answer, Score):
+            return 0
+        if not (copies := self._yielding_to(job).get(id)):
+            return _missing(answer)
+        free = reduce(Free.given_back, copies, self._index.free[id])
+        found = fit(job.spec.requirements, self._index.state.nodes[id], free)
+        return 0 if isinstance(found, Choice) else _missing(found)
+
+    def _yielding_to(self, job: Job) -> Mapping[NodeId, list[Assignment]]:
+        """Return the preemptible instances of lower priority, by node."""
+        priority = job.spec.priority
+        if priority not in self._yielding:
+            found = self._yielding[priority] = {}
+            lower = (other for other in self._index.queue.preemptible.values() if other.spec.priority < priority)
+            for copy in (copy for other in lower for replica in other.replicas for copy in replica.copies):
+                found.setdefault(copy.node, []).append(copy)
+        return self._yielding[priority]
 
     def _fits_empty(self, needs: Requirements, id: NodeId) -> bool:
         node = self._index.state.nodes[id]

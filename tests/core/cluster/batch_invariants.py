@@ -1,0 +1,112 @@
+"""Random batch jobs, and the invariants of arrays, retries, gangs, dependencies and preemption for one log entry.
+
+The random histories and the simulator share them. `check` in apply.py has the invariants of a single state.
+"""
+
+from collections import Counter
+
+from gpulayer.core.cluster.commands import CommitPlan, DeviceFailed, MarkLost, ReplicaEnded
+from gpulayer.model import ranges
+from gpulayer.model.shared_map import differences
+from tests.core.cluster.states import batch
+
+
+def draw_batch(random, name, nodes, earlier, **more):
+    """Draw an array, a gang or a plain batch job, which may wait for some of the jobs in `earlier`."""
+    more |= {
+        "gpus": random.choice((0, 0.5, 1, 1, 1, 2)),
+        "priority": random.choice((10, 50, 50, 90)),
+        "preemptible": random.random() < 0.6,
+        "retries": random.choice((0, 1, 3)),
+        "retry_max_attempts": random.choice((0, 0, 2)),
+        "after": tuple(sorted(random.sample(earlier, min(len(earlier), random.choice((0, 0, 0, 1, 2)))))),
+    }
+    match random.choice(("array", "array", "gang", "gang", "plain")):
+        case "array":
+            limits = {"parallelism": random.choice((None, 1, 3)), "max_failures": random.choice((None, None, 2))}
+            return batch(name, completions=random.randint(3, 10), **limits, **more)
+        case "gang":
+            size = random.randint(min(2, nodes), min(3, nodes))
+            return batch(name, nodes=size, replicas=size, **more)
+        case _:
+            return batch(name, replicas=random.randint(1, 2), spread="any", **more)
+
+
+class BatchInvariants:
+    def __init__(self):
+        self.counts = Counter()
+        """How often each event of interest occurred, to show that a run covered it."""
+        self._attempts = set()
+        self._charged = set()
+
+    def check(self, before, command, applied):
+        after = applied.state
+        self.counts.update(event.kind for event in applied.events if event.kind in _COUNTED)
+        for old, job in differences(before.jobs, after.jobs):
+            if old is None or job is None:
+                continue
+            assert old.is_live or job.outcome == old.outcome, f"{job.id} ended twice"
+            placed = (
+                [
+                    copy
+                    for each in job.replicas
+                    for copy in each.copies
+                    if copy.attempt > old.replica(each.index).attempts
+                ]
+                if job.spec.kind == "batch"
+                else []
+            )
+            if placed:
+                self._check_placed(after, old, job, placed)
+            if job.spec.kind == "batch":
+                self._check_retries(command, old, job)
+            self._check_victims(after, command, old, job)
+            if job.tasks is not None:
+                assert all(ranges.contains(job.tasks.succeeded, each) for each in ranges.members(old.tasks.succeeded))
+                is_whole = ranges.count(job.tasks.succeeded) == job.size
+                assert is_whole or job.outcome is None or job.outcome.result != "succeeded"
+
+    def _check_placed(self, state, old, job, placed):
+        for copy in placed:
+            assert copy.id not in self._attempts, f"{copy.id} is placed twice"
+            self._attempts.add(copy.id)
+            was = old.replica(copy.replica.index)
+            assert was.outcome is None, f"{copy.id} is placed after its replica ended"
+            assert not was.copies, f"{copy.id} is placed beside an earlier attempt"
+            assert not was.retry_at_utc, f"{copy.id} is placed during its backoff"
+        for id in job.spec.after:
+            other = state.jobs[id]
+            assert other.outcome is not None, f"{job.id} starts before {id} has ended"
+            assert other.outcome.result == "succeeded", f"{job.id} starts although {id} did not succeed"
+            self.counts["dependents started"] += 1
+        if job.tasks is not None:
+            running = sum(bool(each.copies) for each in job.replicas)
+            assert running <= job.spec.tasks_at_once, f"{job.id} runs {running} tasks"
+            self.counts["tasks placed"] += len(placed)
+        if job.spec.nodes is not None:
+            assert not any(each.copies for each in old.replicas), f"{job.id} starts before its last start has stopped"
+            assert len({copy.node for copy in placed}) == job.spec.nodes, f"only part of {job.id} is placed"
+            assert len({copy.gang for copy in placed} - {None}) == 1, f"the ranks of {job.id} cannot find each other"
+            self.counts["gangs placed"] += 1
+
+    def _check_retries(self, command, old, job):
+        used = [each for each in job.replicas if each.retries != old.replica(each.index).retries]
+        if not used:
+            return
+        assert isinstance(command, ReplicaEnded | DeviceFailed | MarkLost), f"{command} used a retry"
+        assert all(each.retries == old.replica(each.index).retries + 1 <= job.spec.retries for each in used)
+        if not isinstance(command, MarkLost):  # a lost attempt may return, and then fail
+            attempt = job.id, command.replica, command.attempt
+            assert attempt not in self._charged, f"{attempt} used two retries"
+            self._charged.add(attempt)
+
+    def _check_victims(self, state, command, old, job):
+        running = {copy.id for each in old.replicas for copy in each.copies if copy.withdrawn is None}
+        for copy in (copy for each in job.replicas for copy in each.copies if copy.id in running):
+            if copy.withdrawn is not None and isinstance(command, CommitPlan):
+                by = [state.jobs[each.job] for each in command.preemptions if each.victim.replica.job == job.id]
+                assert job.spec.preemptible, f"{copy.id} is preempted without consent"
+                assert any(each.spec.priority > job.spec.priority for each in by), f"{copy.id} yields to no superior"
+
+
+_COUNTED = ("replica.retrying", "replica.preempted")
