@@ -50,12 +50,14 @@ def run_environment(
     node_env: Mapping[str, str] = MappingProxyType({}),
     volumes: Mapping[str, str] = MappingProxyType({}),
     gpus: GpuNames = _UUIDS_ONLY,
+    interface: str | None = None,
 ) -> dict[str, str]:
     """Return the run's environment. The job's variables override inherited ones and defaults, but not the run's
     identity.
 
     `node_env` is the configuration's [env] table, which ranks just below the job's variables.
     `volumes` maps the node's volume names to directories; only the requested volumes are exported.
+    `interface` is the network interface that has the address `host`. Only a gang needs it.
     """
     assignment, spec = order.assignment, order.spec
     inherited = {key: value for key, value in base.items() if key in INHERITED or key.startswith(INHERITED_PREFIX)}
@@ -97,6 +99,9 @@ def run_environment(
         fixed |= {"GPULAYER_INDEX": str(assignment.replica.index), "GPULAYER_COMPLETIONS": str(spec.completions)}
     if assignment.gang is not None:
         convenient |= _rendezvous(assignment.gang, assignment.replica.index, processes=len(held) or 1)
+        if interface is not None:
+            # Gloo would listen on the hostname's address, which is 127.0.1.1 on many hosts.
+            convenient["GLOO_SOCKET_IFNAME"] = interface
         fixed["GPULAYER_PEERS"] = ",".join(assignment.gang.peers)
     if spec.kind == "service":
         # Also set while the service is not exposed, because exposing it restarts nothing.

@@ -15,6 +15,7 @@ from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names
 from gpulayer.core.replica.messages import Order, StartRefused, StartRun
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Reason
+from gpulayer.runtime.net.interfaces import interface_with
 from gpulayer.runtime.process.adoption import START_HINTS, boottime, run_id_of
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.environment import run_environment
@@ -249,6 +250,7 @@ class RunStarter:
             sandbox=str(self._context.directory),
             volumes=self._services.volumes,
             gpus=run.gpus or self._gpu_names(order),
+            interface=None if order.assignment.gang is None else interface_with(self._services.advertise),
         )
 
     def _gpu_names(self, order: Order) -> GpuNames:
