@@ -13,6 +13,8 @@ import struct
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
+from gpulayer.shim.notes import compact_json
+
 Json: TypeAlias = dict[str, Any]
 
 LINE_BYTES_MAX = 4 * 1024 * 1024
@@ -201,7 +203,7 @@ class Channel:
 
 
 def _encoded(message: Json) -> bytes:
-    return json.dumps(message, separators=(",", ":")).encode() + b"\n"
+    return compact_json(message).encode() + b"\n"
 
 
 def failure(code: str, message: str, error_number: int | None = None) -> Json:

@@ -19,15 +19,14 @@ import stat
 import struct
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
-from gpulayer.shim import tree
+from gpulayer.shim import linux, tree
 
 Json: TypeAlias = dict[str, Any]
 
 # Used if the run's environment has no PATH.
 PATH_DEFAULT = "/usr/local/bin:/usr/bin:/bin"
 _ALL_SIGNALS = sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP})
-# The signals that the shim handles. Only these are blocked: the signal module builds an enum for each, which for all
-# signals cost an eighth of the start time.
+# The signals that the shim handles. Only these are blocked across a fork.
 HANDLED = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGURG)
 
 
@@ -62,22 +61,22 @@ def launch(
     """Fork the run's process. The caller closes `stdout_fd` and `stderr_fd`. On OSError there is no child."""
     report_read, report_write = os.pipe2(os.O_CLOEXEC)
     # Block signals across the fork, or the shim's handlers would run in the child and write to the shared wakeup pipe.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
-    not_default = _not_default()
+    mask = linux.raw_signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
+    not_default = signals_to_reset()
+    paths = _paths_of(command)
     try:
         pid = _fork_into(cgroup) if cgroup is not None else None
         is_in_cgroup = pid is not None
         if pid is None:
             pid = os.fork()
         if pid == 0:
-            _run_child(
-                command, stdout_fd, stderr_fd, report_write, None if is_in_cgroup else cgroup, nofile, not_default
-            )
+            to_join = None if is_in_cgroup else cgroup
+            _run_child(command, paths, stdout_fd, stderr_fd, report_write, to_join, nofile, not_default)
     except BaseException:
         os.close(report_read)
         raise
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        linux.raw_signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         os.close(report_write)
     os.set_blocking(report_read, False)
     return Launched(pid, report_read)
@@ -213,6 +212,7 @@ def _interpreter(path: str) -> str:
 
 def _run_child(
     command: Command,
+    paths: list[str],
     stdout_fd: int,
     stderr_fd: int,
     report_fd: int,
@@ -241,7 +241,7 @@ def _run_child(
         step = "chdir"
         os.chdir(command.cwd)
         step = "exec"
-        _execute(command)
+        _execute(command, paths)
     except _NotExecuted as failure:
         path = failure.path
         _report(report_fd, {"step": step, "errno": failure.errno, "path": path})
@@ -260,15 +260,21 @@ class _NotExecuted(Exception):
         self.errno = errno_
 
 
-def _execute(command: Command) -> NoReturn:
+def _paths_of(command: Command) -> list[str]:
+    """Return the paths at which the command may be, in search order."""
     name = command.argv[0]
     if "/" in name:
-        candidates = [name]
-    else:
-        directories = command.env.get("PATH", PATH_DEFAULT).split(":")
-        candidates = [os.path.join(directory or ".", name) for directory in directories if name]
+        return [name]
+    directories = command.env.get("PATH", PATH_DEFAULT).split(":")
+    return [f"{(directory or '.').rstrip('/')}/{name}" for directory in directories if name]
+
+
+def _execute(command: Command, paths: list[str]) -> NoReturn:
+    name = command.argv[0]
     refused = _NotExecuted(name if "/" in name else "", errno.ENOENT)
-    for candidate in candidates:
+    for candidate in paths:
+        if "/" not in name and not os.access(candidate, os.F_OK, effective_ids=True):
+            continue  # much cheaper than a failing execve
         try:
             os.execve(candidate, command.argv, command.env)
         except OSError as error:
@@ -294,19 +300,19 @@ def _close_all_but(kept_fd: int) -> None:
 
 
 @functools.cache
-def _not_default() -> list[int]:
-    """Return the signals with a non-default disposition. Cached, because a serving shim changes none."""
-    return [number for number in _ALL_SIGNALS if signal.getsignal(number) is not signal.SIG_DFL]
+def signals_to_reset() -> list[int]:
+    """Return the signals that may have a non-default disposition. Cached, because a shim changes only HANDLED."""
+    return [int(each) for each in _ALL_SIGNALS if each in HANDLED or signal.getsignal(each) is not signal.SIG_DFL]
 
 
 def _reset_signals(not_default: list[int]) -> None:
     signal.set_wakeup_fd(-1)
     for number in not_default:
         try:
-            signal.signal(number, signal.SIG_DFL)
+            linux.raw_signal.signal(number, linux.raw_signal.SIG_DFL)
         except (OSError, ValueError):
             pass  # reserved by the C library
-    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    linux.raw_signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
 
 def _join(cgroup: str, report_fd: int) -> None:

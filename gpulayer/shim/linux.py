@@ -7,8 +7,10 @@ the running kernel has them. The numbers are the same on all architectures that 
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 import time
+from typing import Any
 
 CLOCK_BOOTTIME = 7
 F_OFD_GETLK = 36
@@ -20,6 +22,16 @@ TCP_USER_TIMEOUT = 18
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _LIBC = ctypes.CDLL(None, use_errno=True)
+
+# The C module behind `signal`, which takes and returns plain numbers. The conversions to enums raise exceptions
+# internally, and so copy dozens of memory pages in a forked process.
+raw_signal: Any = __import__("_signal")
+
+
+@functools.cache
+def boot_id() -> str:
+    with open("/proc/sys/kernel/random/boot_id") as file:
+        return file.read().strip()
 
 
 def boot_time() -> float:

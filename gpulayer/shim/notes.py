@@ -20,6 +20,8 @@ Json: TypeAlias = dict[str, Any]
 HALF_BYTES = 4096
 RUNS_KEPT = 20
 
+compact_json = json.JSONEncoder(separators=(",", ":")).encode
+
 
 class RunRecord(NamedTuple):
     run: int
@@ -27,12 +29,14 @@ class RunRecord(NamedTuple):
     exit: Json | None
 
 
-def prepare(runs_fd: int, run: int) -> int:
-    """Durably create the next run's file without a marker, which saves the restart one sync. Cleans up on OSError."""
+def prepare(runs_fd: int, run: int, marker: Json | None = None) -> int:
+    """Durably create a run's file. Doing so before its marker is known saves a restart one sync. Cleans up on error."""
     name = _name(run)
     fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=runs_fd)
     try:
         _reserve(fd)
+        if marker is not None:
+            _write_at(fd, _half(marker), 0)
         os.fsync(fd)
         os.fsync(runs_fd)
     except BaseException:
@@ -49,14 +53,15 @@ def create(runs_fd: int, run: int, marker: Json, prepared_fd: int | None = None)
     if prepared_fd is not None and not _is_in_place(runs_fd, run, prepared_fd):
         os.close(prepared_fd)  # the file was deleted
         prepared_fd = None
-    fd = prepare(runs_fd, run) if prepared_fd is None else prepared_fd
+    if prepared_fd is None:
+        return prepare(runs_fd, run, marker)
     try:
-        _write_at(fd, _half(marker), 0)
-        os.fdatasync(fd)
+        _write_at(prepared_fd, _half(marker), 0)
+        os.fdatasync(prepared_fd)
     except BaseException:
-        discard(runs_fd, run, fd)
+        discard(runs_fd, run, prepared_fd)
         raise
-    return fd
+    return prepared_fd
 
 
 def discard(runs_fd: int, run: int, fd: int) -> None:
@@ -133,7 +138,7 @@ def _name(run: int) -> str:
 
 
 def _half(content: Json) -> bytes:
-    encoded = json.dumps(content, separators=(",", ":")).encode()
+    encoded = compact_json(content).encode()
     if len(encoded) >= HALF_BYTES:
         raise ValueError(f"the run's record has {len(encoded)} bytes; it must be under {HALF_BYTES}")
     return encoded.ljust(HALF_BYTES - 1) + b"\n"

@@ -44,7 +44,7 @@ class Attempt(NamedTuple):
 def read_attempt(directory_fd: int, directory: str) -> Attempt:
     try:
         fd = os.open("attempt.json", os.O_RDONLY | os.O_CLOEXEC, dir_fd=directory_fd)
-        with os.fdopen(fd, "rb") as file:
+        with open(fd, "rb", buffering=0) as file:
             return parse_attempt(file.read())
     except (OSError, BadAttempt) as error:
         raise BadAttempt(f"cannot use {directory}/attempt.json: {error}") from error

@@ -52,6 +52,8 @@ CAUSE_CHARACTERS_MAX = 200
 MESSAGE_CHARACTERS_MAX = 250
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
+# Resolved here, so that the spawner does it once for all shims.
+_timerfd_create, _timerfd_settime, _TimerSetting = _LIBC.timerfd_create, _LIBC.timerfd_settime, ctypes.c_long * 4
 _TIMERFD_ABSOLUTE = 1
 
 
@@ -82,6 +84,8 @@ class Run:
         self.pre_stop: PreStop | None = None
         self.running_pre_stop: RunningPreStop | None = None
         self.has_exited = False
+        self.is_last = False
+        """Whether the daemon expects no further run."""
 
 
 def serve(directory: str, ready_fd: int, *, version: str, nofile: tuple[int, int] | None, tether_fd: int = -1) -> None:
@@ -126,7 +130,7 @@ class Shim:
         self._log = LogWriter(
             self._open_directory("logs"), max_bytes=self._attempt.log_max_bytes, keep=self._attempt.log_keep
         )
-        self._boot_id = _boot_id()
+        self._boot_id = linux.boot_id()
         stat = tree.process_stat(self._pid)
         assert stat is not None, "/proc is not mounted"
         self.start_time = stat.start_time
@@ -159,7 +163,7 @@ class Shim:
         self._epoll = select.epoll()
         self._wakeup_fd, self._wakeup_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._watch_signals()
-        self._timer_fd = _LIBC.timerfd_create(linux.CLOCK_BOOTTIME, os.O_CLOEXEC | os.O_NONBLOCK)
+        self._timer_fd = _timerfd_create(linux.CLOCK_BOOTTIME, os.O_CLOEXEC | os.O_NONBLOCK)
         if self._timer_fd < 0:
             raise OSError(ctypes.get_errno(), "timerfd_create: " + os.strerror(ctypes.get_errno()))
         for fd in (self._wakeup_fd, self._timer_fd, self._tether_fd):
@@ -357,7 +361,7 @@ class Shim:
             )
         self._last_run, self._last_exit, self._run = number, None, run
         run.command, run.requester = command, (connection, request.get("id"))
-        run.pre_stop = pre_stop
+        run.pre_stop, run.is_last = pre_stop, request.get("is_last") is True
         self._log.note(log_format.RUN_STARTED, number, json.dumps(_started_for_log(run.marker)))
         return self._execute(run, command)
 
@@ -379,7 +383,7 @@ class Shim:
             "start_time": None,
         }
         prepared = self._take_prepared(number)
-        if prepared is None:
+        if prepared is None and number >= notes.RUNS_KEPT:
             notes.prune(self._runs_fd, keep=notes.RUNS_KEPT - 1)
         return Run(number, marker, notes.create(self._runs_fd, number, marker, prepared))
 
@@ -442,7 +446,7 @@ class Shim:
 
     def _execute(self, run: Run, command: launch.Command) -> Json | None:
         try:
-            if self._attempt.cgroup is not None:
+            if self._attempt.cgroup is not None and run.number > 1:  # the daemon made a new one for the first run
                 tree.renew_cgroup(self._attempt.cgroup)
             run.pid, run.report_fd = self._launch(run, command)
         except OSError as error:
@@ -510,7 +514,9 @@ class Shim:
             return failure("busy", f"processes of run {self._last_run} are still alive")
         self._leaving = True
         self._take_prepared(0)
-        self._remove_traces()  # before replying, so that the daemon can start the next shim
+        # Before replying, so that the daemon can start the next shim and lock the devices again.
+        self._release(list(self._held))
+        self._remove_traces()
         return {"ok": True}
 
     def _renew_lease(self, request: Json) -> Json:
@@ -663,7 +669,7 @@ class Shim:
             self._channel.tell_all({"event": "gone", "run": self._last_run})
         if self._terminating:
             self._leaving = True
-        elif run is not None:
+        elif run is not None and not run.is_last:
             self._prepare_next()
 
     def _close_run(self, run: Run) -> None:
@@ -759,7 +765,7 @@ class Shim:
             self._sweep_pause_seconds = min(self._sweep_pause_seconds * 2, SWEEP_PAUSE_SECONDS[1])
 
     def _tree(self) -> list[tree.ProcessStat]:
-        found = {stat.pid: stat for stat in tree.descendants(self._pid)}
+        found = {stat.pid: stat for stat in tree.descendants(self._pid)} if _has_children() else {}
         if self._attempt.cgroup is not None:
             for pid in tree.cgroup_pids(self._attempt.cgroup):
                 stat = tree.process_stat(pid) if pid not in found and pid != self._pid else None
@@ -768,11 +774,7 @@ class Shim:
         return list(found.values())
 
     def _is_tree_gone(self) -> bool:
-        try:
-            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            return False
-        except ChildProcessError:
-            return self._attempt.cgroup is None or not tree.cgroup_pids(self._attempt.cgroup)
+        return not _has_children() and (self._attempt.cgroup is None or not tree.cgroup_pids(self._attempt.cgroup))
 
     # --- timeout and lease ---
 
@@ -790,8 +792,8 @@ class Shim:
         deadlines = [at for at in (limit, self._lease_until_boottime) if at is not None and is_running]
         fraction, whole = math.modf(max(min(deadlines), 0.001)) if deadlines else (0.0, 0.0)
         # struct itimerspec: the interval (none), then the expiry time. All zeros disarm the timer.
-        setting = (ctypes.c_long * 4)(0, 0, int(whole), int(fraction * 1e9))
-        if _LIBC.timerfd_settime(self._timer_fd, _TIMERFD_ABSOLUTE, ctypes.byref(setting), None) != 0:
+        setting = _TimerSetting(0, 0, int(whole), int(fraction * 1e9))
+        if _timerfd_settime(self._timer_fd, _TIMERFD_ABSOLUTE, ctypes.byref(setting), None) != 0:
             raise OSError(ctypes.get_errno(), "timerfd_settime: " + os.strerror(ctypes.get_errno()))
 
     def _on_timer(self) -> None:
@@ -835,6 +837,8 @@ class Shim:
 
     def _load_previous_runs(self) -> None:
         """Resume from an earlier shim's records: run numbers continue, and so does the timeout within one boot."""
+        if not notes.numbers(self._runs_fd):
+            return
         notes.drop_unmarked(self._runs_fd)
         numbers = notes.numbers(self._runs_fd)
         self._last_run = numbers[-1] if numbers else 0
@@ -863,8 +867,8 @@ class Shim:
     def _watch_signals(self) -> None:
         signal.set_wakeup_fd(self._wakeup_write, warn_on_full_buffer=False)
         for number in launch.HANDLED:
-            signal.signal(number, _wakeup_only)
-        signal.pthread_sigmask(signal.SIG_SETMASK, [])
+            linux.raw_signal.signal(number, _wakeup_only)
+        linux.raw_signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
     def _amend(self, run: Run) -> None:
         try:
@@ -944,9 +948,12 @@ def _pipe(opened: list[int]) -> tuple[int, int]:
     return read_fd, write_fd
 
 
-def _boot_id() -> str:
-    with open("/proc/sys/kernel/random/boot_id") as file:
-        return file.read().strip()
+def _has_children() -> bool:
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def _is_over(deadline_boottime: float | None) -> bool:

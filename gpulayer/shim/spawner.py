@@ -23,7 +23,7 @@ import socket
 import time
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
-from gpulayer.shim import shim
+from gpulayer.shim import launch, linux, shim
 from gpulayer.shim.channel import failure
 
 Json: TypeAlias = dict[str, Any]
@@ -55,6 +55,9 @@ def serve(fd: int, *, version: str, tether_fd: int = -1) -> None:
         os.set_inheritable(tether_fd, False)
     daemon.setblocking(True)
     _leave_terminal()
+    # Fill these caches once for all shims.
+    launch.signals_to_reset()
+    linux.boot_id()
     # Freeze all objects, so that a shim's garbage collector does not dirty the shared pages. Collecting first would
     # leave holes, which each shim would fill and so copy.
     gc.disable()

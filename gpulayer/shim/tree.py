@@ -107,6 +107,8 @@ def all_processes() -> Iterable[ProcessStat]:
 
 def cgroup_pids(path: str) -> list[int]:
     """Return the pids in a v2 cgroup and its descendants, or [] if it does not exist."""
+    if b"populated 0" in _read(f"{path}/cgroup.events"):
+        return []
     pids = list(map(int, _read(f"{path}/cgroup.procs").split()))
     try:
         with os.scandir(path) as entries:
@@ -131,6 +133,11 @@ def kill_cgroup(path: str) -> bool:
 
 def remove_cgroup(path: str) -> bool:
     """Remove a cgroup and its descendants. Return False if they are not all empty."""
+    try:
+        os.rmdir(path)
+        return True
+    except OSError:
+        pass  # it may have descendants
     try:
         with os.scandir(path) as entries:
             below = [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
@@ -255,7 +262,7 @@ def _read(path: str) -> bytes:
         return b""
     try:
         parts = []
-        while part := os.read(fd, 65536):
+        while part := os.read(fd, 4096):
             parts.append(part)
         return b"".join(parts)
     except OSError:

@@ -23,7 +23,7 @@ from gpulayer.model.replica import DeviceShare, Exit, Reason
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.process.orphans import Leftovers
 from gpulayer.runtime.process.replica_logs import newest_end
-from gpulayer.runtime.process.shim_link import ShimProcess, boot_id
+from gpulayer.runtime.process.shim_link import ShimProcess
 from gpulayer.shim import linux, log_format, notes
 
 Json: TypeAlias = dict[str, Any]
@@ -237,7 +237,7 @@ def run_id_from(attempt: AttemptId, run: int, marker: Mapping[str, Any]) -> str:
 def _seconds_ago(marker: Mapping[str, Any]) -> float:
     """Return the run's age: by CLOCK_BOOTTIME if it started in this boot, otherwise by the wall clock."""
     started = marker.get("started_boottime")
-    if _is_number(started) and marker.get("boot_id", boot_id()) == boot_id():
+    if _is_number(started) and marker.get("boot_id", linux.boot_id()) == linux.boot_id():
         return max(boottime() - float(started), 0.0)
     return max(time.time() - number(marker.get("started_at_utc"), time.time()), 0.0)
 

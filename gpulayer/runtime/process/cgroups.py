@@ -36,9 +36,10 @@ class CgroupBase(Struct, frozen=True):
     def make(self, name: str) -> str:
         """Create an attempt's cgroup and return its path. Raises OSError."""
         path = self.attempt(name)
+        tree.remove_cgroup(path)  # an earlier shim of the attempt may have left it; see `tree.renew_cgroup`
         for is_last in (False, True):
             try:
-                os.makedirs(path, 0o755, exist_ok=True)  # an earlier shim of the attempt may have left it
+                os.makedirs(path, 0o755, exist_ok=True)
                 break
             except FileNotFoundError:  # the empty base was removed concurrently
                 if is_last:

@@ -206,6 +206,7 @@ class RunStarter:
                 pre_stop=None if effect.is_setup else order.spec.pre_stop,
                 pre_stop_timeout_seconds=order.spec.pre_stop_timeout_seconds,
                 cause=effect.cause,
+                is_last=order.spec.kind == "batch" and not effect.is_setup,
                 port=run.port,
                 restart_serial=effect.restart_serial,
                 note={

@@ -16,7 +16,6 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -78,12 +77,6 @@ class ShimProcess(Struct, frozen=True):
             # The read also fails when descriptors run out; checking the path needs none.
             return os.path.exists(f"/proc/{self.pid}")
         return stat.start_time == self.start_time and not stat.is_zombie
-
-
-@cache
-def boot_id() -> str:
-    with open("/proc/sys/kernel/random/boot_id") as file:
-        return file.read().strip()
 
 
 def living_shim(shim_json: Mapping[str, Any] | None, this_boot: str) -> ShimProcess | None:

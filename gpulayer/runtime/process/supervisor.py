@@ -51,12 +51,11 @@ from gpulayer.runtime.process.shim_link import (
     ShimSilent,
     Spawner,
     ask_to_listen,
-    boot_id,
     kill_shim_and_tree,
     living_shim,
     lock_holders,
 )
-from gpulayer.shim import notes, tree
+from gpulayer.shim import linux, notes, tree
 
 Json: TypeAlias = dict[str, Any]
 
@@ -137,7 +136,7 @@ class Supervisor:
             live_attempts=self._live_attempts,
             log={"max_bytes": log_max_bytes, "keep": log_keep},
             nofile=nofile,
-            boot_id=boot_id(),
+            boot_id=linux.boot_id(),
             provide_bundle=provide_bundle,
         )
         devices.renewed = self._share_locks_again

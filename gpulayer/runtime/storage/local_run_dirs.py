@@ -22,7 +22,8 @@ from gpulayer.model.errors import StorageFailed
 from gpulayer.runtime.process import orphans
 from gpulayer.runtime.process.adoption import OnDisk, number
 from gpulayer.runtime.process.sandboxes import Sandboxes
-from gpulayer.runtime.process.shim_link import ShimProcess, boot_id, kill_shim_and_tree, lock_holders
+from gpulayer.runtime.process.shim_link import ShimProcess, kill_shim_and_tree, lock_holders
+from gpulayer.shim.linux import boot_id
 from gpulayer.runtime.storage.data_dir import DataDir, open_data_dir
 from gpulayer.shim import tree
 
