@@ -25,12 +25,11 @@ from gpulayer.api.http.server import BoundSockets, serve
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.agent.gpu_health import Inventory
 from gpulayer.core.agent.gpu_mask import masks_of
-from gpulayer.core.cluster.commands import Command
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
 from gpulayer.core.leader.node_loss import while_away
 from gpulayer.core.orders.messages import FollowOrders, RegistryLearned
-from gpulayer.core.orders.reports import LogReport, report_of
+from gpulayer.core.orders.reports import LogReport, merged, report_of
 from gpulayer.core.replica.messages import AgentEffect, Announce, AttemptsFound, Order, OrdersChanged
 from gpulayer.model.address import Address
 from gpulayer.model.errors import GpulayerError
@@ -62,7 +61,6 @@ from gpulayer.node.worker.health_flags import watch_disk, watch_supervision
 from gpulayer.node.worker.leader_session import LeaderSession, SessionTransport
 from gpulayer.node.worker.node_events import NodeEvents
 from gpulayer.node.worker.node_record import OwnRecord
-from gpulayer.node.worker.orders import SentReport
 from gpulayer.runtime.accelerators.declared import declared_accelerators
 from gpulayer.runtime.accelerators.device_locks import SHARED_DIRECTORIES, DeviceLocks, shared_directory
 from gpulayer.runtime.accelerators.devices import Devices
@@ -121,6 +119,7 @@ class Daemon:
 
         self._agent = Agent(self._node, config.advertise)
         self._agent_loop = AgentLoop(self._agent, perform=self._perform, on_stepped=lambda: self._own_record.say())
+        self._reports: list[LogReport] = []
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
         cards = pci_gpus()
         known = self._context.state.nodes.get(self._node)
@@ -225,12 +224,12 @@ class Daemon:
             await nursery.start(self.facade.bundles.run)
             await nursery.start(self._devices.run)
             await self._own_record.check_volumes()
-            await self._start_cluster_services(nursery, peers)
+            has_all_orders = await self._start_cluster_services(nursery, peers)
             if self._is_alone and self._context.raft.missing:
                 self._own_events.report_lost_entries(self._context.raft.missing)
             mesh = self._context.mesh
             await nursery.start(self._supervisor.run)
-            found = await self._supervisor.find_attempts()
+            found = await self._supervisor.find_attempts(skip_finished=has_all_orders)
             self._attempts_found.set()
             self._agent_loop.put_nowait(AttemptsFound(found=found))
             self._supervisor.start_events()
@@ -294,8 +293,8 @@ class Daemon:
                 await served.wait()
             nursery.cancel_scope.cancel()
 
-    async def _start_cluster_services(self, nursery: trio.Nursery, peers: PeerSockets | None) -> None:
-        """Start Raft, the session with the leader and the peer links."""
+    async def _start_cluster_services(self, nursery: trio.Nursery, peers: PeerSockets | None) -> bool:
+        """Start Raft, the leader session and the peer links. Return whether the stored assignments are intact."""
         raft = self._context.raft
         if (noted := membership(self._data.path)) is not None and noted.is_needless:
             raise cluster_lives()
@@ -330,6 +329,7 @@ class Daemon:
                 self._leadership.registry_learned(RegistryLearned(nodes=frozenset(heard.registry), stamp=heard.stamp))
             await self._start_mesh(nursery, peers, member, first)
         await nursery.start(self._context.session.run)
+        return heard is not None and not recovered.warnings
 
     async def _start_mesh(
         self, nursery: trio.Nursery, peers: PeerSockets, member: Membership, first: NodeId | None
@@ -493,16 +493,21 @@ class Daemon:
             self._supervisor.perform(effect)
 
     def _report(self, command: LogReport) -> None:
-        """Send a report at once, to keep the order: a release that overtook its replica's end would be refused."""
+        """Queue a report, to be sent with the others of the agent's turn."""
         assert self._nursery is not None
-        self._nursery.start_soon(self._report_answered, command, self._context.session.report_nowait(command))
+        if not self._reports:
+            self._nursery.start_soon(self._send_reports)
+        self._reports.append(command)
 
-    async def _report_answered(self, command: Command, sent: SentReport) -> None:
-        try:
-            await sent.wait()
-        except GpulayerError as error:
-            # The agent repeats the report until it is committed.
-            log.warning("report.not_committed", report=repr(command)[:200], reason=error.message)
+    async def _send_reports(self) -> None:
+        """Send all reports before waiting, to keep the order: a release that overtook its end would be refused."""
+        reports, self._reports = merged(self._reports), []
+        for sent in [self._context.session.report_nowait(report) for report in reports]:
+            try:
+                await sent.wait()
+            except GpulayerError as error:
+                # The agent repeats the report until it is committed.
+                log.warning("report.not_committed", report=repr(sent.report)[:200], reason=error.message)
 
 
 def _lock_directory() -> Path:

@@ -9,6 +9,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import Generic, Protocol, TypeVar
 
 import trio
@@ -72,7 +73,7 @@ class Inbox(Generic[E]):
         if self._events:
             await trio.lowlevel.checkpoint()
         else:
-            with trio.move_on_at(until):
+            with trio.move_on_at(until) if until < math.inf else nullcontext():
                 while not self._events and not self._is_woken:
                     await self._taker.park()
         self._is_woken = False

@@ -1,9 +1,11 @@
-"""Align periodic tasks to one tick, so that an idle daemon wakes once per interval.
+"""Align periodic tasks to one tick, so that an idle daemon wakes once per interval; pace bursts.
 
-A daemon has about ten such tasks, and waking up costs more than most of their work.
+A daemon has about ten periodic tasks, and waking up costs more than most of their work.
 """
 
 from __future__ import annotations
+
+import math
 
 import trio
 
@@ -15,3 +17,17 @@ async def next_tick(every_seconds: float) -> None:
 
 def next_tick_at(every_seconds: float) -> float:
     return (trio.current_time() // every_seconds + 1) * every_seconds
+
+
+class Pace:
+    """Spaces a repeated action: closely in a short burst, and widely under sustained load, which then makes batches."""
+
+    def __init__(self, *, burst: int, seconds_min: float, seconds_max: float) -> None:
+        self._burst, self._seconds_min, self._seconds_max = burst, seconds_min, seconds_max
+        self._paid_at = -math.inf
+        """When the actions so far would be over, at one per `seconds_max`."""
+
+    def pause_after(self, now: float) -> float:
+        """Count an action, and return the seconds to wait before the next."""
+        self._paid_at = min(max(self._paid_at, now), now + self._burst * self._seconds_max) + self._seconds_max
+        return max(self._seconds_min, self._paid_at - now - self._burst * self._seconds_max)

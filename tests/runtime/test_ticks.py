@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 import trio.testing
 
-from gpulayer.runtime.ticks import next_tick
+from gpulayer.runtime.ticks import Pace, next_tick
 
 
 async def test_looks_that_began_at_different_times_are_due_together(autojump_clock: trio.testing.MockClock) -> None:
@@ -22,3 +23,13 @@ async def test_looks_that_began_at_different_times_are_due_together(autojump_clo
         nursery.start_soon(look, "twice", 0.7, 0.5)
     assert len(set(seen["each second"])) == len(set(seen["twice"])) == 4
     assert set(seen["each second"][:2]) <= set(seen["twice"])
+
+
+def test_a_pace_slows_down_after_a_burst_and_recovers_when_idle() -> None:
+    pace, now, pauses = Pace(burst=5, seconds_min=0.02, seconds_max=0.1), 0.0, []
+    for _ in range(50):
+        pauses.append(pace.pause_after(now))
+        now += pauses[-1]
+    assert pauses[:5] == [0.02] * 5
+    assert pauses[10:] == pytest.approx([0.1] * 40)
+    assert [pace.pause_after(now + 1) for _ in range(5)] == [0.02] * 5

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TypeAlias
+
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import ReplicaAccepted, ReplicaEnded, ReplicaRefused, ReplicaReleased
 from gpulayer.core.replica.messages import AttemptEffect, Report, ReportAccepted, ReportRefused, ReportReleased
@@ -32,3 +35,19 @@ def report_of(effect: AttemptEffect) -> LogReport | None:
             return ReplicaAccepted(job=job, replica=replica, attempt=attempt)
         case _:
             return None
+
+
+def merged(reports: Iterable[LogReport]) -> list[LogReport]:
+    """Return the reports in order, with each release folded into its attempt's end if that is among them."""
+    result: list[LogReport] = []
+    ends: dict[tuple[str, int, int], tuple[int, ReplicaEnded]] = {}
+    for report in reports:
+        attempt = report.job, report.replica, report.attempt
+        if isinstance(report, ReplicaReleased) and attempt in ends:
+            place, end = ends[attempt]
+            result[place] = replace(end, released=True)
+            continue
+        if isinstance(report, ReplicaEnded):
+            ends[attempt] = len(result), report
+        result.append(report)
+    return result

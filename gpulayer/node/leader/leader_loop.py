@@ -275,7 +275,7 @@ class LeaderLoop:
 
     def _perform(self, effect: Propose) -> None:
         assert self._nursery is not None
-        if effect.if_there:
+        if effect.if_there - {self.raft.own}:
             self._nursery.start_soon(self._propose_if_there, effect)
         else:
             self._nursery.start_soon(self._plan_answered, self.raft.propose_nowait(effect.command))

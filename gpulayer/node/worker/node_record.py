@@ -34,7 +34,7 @@ from gpulayer.runtime.accelerators.survey import cards_of_other_vendors
 from gpulayer.runtime.host.detect import Host
 from gpulayer.runtime.host.load import DiskBudget, LoadMeter, disk_free_mib
 from gpulayer.runtime.storage.data_dir import pin_level, pinned_level
-from gpulayer.runtime.ticks import next_tick
+from gpulayer.runtime.ticks import Pace, next_tick
 from gpulayer.runtime.watch import Watch
 from gpulayer.wire.peer.record import changes, entries_of
 
@@ -42,6 +42,9 @@ log = structlog.get_logger()
 
 # Batches changes: starting a replica makes three within milliseconds.
 PUBLISH_SECONDS = 0.02
+# The interval while changes keep coming, as with a sweep of short tasks. Each publication costs about a millisecond.
+BUSY_PUBLISH_SECONDS = 0.1
+PUBLISH_BURST = 20
 LOAD_SECONDS = 10.0
 # A network file system responds in milliseconds, or hangs for minutes.
 VOLUME_SECONDS_MAX = 0.5
@@ -193,12 +196,12 @@ class OwnRecord:
             nursery.start_soon(self._measure_load)
             nursery.start_soon(self._measure_gpu_load)
             nursery.start_soon(self._pin_supported_levels)
-            seen = -1
+            seen, pace = -1, Pace(burst=PUBLISH_BURST, seconds_min=PUBLISH_SECONDS, seconds_max=BUSY_PUBLISH_SECONDS)
             while True:
                 seen = await self._said.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
                 self._publish()
                 self.tell_leader()
-                await trio.sleep(PUBLISH_SECONDS)
+                await trio.sleep(pace.pause_after(trio.current_time()))
 
     def tell_leader(self) -> None:
         """Pass the record to this node's own leader loop, which does not get it by gossip."""

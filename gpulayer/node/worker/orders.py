@@ -62,6 +62,7 @@ class SentReport:
     """A report that waits to be committed."""
 
     report: LogReport
+    _deadline: float = field(default_factory=lambda: trio.current_time() + REPORT_SECONDS)
     _answered: trio.Event = field(default_factory=trio.Event)
     _error: GpulayerError | None = None
 
@@ -72,8 +73,9 @@ class SentReport:
 
     async def wait(self) -> None:
         """Wait for the commit. Raise the leader's rejection, or Unreachable if the outcome is unknown."""
-        with trio.move_on_after(REPORT_SECONDS):
-            await self._answered.wait()
+        if not self._answered.is_set():
+            with trio.move_on_at(self._deadline):
+                await self._answered.wait()
         if not self._answered.is_set():
             raise Unreachable(
                 f"the leader has not responded for {REPORT_SECONDS:g} s", hint="the report is retried automatically"

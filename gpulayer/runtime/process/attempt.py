@@ -89,7 +89,7 @@ class AttemptShell:
                 nursery.cancel_scope.cancel()
         finally:
             if self._connection.link is not None:
-                await self._connection.link.close()
+                self._connection.link.close()
             self._forget(self)
 
     def set_check(self, effect: SetCheck, order: Order | None) -> None:

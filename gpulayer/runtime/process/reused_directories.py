@@ -41,6 +41,8 @@ class ReusedDirectories:
     def __init__(self, sandboxes: Path) -> None:
         self._sandboxes, self._root = sandboxes, sandboxes / "reused"
         self._lock = threading.Lock()
+        self._owners: set[Path] | None = None
+        """The sandboxes that may have a link; None until all have been scanned."""
         self.keys: tuple[tuple[str, int], ...] = ()
         """The most recently used keys, sorted, each with its number of directories. Reading this does not block."""
 
@@ -55,22 +57,29 @@ class ReusedDirectories:
                 stopped = sorted(((at, link) for at, link in owners if at is not None), reverse=True)
                 if not any(_take(link, sandbox) for _, link in stopped):
                     os.symlink(f"../reused/{key}/{sandbox.name}/work", sandbox / "work")
+            if self._owners is not None:
+                self._owners.add(sandbox)
             own = link_in(sandbox)
             if own is not None:
                 (own.directory / "work").mkdir(mode=0o700, parents=True, exist_ok=True)
             self._count(self._links())
         return "fresh" if own is None or own.directory.name == sandbox.name else "reused"
 
+    def has_been_used(self) -> bool:
+        return os.path.isdir(self._root)
+
     def refresh(self) -> None:
         """Read `keys` from the disk."""
         with self._lock, suppress(OSError):
+            self._owners = None
             self._count(self._links())
 
     def remove_unowned(self) -> None:
         """Remove the directories whose sandbox is gone. Removes nothing if a link cannot be read."""
         unowned: list[Path] = []
         with self._lock, suppress(OSError):
-            keys, links = list(self._root.iterdir()), self._links()
+            keys, self._owners = list(self._root.iterdir()), None
+            links = self._links()
             self._count(links)
             owned = {link.directory for link in links}
             unowned = [directory for directory in self._root.glob("*/*") if directory not in owned]
@@ -81,7 +90,10 @@ class ReusedDirectories:
             remove_tree(directory)
 
     def _links(self) -> list[Link]:
-        return [link for sandbox in self._sandboxes.iterdir() if (link := link_in(sandbox)) is not None]
+        sandboxes = self._sandboxes.iterdir() if self._owners is None else self._owners
+        links = [link for sandbox in sandboxes if (link := link_in(sandbox)) is not None]
+        self._owners = {link.sandbox for link in links}
+        return links
 
     def _count(self, links: list[Link]) -> None:
         counts = Counter(link.key for link in sorted(links, key=_last_used, reverse=True))

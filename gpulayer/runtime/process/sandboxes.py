@@ -15,13 +15,14 @@ import json
 import math
 import os
 import re
-import shutil
 import time
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias, cast, get_args
+
+from msgspec import Struct
 
 from gpulayer.model.check import CheckStage
 from gpulayer.model.errors import InvalidRequest
@@ -34,9 +35,11 @@ from gpulayer.shim import linux, notes
 Json: TypeAlias = dict[str, Any]
 
 FORMAT = 1
-# Sandboxes and logs are kept 7 days, or a tenth of the disk (docs/configuration.md).
+# Sandboxes and logs are kept 7 days, within a tenth of the disk's bytes and inodes (docs/configuration.md).
 KEPT_SECONDS = 7 * 86400.0
 KEPT_FRACTION_OF_DISK = 0.1
+# The tasks of the largest array. This bounds the daemon's start time and memory on a large disk.
+KEPT_COUNT = 100_000
 # The files are under 2 KiB, so a larger one was not written by gpulayer.
 JSON_BYTES_MAX = 1024 * 1024
 CHECK_FILE_BYTES = 64
@@ -50,12 +53,22 @@ def attempt_id(name: str) -> AttemptId | None:
     return AttemptId(ReplicaId(JobId(match[1]), int(match[2])), int(match[3])) if match else None
 
 
+class _Ended(Struct, frozen=True, gc=False):
+    """When a sandbox ended, and what it occupies."""
+
+    at_utc: float
+    bytes: int
+    files: int
+    has_link: bool
+
+
 class Sandboxes:
     def __init__(self, data_dir: Path) -> None:
         self.root = data_dir / "sandboxes"
         self.reused = ReusedDirectories(self.root)
         self.states: dict[AttemptId, SandboxState] = {}
         """Whether each attempt with --reuse got a stopped sandbox's directory. Reading this does not block."""
+        self._ended: dict[str, _Ended] = {}
 
     def path(self, attempt: AttemptId) -> Path:
         """Return the sandbox's path. Raises InvalidRequest for an id that could escape the root."""
@@ -77,13 +90,15 @@ class Sandboxes:
 
         With the key `reuse`, it takes over the working directory of a sandbox that is not in `live`, if there is one.
         """
-        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self.path(attempt)
-        try:
-            path.mkdir(mode=0o700)
+        with suppress(FileExistsError):
+            try:
+                path.mkdir(mode=0o700)
+            except FileNotFoundError:
+                self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+                path.mkdir(mode=0o700)
             _sync(self.root)
-        except FileExistsError:
-            pass
+        (path / "runs").mkdir(mode=0o700, exist_ok=True)  # here, so that it is durable before the first marker
         if reuse is None:
             (path / "work").mkdir(mode=0o700, exist_ok=True)
         else:
@@ -100,19 +115,37 @@ class Sandboxes:
         ended_at_utc = self._ended_at_utc(attempt)
         return ended_at_utc if time.time() - ended_at_utc <= KEPT_SECONDS else None
 
-    def restore_reuse(self, contents: Mapping[AttemptId, Json]) -> None:
+    def restore_reuse(self) -> None:
         """Restore `states` from each attempt.json, and the keys from the links, when a daemon starts."""
-        for attempt, content in contents.items():
+        if not self.reused.has_been_used():
+            return
+        for attempt in self.attempts():
+            content = self.read_attempt(attempt) or {}
             if content.get("sandbox_state") in get_args(SandboxState):
                 self.states[attempt] = content["sandbox_state"]
         self.reused.refresh()
 
     def attempts(self) -> list[AttemptId]:
+        return sorted(attempt for _, attempt in self._listed())
+
+    def unfinished(self, replicas: Container[ReplicaId]) -> list[AttemptId]:
+        """Return the attempts of `replicas`, and those whose shim is alive or died without cleaning up.
+
+        A shim removes shim.json only when no process of its run is left.
+        """
+        root = str(self.root)
+        return [
+            attempt
+            for name, attempt in self._listed()
+            if attempt.replica in replicas or os.access(f"{root}/{name}/shim.json", os.F_OK)
+        ]
+
+    def _listed(self) -> Iterator[tuple[str, AttemptId]]:
         try:
             names = [entry.name for entry in os.scandir(self.root) if entry.is_dir(follow_symlinks=False)]
         except OSError:
-            return []
-        return sorted(found for name in names if (found := attempt_id(name)) is not None)
+            names = []
+        return ((name, found) for name in names if (found := attempt_id(name)) is not None)
 
     def read_attempt(self, attempt: AttemptId) -> Json | None:
         return _read_json(self.path(attempt) / "attempt.json")
@@ -155,40 +188,60 @@ class Sandboxes:
         self,
         live: Container[AttemptId],
         *,
+        measure_again: bool = True,
         now_utc: float | None = None,
         kept_seconds: float = KEPT_SECONDS,
+        kept_count: int = KEPT_COUNT,
         kept_bytes: int | None = None,
+        kept_files: int | None = None,
     ) -> list[AttemptId]:
         """Remove old sandboxes, except those in `live`, and return their attempts.
 
-        First removes those that ended more than `kept_seconds` ago, then the oldest until the rest fit in `kept_bytes`
-        (by default a tenth of the disk).
+        Removes the oldest until the rest are within all limits. Bytes and files default to a tenth of the disk's.
+        Without `measure_again`, the sandboxes that an earlier call has measured are not read.
         """
         now_utc = time.time() if now_utc is None else now_utc
-        ended = sorted((self._ended_at_utc(each), each) for each in self.attempts() if each not in live)
-        sizes = {attempt: self._bytes_of(attempt) for _, attempt in ended}
+        known = {} if measure_again else self._ended
+        ended = self._ended = {
+            name: known.get(name) or self._measure(attempt) for name, attempt in self._listed() if attempt not in live
+        }
+        size, files = sum(each.bytes for each in ended.values()), sum(each.files for each in ended.values())
+        disk = os.statvfs(self.root if ended else "/")
         if kept_bytes is None:
-            kept_bytes = int(shutil.disk_usage(self.root).total * KEPT_FRACTION_OF_DISK) if ended else 0
-        total = sum(sizes.values())
+            kept_bytes = int(disk.f_blocks * disk.f_frsize * KEPT_FRACTION_OF_DISK)
+        if kept_files is None:
+            kept_files = int(disk.f_files * KEPT_FRACTION_OF_DISK) or files  # btrfs has no inode limit
         removed = []
-        for ended_at_utc, attempt in ended:
-            if now_utc - ended_at_utc <= kept_seconds and total <= kept_bytes:
+        for name in sorted(ended, key=lambda name: (ended[name].at_utc, name)):
+            oldest, attempt = ended[name], cast(AttemptId, attempt_id(name))
+            fits = size <= kept_bytes and files <= kept_files and len(ended) <= kept_count
+            if fits and now_utc - oldest.at_utc <= kept_seconds:
                 break  # the rest are newer
+            if attempt in live:
+                continue  # assigned again meanwhile
             remove_tree(self.path(attempt))
             if not self.path(attempt).exists():
-                total -= sizes[attempt]
+                size, files = size - oldest.bytes, files - oldest.files
                 removed.append(attempt)
+                del ended[name]
                 self.states.pop(attempt, None)
+        # A reused directory counts towards its owner, which may change.
+        self._ended = {name: each for name, each in ended.items() if not each.has_link}
         self.reused.remove_unowned()
         return removed
 
-    def _bytes_of(self, attempt: AttemptId) -> int:
-        """Return the disk usage of a sandbox, including the reused directory that it owns."""
-        total = _bytes_below(self.path(attempt))
+    @property
+    def ended_count(self) -> int:
+        """About how many sandboxes the last `prune` has kept. Reading this does not block."""
+        return len(self._ended)
+
+    def _measure(self, attempt: AttemptId) -> _Ended:
+        """Measure a sandbox, including the reused directory that it owns."""
+        path, link = self.path(attempt), None
         with suppress(OSError):
-            if link := link_in(self.path(attempt)):
-                total += _bytes_below(link.directory)
-        return total
+            link = link_in(path)
+        size, files = _usage_below([str(path)] if link is None else [str(path), str(link.directory)])
+        return _Ended(self._ended_at_utc(attempt), size, files, has_link=link is not None)
 
     def _ended_at_utc(self, attempt: AttemptId) -> float:
         runs = self.runs(attempt)
@@ -240,14 +293,14 @@ def _sync(directory: Path) -> None:
         os.close(fd)
 
 
-def _bytes_below(path: Path) -> int:
-    """Return the disk usage of a directory tree, without following symlinks."""
-    total = 0
-    unvisited = [str(path)]
+def _usage_below(unvisited: list[str]) -> tuple[int, int]:
+    """Return the bytes and inodes that directory trees occupy, without following symlinks."""
+    total, files = 0, len(unvisited)
     while unvisited:
         try:
             with os.scandir(unvisited.pop()) as entries:
                 for entry in entries:
+                    files += 1
                     try:
                         total += entry.stat(follow_symlinks=False).st_blocks * 512
                         if entry.is_dir(follow_symlinks=False):
@@ -256,4 +309,4 @@ def _bytes_below(path: Path) -> int:
                         continue
         except OSError:
             continue
-    return total
+    return total, files

@@ -106,13 +106,13 @@ class ShimConnection:
             deliver()
 
     async def _connect(self, shim: ShimProcess, timeout_seconds: float) -> Json:
-        link = await ShimLink.connect(self._context.directory, shim, self._on_event)
+        link = ShimLink.connect(self._context.directory, shim, self._on_event)
         self.shim, self._settled = shim, trio.Event()
         self._context.start_soon(self._read_until_closed, link)
         try:
             hello = await link.hello(timeout_seconds=timeout_seconds)
         except ShimSilent:
-            await link.close()  # makes the reader reconnect
+            link.close()  # makes the reader reconnect
             raise
         self.link, self.first_hello = link, hello
         self._settled.set()
@@ -120,6 +120,8 @@ class ShimConnection:
 
     async def living_link(self) -> ShimLink | None:
         """Wait for a link; return None if the shim is dead. Kills a shim that stays unreachable, with its run."""
+        if self._settled.is_set() and (self.link is None or not self.link.ended.is_set()):
+            return self.link
         with trio.move_on_after(UNREACHABLE_SECONDS_MAX):
             return await self._link_when_settled()
         if self.shim is not None:
@@ -146,7 +148,7 @@ class ShimConnection:
         pause, on_hello = RECONNECT_PAUSE_SECONDS[0], partial(self._deliver, self._on_hello)
         while shim.is_alive():
             try:
-                link = await ShimLink.connect(self._context.directory, shim, self._on_event)
+                link = ShimLink.connect(self._context.directory, shim, self._on_event)
             except ShimGone as error:
                 self._log.warning("shim.not_connected", pid=shim.pid, error=str(error))
                 shim_link.ask_to_listen(shim)
@@ -158,7 +160,7 @@ class ShimConnection:
                         await self.locks.recover(link, hello)
                     except (ShimGone, ShimSilent) as error:
                         self._log.warning("shim.silent", pid=shim.pid, error=str(error))
-                        await link.close()
+                        link.close()
                     else:
                         self._log.info("shim.connected_again", pid=shim.pid, run=hello.get("last_run"))
                         self.link = link
@@ -197,7 +199,7 @@ class ShimConnection:
         if not await _has_died(link.shim):
             await self.kill(link.shim)
         self.link = self.shim = None
-        await link.close()
+        link.close()
 
     def kill_unconnected(self) -> None:
         """Kill a shim that was spawned but never connected. Blocks while it scans /proc."""

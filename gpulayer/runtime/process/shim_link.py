@@ -160,9 +160,10 @@ def kill_shim_and_tree(shim: ShimProcess) -> None:
 class ShimLink:
     """One connection to a shim. `run` reads it; `on_event` receives the events that follow the first hello."""
 
-    def __init__(self, stream: trio.SocketStream, shim: ShimProcess, on_event: Callable[[Json], None]) -> None:
+    def __init__(self, connection: socket.socket, shim: ShimProcess, on_event: Callable[[Json], None]) -> None:
+        """`connection` is non-blocking. A trio stream would take three more turns of the event loop per request."""
         self.shim = shim
-        self._stream = stream
+        self._socket = connection
         self._on_event = on_event
         self._next_id = 0
         self._waiting: dict[int, Callable[[Json], None]] = {}
@@ -173,29 +174,28 @@ class ShimLink:
         self.ended = trio.Event()
 
     @classmethod
-    async def connect(cls, directory: Path, shim: ShimProcess, on_event: Callable[[Json], None]) -> ShimLink:
+    def connect(cls, directory: Path, shim: ShimProcess, on_event: Callable[[Json], None]) -> ShimLink:
         """Connect to the shim's socket. Raises ShimGone if nothing listens there, or a different process does."""
         try:
             directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
             raise ShimGone(f"{directory}: {error.strerror}") from error
         try:
-            connection = trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         except OSError as error:
             os.close(directory_fd)
             raise ShimGone(f"{directory}: {error.strerror}") from error
         try:
-            with trio.fail_after(HELLO_SECONDS_MAX):
-                # A socket path is limited to 107 bytes, and the data directory may be longer.
-                await connection.connect(f"/proc/self/fd/{directory_fd}/shim.sock")
+            # A socket path is limited to 107 bytes, and the data directory may be longer. This never waits.
+            connection.connect(f"/proc/self/fd/{directory_fd}/shim.sock")
             credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
             pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
             if pid != shim.pid or uid not in (0, os.geteuid()) or not shim.is_alive():
                 raise ShimGone(f"{directory}/shim.sock belongs to pid {pid} of uid {uid}, not to shim {shim.pid}")
-            return cls(trio.SocketStream(connection), shim, on_event)
-        except (OSError, trio.TooSlowError) as error:
+            return cls(connection, shim, on_event)
+        except OSError as error:
             connection.close()
-            raise ShimGone(f"{directory}/shim.sock: {error or 'timed out'}") from error
+            raise ShimGone(f"{directory}/shim.sock: {error}") from error
         except BaseException:
             connection.close()
             raise
@@ -219,10 +219,13 @@ class ShimLink:
         except (OSError, trio.ClosedResourceError):
             return
         finally:
-            await self.close()
+            self.close()
 
     async def _receive(self) -> bytes:
-        part, ancillary, _, _ = await self._stream.socket.recvmsg(READ_BYTES, _RIGHTS_BYTES, socket.MSG_CMSG_CLOEXEC)
+        if self.ended.is_set():
+            return b""
+        await trio.lowlevel.wait_readable(self._socket)
+        part, ancillary, _, _ = self._socket.recvmsg(READ_BYTES, _RIGHTS_BYTES, socket.MSG_CMSG_CLOEXEC)
         for level, kind, content in ancillary:
             if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
                 self._received_fds += struct.unpack(f"{len(content) // 4}i", content[: len(content) // 4 * 4])
@@ -299,12 +302,7 @@ class ShimLink:
         self._waiting[number] = take
         try:
             with trio.fail_after(timeout_seconds):
-                async with self._send_lock:
-                    line = json.dumps({"id": number, "op": op, **fields}, separators=(",", ":")).encode() + b"\n"
-                    if fds:
-                        rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack(f"{len(fds)}i", *fds))
-                        line = line[await self._stream.socket.sendmsg([line], [rights]) :]
-                    await self._stream.send_all(line)
+                await self._send(notes.compact_json({"id": number, "op": op, **fields}).encode() + b"\n", fds)
                 if on_sent is not None:
                     on_sent()
                 if on_slow is not None:
@@ -315,13 +313,30 @@ class ShimLink:
                 await answered.wait()
         except trio.TooSlowError:
             raise ShimSilent(f"shim {self.shim.pid} did not reply to {op!r} within {timeout_seconds:g} s") from None
-        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
+        except (OSError, trio.ClosedResourceError) as error:
             raise ShimGone(f"shim {self.shim.pid} closed the connection") from error
         finally:
             self._waiting.pop(number, None)
         if not answers[0]:
             raise ShimGone(f"shim {self.shim.pid} disconnected before replying to {op!r}")
         return answers[0]
+
+    async def _send(self, line: bytes, fds: Sequence[int]) -> None:
+        """Send a whole line, with `fds` attached to its first byte. Yields only if the socket is full."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            self._send_lock.acquire_nowait()
+        except trio.WouldBlock:
+            await self._send_lock.acquire()
+        try:
+            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack(f"{len(fds)}i", *fds))] if fds else []
+            while line:
+                try:
+                    line, rights = line[self._socket.sendmsg([line], rights, socket.MSG_NOSIGNAL) :], []
+                except BlockingIOError:
+                    await trio.lowlevel.wait_writable(self._socket)
+        finally:
+            self._send_lock.release()
 
     async def hello(
         self, *, timeout_seconds: float = HELLO_SECONDS_MAX, on_reply: Callable[[Json], None] | None = None
@@ -340,15 +355,16 @@ class ShimLink:
             "stop", timeout_seconds=REPLY_SECONDS_MAX, signal=signal, grace_seconds=grace_seconds, reason=reason
         )
 
-    async def close(self) -> None:
+    def close(self) -> None:
         self.ended.set()
         waiting, self._waiting = self._waiting, {}
         for take in waiting.values():
             take({})
         _close_all(self._received_fds)
         self._received_fds = []
-        with trio.CancelScope(shield=True):  # aclose() of a socket never blocks
-            await self._stream.aclose()
+        if self._socket.fileno() >= 0:
+            trio.lowlevel.notify_closing(self._socket)
+            self._socket.close()
 
     def _take(self, line: bytes | bytearray) -> bool:
         """Dispatch one message. Return False if it is malformed."""
@@ -393,7 +409,7 @@ class Spawner:
         # Only this process holds the write end, and it never writes.
         self._tether = os.pipe2(os.O_CLOEXEC) if tethered else None
         self._process: subprocess.Popen[bytes] | None = None
-        self._socket: trio.socket.SocketType | None = None
+        self._socket: socket.socket | None = None
         self._lock = trio.Lock()
 
     @property
@@ -421,8 +437,9 @@ class Spawner:
         assert connection is not None
         try:
             with trio.fail_after(SPAWN_SECONDS_MAX):
-                await connection.send(json.dumps(request).encode())
-                answer = await connection.recv(READ_BYTES)
+                connection.send(json.dumps(request).encode())  # there is room: no other request is unanswered
+                await trio.lowlevel.wait_readable(connection)
+                answer = connection.recv(READ_BYTES)
             if not answer:
                 raise ConnectionResetError("connection closed")
             decoded = json.loads(answer)
@@ -460,12 +477,13 @@ class Spawner:
                 start_new_session=True,
             )
         ours.setblocking(False)
-        self._socket = trio.socket.from_stdlib_socket(ours)
+        self._socket = ours
         log.debug("spawner.started", pid=self._process.pid)
 
     def close(self) -> None:
         """Close the socket, which makes the spawner exit. The shims keep running."""
         if self._socket is not None:
+            trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
             self._socket = None
         process, self._process = self._process, None

@@ -7,6 +7,7 @@ moment: all that its successor needs is on disk or in the shims, and `find_attem
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import MappingProxyType
@@ -32,7 +33,7 @@ from gpulayer.core.replica.messages import (
     WatchConnections,
 )
 from gpulayer.model.check import CheckStatus
-from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
 from gpulayer.model.job import GpuIds
 from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.accelerators.devices import Devices
@@ -66,6 +67,10 @@ EVENTS_HELD_MAX = 100_000
 # Prune sandboxes shortly after startup and then hourly; retention is measured in days.
 HOUSEKEEPING_FIRST_SECONDS = 60.0
 HOUSEKEEPING_SECONDS = 3600.0
+# A sweep can end 100,000 attempts in less than an hour. Pruning also runs after this many, or after a tenth of the kept
+# number if that is more, so that its cost per attempt is constant.
+PRUNE_AFTER_ATTEMPTS = 1000
+PRUNED_LOGGED_MAX = 20
 # How long a replica with --reuse waits for the shims of released attempts to exit, which normally takes milliseconds.
 RELEASED_SECONDS_MAX = 5.0
 
@@ -143,6 +148,8 @@ class Supervisor:
         devices.find_misuse = self._find_gpu_misuse
         self._attempts: dict[AttemptId, AttemptShell] = {}
         self._forgotten = trio.lowlevel.ParkingLot()
+        self._ended_since_pruning = 0
+        self._pruning_due = trio.Event()
         self._nursery: trio.Nursery | None = None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -218,11 +225,16 @@ class Supervisor:
 
     # --- adoption at startup ---
 
-    async def find_attempts(self) -> tuple[FoundAttempt, ...]:
-        """Return the attempt of every sandbox. Connects to live shims and starts killing the orphans of dead ones."""
+    async def find_attempts(self, *, skip_finished: bool = False) -> tuple[FoundAttempt, ...]:
+        """Return the attempt of every sandbox. Connects to live shims and starts killing the orphans of dead ones.
+
+        `skip_finished` omits the sandboxes that have no process and whose replica is not in `wanted`, like those that
+        this daemon discards itself. Should one be assigned again, its shim refuses to repeat a run (P4).
+        """
         assert self._nursery is not None, "run() first"
         self._held = []
-        on_disk = await trio.to_thread.run_sync(self._read_sandboxes)
+        replicas = {attempt.replica for attempt in self._wanted()} if skip_finished else None
+        on_disk = await trio.to_thread.run_sync(self._read_sandboxes, replicas)
         greetings: dict[AttemptId, Json | None] = {}
         limiter = trio.CapacityLimiter(CONNECTING_AT_ONCE_MAX)
         async with trio.open_nursery() as nursery:
@@ -243,10 +255,13 @@ class Supervisor:
             self._services.cgroup_base.remove_if_empty()
         return tuple(found)
 
-    def _read_sandboxes(self) -> list[OnDisk]:
+    def _read_sandboxes(self, replicas: Iterable[ReplicaId] | None) -> list[OnDisk]:
         sandboxes, this_boot = self._services.sandboxes, self._services.boot_id
         holders = lock_holders(sandboxes.root)
         certain = {holder.attempt: holder.shim for holder in holders if holder.is_in_place}
+        runs = orphans.runs_below(sandboxes.root)
+        active = {attempt.replica for attempt in (*certain, *runs)}
+        attempts = sandboxes.attempts() if replicas is None else sandboxes.unfinished({*replicas, *active})
         found = {
             attempt: OnDisk(
                 attempt=attempt,
@@ -255,15 +270,14 @@ class Supervisor:
                 is_certain=attempt in certain,
                 records=sandboxes.runs(attempt),
             )
-            for attempt in sandboxes.attempts()
+            for attempt in attempts
         }
-        sandboxes.restore_reuse({attempt: disk.content for attempt, disk in found.items()})
+        sandboxes.restore_reuse()
         for attempt, shim in certain.items():
             if living_shim(sandboxes.read_shim(attempt), this_boot) != shim:
                 ask_to_listen(shim)  # also rewrites shim.json
         # If a sandbox was deleted by hand, its shim is unreachable and nothing on disk records the run. Kill the shim
         # and report the run, so that a service is not started twice and a batch job is not repeated.
-        runs = orphans.runs_below(sandboxes.root)
         for holder in holders:
             if not holder.is_in_place:
                 log.warning("sandbox.removed", attempt=str(holder.attempt), shim=holder.shim.pid)
@@ -356,6 +370,9 @@ class Supervisor:
         if self._attempts.get(attempt.id) is attempt:
             del self._attempts[attempt.id]
             self._forgotten.unpark_all()
+            self._ended_since_pruning += 1
+            if self._ended_since_pruning >= max(PRUNE_AFTER_ATTEMPTS, self._services.sandboxes.ended_count // 10):
+                self._pruning_due.set()
 
     async def wait_for_nothing(self) -> None:
         """Wait until every attempt has been discarded and its shim has exited. The caller sets the timeout."""
@@ -397,14 +414,18 @@ class Supervisor:
             log.info("cgroups.unavailable", reason=prepared.reason)
 
     async def _prune_sandboxes(self) -> None:
-        """Periodically prune expired sandboxes."""
-        await trio.sleep(HOUSEKEEPING_FIRST_SECONDS)
+        """Prune sandboxes periodically, and whenever many attempts have ended."""
+        due_at = trio.current_time() + HOUSEKEEPING_FIRST_SECONDS
         while True:
+            with trio.move_on_at(due_at):
+                await self._pruning_due.wait()
+            self._ended_since_pruning, self._pruning_due = 0, trio.Event()
+            if is_periodic := trio.current_time() >= due_at:
+                due_at = trio.current_time() + HOUSEKEEPING_SECONDS
             kept = _Union(self._wanted(), self._attempts)
-            removed = await trio.to_thread.run_sync(self._services.sandboxes.prune, kept, abandon_on_cancel=True)
-            if removed:
-                log.info("sandboxes.pruned", attempts=[str(attempt) for attempt in removed])
-            await trio.sleep(HOUSEKEEPING_SECONDS)
+            prune = partial(self._services.sandboxes.prune, kept, measure_again=is_periodic)
+            if removed := await trio.to_thread.run_sync(prune, abandon_on_cancel=True):
+                log.info("sandboxes.pruned", count=len(removed), attempts=list(map(str, removed[:PRUNED_LOGGED_MAX])))
 
 
 class _Union:

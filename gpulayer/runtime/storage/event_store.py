@@ -30,6 +30,7 @@ from gpulayer.model.errors import InvalidRequest, StorageFailed
 from gpulayer.model.event import Event
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.storage.sqlite_file import ensure_schema
+from gpulayer.runtime.ticks import Pace
 
 T = TypeVar("T")
 Offset = NewType("Offset", str)
@@ -43,8 +44,9 @@ KEEP = 10_000
 # Equal to KEEP: events dropped from a longer queue would be pruned anyway.
 QUEUE_MAX = 10_000
 BATCH_MAX = 1_000
-# At most 50 fsyncs per second, so that an event storm does not starve the Raft log.
-COMMIT_INTERVAL_SECONDS = 0.02
+# At most 50 fsyncs per second, and 10 after a burst, so that an event storm does not starve the Raft log.
+COMMIT_INTERVAL_SECONDS = (0.02, 0.1)
+COMMIT_BURST = 20
 READ_MAX = 1_000
 # Repeated damage means a bad disk, so the feed is then disabled until the next start.
 RESETS_MAX = 3
@@ -159,13 +161,14 @@ class EventStore:
                 self._last[event.source] = number
                 fresh.append(event)
         with self._changed:
+            if fresh and not self._pending:  # otherwise the writer is already waiting for its next commit
+                self._changed.notify()
             self._pending.extend(fresh)
             self._added += len(fresh)
             while len(self._pending) > QUEUE_MAX:
                 self._pending.popleft()
                 self._done += 1
                 self._dropped += 1
-            self._changed.notify()
 
     async def flush(self) -> None:
         """Wait until all events added so far are durable, or were dropped with a warning. Never raises."""
@@ -245,12 +248,14 @@ class EventStore:
     def _work(self) -> None:
         """Serve writes and requests until the store is closed and the queue is empty."""
         not_before = 0.0
+        pace = Pace(burst=COMMIT_BURST, seconds_min=COMMIT_INTERVAL_SECONDS[0], seconds_max=COMMIT_INTERVAL_SECONDS[1])
         while True:
             batch, dropped, requests = self._take(not_before)
             if batch:
                 if self._file.write(batch, dropped):
                     self._call_in_trio(self._notify_readers)
-                not_before = time.monotonic() + COMMIT_INTERVAL_SECONDS
+                now = time.monotonic()
+                not_before = now + (pace.pause_after(now) if len(batch) < BATCH_MAX else COMMIT_INTERVAL_SECONDS[0])
                 with self._changed:
                     self._done += len(batch)
             for request in requests:

@@ -23,9 +23,9 @@ from gpulayer.runtime.process import orphans
 from gpulayer.runtime.process.adoption import OnDisk, number
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import ShimProcess, kill_shim_and_tree, lock_holders
-from gpulayer.shim.linux import boot_id
 from gpulayer.runtime.storage.data_dir import DataDir, open_data_dir
 from gpulayer.shim import tree
+from gpulayer.shim.linux import boot_id
 
 NAME = "local"
 # Time beyond the job's grace period for a shim to notice that its run is gone, and to exit.

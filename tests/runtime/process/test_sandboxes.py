@@ -25,7 +25,6 @@ def an_attempt(number: int = 1, job: str = "j-aaaaaaaaaa") -> AttemptId:
 def ended(sandboxes: Sandboxes, number: int, *, at_utc: float, megabytes: int = 0) -> AttemptId:
     attempt = an_attempt(number)
     path = sandboxes.make(attempt, {})
-    (path / "runs").mkdir()
     runs_fd = os.open(path / "runs", os.O_RDONLY)
     note_fd = notes.create(runs_fd, 1, {"run": 1})
     notes.write_exit(note_fd, {"run": 1, "code": 0, "ended_at_utc": at_utc})
@@ -98,6 +97,25 @@ def test_beyond_the_bound_the_oldest_go_first(tmp_path: Path) -> None:
     attempts = [ended(sandboxes, number, at_utc=NOW - (10 - number), megabytes=1) for number in range(1, 5)]
     assert sandboxes.prune((), now_utc=NOW, kept_bytes=int(2.5 * 2**20)) == attempts[:2]
     assert sandboxes.prune((), now_utc=NOW, kept_bytes=int(2.5 * 2**20)) == []
+
+
+def test_the_number_of_sandboxes_and_their_inodes_are_bounded(tmp_path: Path) -> None:
+    sandboxes = Sandboxes(tmp_path)
+    attempts = [ended(sandboxes, number, at_utc=NOW - (10 - number)) for number in range(1, 5)]
+    files_each = 1 + len(list(sandboxes.path(attempts[0]).rglob("*")))
+    assert sandboxes.prune((), now_utc=NOW, kept_count=3) == attempts[:1]
+    assert sandboxes.prune((), now_utc=NOW, kept_files=2 * files_each) == attempts[1:2]
+
+
+def test_a_quick_pass_measures_only_the_new_sandboxes(tmp_path: Path) -> None:
+    sandboxes = Sandboxes(tmp_path)
+    old = ended(sandboxes, 1, at_utc=NOW - 2)
+    assert sandboxes.prune((), now_utc=NOW, kept_bytes=2**19) == []
+    (sandboxes.work(old) / "late").write_bytes(os.urandom(2**20))
+    assert sandboxes.prune((), measure_again=False, now_utc=NOW, kept_bytes=2**19) == []
+    assert sandboxes.prune((), now_utc=NOW, kept_bytes=2**19) == [old]
+    new = ended(sandboxes, 2, at_utc=NOW - 1, megabytes=1)
+    assert sandboxes.prune((), measure_again=False, now_utc=NOW, kept_bytes=2**19) == [new]
 
 
 def test_a_link_in_a_sandbox_is_not_followed(tmp_path: Path) -> None:

@@ -52,7 +52,7 @@ async def play(nursery: trio.Nursery, directory: Path, shim: Callable[[trio.Sock
 
 
 async def linked(nursery: trio.Nursery, directory: Path, on_event: Callable[[dict[str, Any]], None]) -> ShimLink:
-    link = await ShimLink.connect(directory, ourselves(), on_event)
+    link = ShimLink.connect(directory, ourselves(), on_event)
     nursery.start_soon(link.run)
     return link
 
@@ -93,7 +93,7 @@ async def test_a_peer_that_is_not_the_shim_is_not_spoken_to(nursery: trio.Nurser
 
     await play(nursery, tmp_path, shim)
     with pytest.raises(ShimGone, match=f"belongs to pid {os.getpid()}"):
-        await ShimLink.connect(tmp_path, ShimProcess(1, 1), lambda event: None)
+        ShimLink.connect(tmp_path, ShimProcess(1, 1), lambda event: None)
     await trio.testing.wait_all_tasks_blocked(0.05)
     assert heard in ([], [0])
 
@@ -201,9 +201,9 @@ async def test_a_descriptor_that_cannot_be_given_is_no_end_of_the_daemon(nursery
 
 async def test_where_nobody_listens_there_is_no_shim(tmp_path: Path) -> None:
     with pytest.raises(ShimGone):
-        await ShimLink.connect(tmp_path, ourselves(), lambda event: None)
+        ShimLink.connect(tmp_path, ourselves(), lambda event: None)
     with pytest.raises(ShimGone):
-        await ShimLink.connect(tmp_path / "missing", ourselves(), lambda event: None)
+        ShimLink.connect(tmp_path / "missing", ourselves(), lambda event: None)
 
 
 def test_only_a_living_process_of_this_boot_with_that_start_time_is_the_shim() -> None:

@@ -47,7 +47,7 @@ from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, shared_directory
 from gpulayer.runtime.accelerators.devices import Devices
-from gpulayer.runtime.process import orphans, run_starter, shim_link
+from gpulayer.runtime.process import orphans, run_starter, sandboxes, shim_link, supervisor
 from gpulayer.runtime.process.shim_link import ShimGone, ShimLink, living_shim
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.watch import Watch
@@ -101,7 +101,7 @@ class Daemon:
         self.found: tuple[FoundAttempt, ...] = ()
         self._scope = trio.CancelScope()
 
-    async def start(self, nursery: trio.Nursery) -> None:
+    async def start(self, nursery: trio.Nursery, *, skip_finished: bool = False) -> None:
         async def run(task_status: trio.TaskStatus[None]) -> None:
             with self._scope:
                 async with trio.open_nursery() as beside:
@@ -110,7 +110,7 @@ class Daemon:
                     beside.cancel_scope.cancel()
 
         await nursery.start(run)
-        self.found = await self.supervisor.find_attempts()
+        self.found = await self.supervisor.find_attempts(skip_finished=skip_finished)
         self.supervisor.start_events()
 
     def end(self) -> None:
@@ -424,7 +424,7 @@ async def test_a_stop_that_is_lost_with_the_link_to_a_living_shim_is_sent_again(
     daemon.start_run(order)
     await daemon.event(order, RunStarted)
     with standing_still({shim_pid(daemon, order)}):
-        daemon.supervisor._attempts[order.assignment.id]._connection.link._stream.socket.shutdown(socket.SHUT_WR)
+        daemon.supervisor._attempts[order.assignment.id]._connection.link._socket.shutdown(socket.SHUT_WR)
         daemon.stop_run(order)
         await trio.testing.wait_all_tasks_blocked()
     assert (await daemon.event(order, RunExited)).exit.signal == signal.SIGTERM
@@ -884,7 +884,7 @@ async def test_a_shim_that_was_made_and_never_connected_to_goes_with_its_attempt
     """Regression: a start ran out of descriptors after spawning its shim, which then outlived the job."""
     order = an_order("true")
 
-    async def refuse(*_: object) -> ShimLink:
+    def refuse(*_: object) -> ShimLink:
         raise ShimGone("no descriptor left")
 
     with monkeypatch.context() as patched:
@@ -895,6 +895,50 @@ async def test_a_shim_that_was_made_and_never_connected_to_goes_with_its_attempt
     assert is_alive(pid)
     daemon.do(order, Discard())
     await until(lambda: not is_alive(pid))
+
+
+async def run_and_discard(daemon: Daemon, order: Order) -> None:
+    daemon.start_run(order)
+    await daemon.event(order, TreeGone)
+    daemon.do(order, Discard())
+    await until(lambda: order.assignment.id not in daemon.supervisor._attempts)
+
+
+async def test_a_restart_skips_only_finished_unassigned_sandboxes(data_dir: Path, nursery: trio.Nursery) -> None:
+    first = Daemon(data_dir, cgroups="off")
+    await first.start(nursery)
+    finished, assigned = an_order("sh", "-c", "echo ran >> runs; exit 3"), an_order("true")
+    running, orphaned = an_order("sleep", "300"), an_order("env", "-i", "sleep", "300")
+    await run_and_discard(first, finished)
+    await run_and_discard(first, assigned)
+    first.start_run(running)
+    first.start_run(orphaned)
+    await first.event(running, RunStarted)
+    orphan = (await first.event(orphaned, RunStarted)).pid
+    await until(lambda: tree.process_stat(orphan).comm == "sleep")
+    first.end()
+    await until(lambda: not first.supervisor._attempts)
+    os.kill(shim := shim_pid(first, orphaned), signal.SIGKILL)
+    await until(lambda: not is_alive(shim))
+
+    second = Daemon(data_dir, cgroups="off", wanted=lambda: {assigned.assignment.id: assigned})
+    await second.start(nursery, skip_finished=True)
+    assert {each.attempt for each in second.found} == {order.assignment.id for order in (assigned, running, orphaned)}
+    await until(lambda: not is_alive(orphan))
+    # P4: if the skipped attempt is assigned again, its recorded exit is reported.
+    second.start_run(finished)
+    assert (await second.event(finished, RunExited)).exit.code == 3
+    assert (second.supervisor.sandbox_path(finished.assignment.id) / "work" / "runs").read_text() == "ran\n"
+
+
+async def test_many_ended_attempts_start_pruning_early(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(supervisor, "PRUNE_AFTER_ATTEMPTS", 2)
+    monkeypatch.setattr(sandboxes, "KEPT_FRACTION_OF_DISK", 0)
+    orders = [an_order("true"), an_order("true")]
+    for order in orders:
+        await run_and_discard(daemon, order)
+    with trio.fail_after(supervisor.HOUSEKEEPING_FIRST_SECONDS / 2):
+        await until(lambda: not any(daemon.supervisor.sandbox_path(order.assignment.id).exists() for order in orders))
 
 
 async def test_an_old_sandbox_is_discarded_without_a_walk_through_proc(
