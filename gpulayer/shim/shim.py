@@ -88,8 +88,11 @@ class Run:
         """Whether the daemon expects no further run."""
 
 
-def serve(directory: str, ready_fd: int, *, version: str, nofile: tuple[int, int] | None, tether_fd: int = -1) -> None:
-    """Run a shim in a freshly forked process. Reports success or failure on `ready_fd` as one JSON object."""
+def serve(directory: str, ready_fd: int, *, version: str, nofile: tuple[int, int] | None, tether_fd: int = -1) -> int:
+    """Run a shim in this process. Reports success or failure on `ready_fd` as one JSON object.
+
+    Return the socket on which the process is to wait as a spare (spawner.py), or -1 if it is to exit.
+    """
     lock_fd = -1
     try:
         directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -99,12 +102,13 @@ def serve(directory: str, ready_fd: int, *, version: str, nofile: tuple[int, int
         if lock_fd >= 0:
             os.close(lock_fd)  # before replying, so that the daemon can retry
         _send_json(ready_fd, _setup_failure(error, directory))
-        return
+        return -1
     if not _send_json(ready_fd, {"ok": True, "pid": os.getpid(), "start_time": shim.start_time}):
         shim.leave()  # the spawner is gone, and nothing has been started
-        return
+        return -1
     os.close(ready_fd)
     shim.serve()
+    return shim.spare_fd
 
 
 class Shim:
@@ -157,6 +161,7 @@ class Shim:
         """A hello reported processes, which may be those of a session between two runs."""
         self._leaving = False
         self._terminating = False
+        self.spare_fd = -1
 
         # Unlike a bytearray, these pages use no memory until there is output.
         self._buffer = memoryview(mmap.mmap(-1, PIPE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
@@ -182,6 +187,13 @@ class Shim:
     def leave(self) -> None:
         self._remove_traces()
         self._channel.close()
+        signal.set_wakeup_fd(-1)
+        for number in launch.HANDLED:
+            linux.raw_signal.signal(number, linux.raw_signal.SIG_DFL)
+        self._epoll.close()
+        self._buffer.release()  # unmaps it
+        if self._terminating:
+            self.spare_fd = -1
 
     def _remove_traces(self) -> None:
         """Remove the socket, shim.json, the cgroup and the lock, so that another shim can use this directory."""
@@ -301,7 +313,7 @@ class Shim:
                 case "release":
                     return self._release(requests.names(request))
                 case "quit":
-                    return self._quit()
+                    return self._quit(connection, request)
                 case unknown:
                     return failure("unknown_op", f"unknown operation {unknown!r:.100} (shim protocol {PROTOCOL})")
         except BadRequest as error:
@@ -334,7 +346,7 @@ class Shim:
     def _start(self, connection: Connection, request: Json) -> Json | None:
         command, pre_stop = requests.command(request), requests.pre_stop(request)
         number = requests.field(request, "run", int)
-        if self._terminating:
+        if self._terminating or self._leaving:
             return failure("stopping", "the shim is shutting down")
         self._handle_children()
         if self._run is not None or not self._is_tree_gone():
@@ -508,7 +520,7 @@ class Shim:
         self._stop(f"stop:{reason}", number, grace, reason)
         return {"ok": True}
 
-    def _quit(self) -> Json:
+    def _quit(self, connection: Connection, request: Json) -> Json:
         self._handle_children()
         if self._run is not None or not self._is_tree_gone():
             return failure("busy", f"processes of run {self._last_run} are still alive")
@@ -517,6 +529,9 @@ class Shim:
         # Before replying, so that the daemon can start the next shim and lock the devices again.
         self._release(list(self._held))
         self._remove_traces()
+        if request.get("spare") is True and connection.received_fds:
+            self.spare_fd = connection.received_fds.pop()
+            return {"ok": True, "spare": True}
         return {"ok": True}
 
     def _renew_lease(self, request: Json) -> Json:

@@ -9,6 +9,9 @@ A forked shim starts in 3 ms and shares memory with its siblings; exec would tak
 
 Each SEQPACKET message is one JSON object. Replies are sent in order and echo any `id`. The spawner exits when the
 daemon closes the socket; untethered shims keep running.
+
+A `quit` request may give a shim such a socket. The process then stays as a spare: it takes one request and becomes that
+shim itself, which halves the cost of a short task. It exits when the daemon closes the socket instead.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ Json: TypeAlias = dict[str, Any]
 REQUEST_BYTES_MAX = 128 * 1024
 # A shim only creates a few small files before it listens, so a longer wait means a failing disk.
 READY_SECONDS_MAX = 20.0
+# The attempts that one process serves in turn. This bounds the effect of any leak.
+ATTEMPTS_MAX = 1000
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -75,7 +80,7 @@ def serve(fd: int, *, version: str, tether_fd: int = -1) -> None:
             return  # the daemon is gone; its successor finds the shim in the sandbox
 
 
-def _is_closed(daemon: socket.socket) -> bool:
+def _is_closed(daemon: socket.socket | int) -> bool:
     """Return whether the daemon has disconnected since sending the request, so that a new shim would have no owner."""
     poll = select.poll()
     poll.register(daemon, 0)
@@ -158,18 +163,32 @@ def _become_shim(spec: _ShimSpec, ready_fd: int) -> NoReturn:
     try:
         os.setsid()
         gc.enable()
-        _set_name(b"gpulayer-shim")
         _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         _keep_only(ready_fd, spec.tether_fd)
         os.umask(0o077)
         os.chdir("/")  # the sandbox may be deleted
         _lower_oom_score()
-        shim.serve(spec.directory, ready_fd, version=spec.version, nofile=spec.nofile, tether_fd=spec.tether_fd)
+        for served in range(1, ATTEMPTS_MAX + 1):
+            _set_name(b"gpulayer-shim")
+            ready_fd = shim.serve(
+                spec.directory, ready_fd, version=spec.version, nofile=spec.nofile, tether_fd=spec.tether_fd
+            )
+            if ready_fd < 0 or served == ATTEMPTS_MAX or not (directory := _wait_as_spare(ready_fd, spec.tether_fd)):
+                break
+            spec = spec._replace(directory=directory)
     except BaseException as error:  # noqa: BLE001
         _write_crash_file(spec.directory, error)
         os._exit(1)
     finally:
         os._exit(0)
+
+
+def _wait_as_spare(fd: int, tether_fd: int) -> str:
+    """Drop all that the last attempt has open. Return the next attempt's directory, or "" if there is none."""
+    _set_name(b"gpulayer-spare")
+    _keep_only(fd, tether_fd)
+    message = os.read(fd, REQUEST_BYTES_MAX)
+    return str(json.loads(message)["dir"]) if message and not _is_closed(fd) else ""
 
 
 def _keep_only(*kept: int) -> None:

@@ -82,7 +82,7 @@ class AttemptShell:
                         case Note(text=text):
                             await self._notes.write(self._connection.link, text)
                         case Discard():
-                            await self._discard()
+                            await self._discard(keep_spare=order is not None and order.spec.kind == "batch")
                             break
                         case _:
                             raise AssertionError(effect)
@@ -91,6 +91,9 @@ class AttemptShell:
             if self._connection.link is not None:
                 self._connection.link.close()
             self._forget(self)
+        # Only now, when no task of this attempt is left that could signal the process.
+        if self._connection.spare is not None:
+            await self._services.spawner.keep_spare(self._connection.spare)
 
     def set_check(self, effect: SetCheck, order: Order | None) -> None:
         """Replace the health check immediately, ahead of effects that wait for the shim."""
@@ -272,14 +275,14 @@ class AttemptShell:
             return
         self._context.start_soon(self._tracker.sweep, run)
 
-    async def _discard(self) -> None:
+    async def _discard(self, *, keep_spare: bool) -> None:
         services, connection, tracker = self._services, self._connection, self._tracker
         await self._end_sessions()
         services.devices.release(self.id)  # the shim's copies of the locks close when it exits
         link = await connection.living_link()
         services.devices.release(self.id)  # locks recovered from a shim that reconnected meanwhile
         if link is not None:
-            await connection.quit(link)
+            await connection.quit(link, keep_spare=keep_spare)
         elif connection.has_spawned:  # avoids a scan of /proc for each old sandbox at startup
             await trio.to_thread.run_sync(connection.kill_unconnected)
         if link is None and self._notes.pending and self._context.content:  # a refused first start leaves no sandbox

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -40,6 +41,7 @@ class ShimConnection:
         self.shim: ShimProcess | None = None  # set while a shim may be alive, connected or not
         self.first_hello: Json | None = None
         self.has_spawned = False  # if so, a shim may exist that was never connected
+        self.spare: socket.socket | None = None  # leads to the process that was the shim, if `quit` has kept it
         self._settled = trio.Event()  # set while the link is up or the shim is known to be dead
         self._settled.set()
         self._dismissed: ShimLink | None = None  # the link that `quit` closed
@@ -183,9 +185,18 @@ class ShimConnection:
         self._log.warning("shim.killed", pid=shim.pid)
         await trio.to_thread.run_sync(shim_link.kill_shim_and_tree, shim, limiter=self._services.sweeps)
 
-    async def quit(self, link: ShimLink) -> None:
-        """Ask the shim to exit, killing any processes that it still has. Kill the shim if it does not exit."""
+    async def quit(self, link: ShimLink, *, keep_spare: bool = False) -> None:
+        """End the shim. With `keep_spare`, its process may stay for another attempt; the caller then owns `spare`."""
         self._dismissed = link
+        if keep_spare and self.has_spawned:  # an adopted shim may have another version and other limits
+            self.spare = await link.quit_as_spare()
+        if self.spare is None:
+            await self._end(link)
+        self.link = self.shim = None
+        link.close()
+
+    async def _end(self, link: ShimLink) -> None:
+        """Ask the shim to exit, killing any processes that it still has. Kill the shim if it does not exit."""
         try:
             with trio.move_on_after(QUIT_SECONDS_MAX):
                 while (reply := await link.request("quit", timeout_seconds=QUIT_SECONDS_MAX)).get("ok") is not True:
@@ -198,8 +209,6 @@ class ShimConnection:
             pass
         if not await _has_died(link.shim):
             await self.kill(link.shim)
-        self.link = self.shim = None
-        link.close()
 
     def kill_unconnected(self) -> None:
         """Kill a shim that was spawned but never connected. Blocks while it scans /proc."""

@@ -43,6 +43,8 @@ REPLY_SECONDS_MAX = 10.0
 # A shim syncs a few files before it listens, and times out by itself after 20 s (shim/spawner.py).
 SPAWN_SECONDS_MAX = 25.0
 SPAWNER_END_SECONDS_MAX = 2.0
+# How long a spare waits. The task that replaces a finished one arrives after two commits.
+SPARE_SECONDS = 0.5
 _PEER_CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 # The shim accepts 64 descriptors per message (shim/channel.py).
 FDS_MAX = 48
@@ -355,6 +357,17 @@ class ShimLink:
             "stop", timeout_seconds=REPLY_SECONDS_MAX, signal=signal, grace_seconds=grace_seconds, reason=reason
         )
 
+    async def quit_as_spare(self) -> socket.socket | None:
+        """Ask the shim to leave its sandbox and stay as a spare. Return the spare's socket, or None if it has not."""
+        with suppress(OSError, ShimGone, ShimSilent):
+            ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with ours, its:
+                reply = await self.request("quit", timeout_seconds=REPLY_SECONDS_MAX, fds=[its.fileno()], spare=True)
+                if reply.get("spare") is True:
+                    ours.setblocking(False)
+                    return ours.dup()
+        return None
+
     def close(self) -> None:
         self.ended.set()
         waiting, self._waiting = self._waiting, {}
@@ -411,6 +424,7 @@ class Spawner:
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._lock = trio.Lock()
+        self._spares: dict[socket.socket, trio.CancelScope] = {}
 
     @property
     def pid(self) -> int | None:
@@ -421,12 +435,32 @@ class Spawner:
         request: Json = {"op": "spawn", "dir": str(directory)}
         if self._nofile is not None:
             request["nofile"] = list(self._nofile)
-        async with self._lock:
-            answer = await self._ask(request)
+        if not (answer := await self._ask_spare(request)):
+            async with self._lock:
+                answer = await self._ask(request)
         if answer.get("ok") is True:
             return ShimProcess(int(answer["pid"]), int(answer["start_time"]))
         error = answer.get("error") or {}
         raise SpawnFailed(str(error.get("code", "spawn_failed")), str(error.get("message", "no reason was given")))
+
+    async def keep_spare(self, spare: socket.socket) -> None:
+        """Offer a former shim's process to `spawn` for a moment, and then make it exit by closing its socket."""
+        try:
+            with trio.move_on_after(SPARE_SECONDS) as self._spares[spare]:
+                await trio.sleep_forever()
+        finally:
+            if self._spares.pop(spare, None) is not None:
+                spare.close()
+
+    async def _ask_spare(self, request: Json) -> Json:
+        """Return the newest spare's reply, or {} if there is no spare or it does not reply."""
+        if not self._spares:
+            return {}
+        spare, waiting = self._spares.popitem()
+        waiting.cancel()
+        with spare, suppress(OSError, ValueError, trio.TooSlowError):
+            return await _exchange(spare, request)
+        return {}
 
     async def _ask(self, request: Json) -> Json:
         if self._process is not None and self._process.poll() is not None:
@@ -436,13 +470,7 @@ class Spawner:
         connection = self._socket
         assert connection is not None
         try:
-            with trio.fail_after(SPAWN_SECONDS_MAX):
-                connection.send(json.dumps(request).encode())  # there is room: no other request is unanswered
-                await trio.lowlevel.wait_readable(connection)
-                answer = connection.recv(READ_BYTES)
-            if not answer:
-                raise ConnectionResetError("connection closed")
-            decoded = json.loads(answer)
+            return await _exchange(connection, request)
         except (OSError, ValueError, trio.TooSlowError) as error:
             if self._process is not None:
                 self._process.kill()  # it may be stopped; an unacknowledged shim exits by itself
@@ -451,7 +479,6 @@ class Spawner:
         except trio.Cancelled:
             self.close()  # otherwise its reply would be matched to the next request
             raise
-        return decoded if isinstance(decoded, dict) else {}
 
     def start(self) -> None:
         """Start the spawner process unless it is running."""
@@ -499,6 +526,17 @@ class Spawner:
             return
         with trio.CancelScope(shield=True):  # _wait has its own timeout
             await trio.to_thread.run_sync(_wait, process)
+
+
+async def _exchange(connection: socket.socket, request: Json) -> Json:
+    """Send a request to the spawner or a spare, and return its reply. Raises OSError, ValueError or TooSlowError."""
+    with trio.fail_after(SPAWN_SECONDS_MAX):
+        connection.send(json.dumps(request).encode(), socket.MSG_NOSIGNAL)  # never full: one request at a time
+        await trio.lowlevel.wait_readable(connection)
+    if not (answer := connection.recv(READ_BYTES)):
+        raise ConnectionResetError("connection closed")
+    decoded = json.loads(answer)
+    return decoded if isinstance(decoded, dict) else {}
 
 
 # Spawners that had not exited when they were closed; the next close() reaps them.

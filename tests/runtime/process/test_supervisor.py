@@ -897,11 +897,50 @@ async def test_a_shim_that_was_made_and_never_connected_to_goes_with_its_attempt
     await until(lambda: not is_alive(pid))
 
 
-async def run_and_discard(daemon: Daemon, order: Order) -> None:
+async def run_and_discard(daemon: Daemon, order: Order) -> int:
+    """Run and discard a batch, and return the pid of its former shim."""
     daemon.start_run(order)
     await daemon.event(order, TreeGone)
+    pid = shim_pid(daemon, order)
     daemon.do(order, Discard())
     await until(lambda: order.assignment.id not in daemon.supervisor._attempts)
+    return pid
+
+
+async def test_the_next_task_reuses_the_shims_process_and_nothing_else(
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shim_link, "SPARE_SECONDS", SECONDS_MAX)
+    first = an_order("sh", "-c", "echo first; exit 3", devices=("GPU-1",), timeout_seconds=300)
+    pid = await run_and_discard(daemon, first)
+    await until(lambda: len(shim_link.open_files(pid)) == 4)  # the standard streams and its socket
+    assert tree.process_stat(pid).comm == "gpulayer-spare"
+
+    second = an_order("sleep", "300", devices=("GPU-1",))
+    daemon.start_run(second)
+    started = await daemon.event(second, RunStarted)
+    (holder,) = shim_link.lock_holders(daemon.supervisor.sandbox_path(second.assignment.id).parent)
+    assert (holder.attempt, holder.shim.pid) == (second.assignment.id, pid)
+    assert tree.process_stat(started.pid).ppid == pid
+    daemon.stop_run(second)
+    assert (await daemon.event(second, RunExited)).exit.signal == signal.SIGTERM
+    for order, code in ((first, 3), (second, None)):
+        (record,) = notes.read_all(str(daemon.supervisor.sandbox_path(order.assignment.id) / "runs"))
+        assert (record.marker["job_id"], record.exit["code"]) == (order.assignment.replica.job, code)
+
+
+async def test_a_dead_spare_is_replaced_and_an_unused_one_exits(
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr(shim_link, "SPARE_SECONDS", SECONDS_MAX)
+        killed = await run_and_discard(daemon, an_order("true"))
+    await until(lambda: tree.process_stat(killed).comm == "gpulayer-spare")
+    os.kill(killed, signal.SIGTERM)
+    await until(lambda: not is_alive(killed))
+    unused = await run_and_discard(daemon, an_order("true"))
+    assert unused != killed
+    await until(lambda: not is_alive(unused))
 
 
 async def test_a_restart_skips_only_finished_unassigned_sandboxes(data_dir: Path, nursery: trio.Nursery) -> None:
