@@ -13,6 +13,8 @@ from gpulayer.cli.argv import key_value
 # The GIL switch interval. The event loop competes with log reader threads several times per request: with 100 readers,
 # a status takes 60 ms at Python's default of 5 ms, and 9 ms at this value.
 SWITCH_SECONDS = 0.0005
+# New objects per garbage collection. At Python's default of 700, loading a large state walks it many times over.
+OBJECTS_PER_COLLECTION = 20_000
 
 
 def up(
@@ -76,6 +78,8 @@ def up(
     from gpulayer.node.config import UpOptions
     from gpulayer.node.startup import run
 
+    gc.freeze()  # the modules
+    gc.set_threshold(OBJECTS_PER_COLLECTION)
     gc.enable()
     sys.setswitchinterval(SWITCH_SECONDS)
     return run(

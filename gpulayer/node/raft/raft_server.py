@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import Awaitable, Callable
+from hashlib import sha256
 from pathlib import Path
 
 import structlog
@@ -52,7 +53,7 @@ from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.storage.raft_store import HardState, LogStore, open_store
 from gpulayer.runtime.ticks import next_tick
 from gpulayer.runtime.watch import Watch
-from gpulayer.wire.codec import DecodeError, digest, encode_large
+from gpulayer.wire.codec import DecodeError, encode_large
 
 log = structlog.get_logger()
 
@@ -175,7 +176,8 @@ class RaftServer:
         self.store, self.agreement, self._opened_at = store, loaded.agreement, state.index
         self._snapshots.start_from(state)
         self._publish(state)
-        log.info("voter.recovered", index=index, term=term, snapshot=state.index, digest=digest(state)[:16])
+        digest = sha256(encode_large(state) if recovered.snapshot is None else recovered.snapshot[2]).hexdigest()
+        log.info("voter.recovered", index=index, term=term, snapshot=state.index, digest=digest[:16])
         self._inbox.put_nowait(CommandsWanted())  # wake the loop, whose deadline is stale
 
     async def close(self) -> None:
