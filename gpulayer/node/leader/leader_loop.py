@@ -86,8 +86,8 @@ OLD_KEY_SECONDS = 24 * 3600.0
 ROTATION_LOOKS_SECONDS = 1.0
 MARK_LOOKS_SECONDS = 0.5
 PLAN_PAUSE_SECONDS = 0.003
-# Planning 1,000 queued jobs takes 10 ms, and each submission is a new state. When the event loop lags, planning pauses
-# for this multiple of the lag, so that heartbeats still reach the followers in time.
+# Each submission is a new state. When the event loop lags, planning pauses for this multiple of the lag, so that
+# heartbeats still reach the followers in time. It does not after a node's report, which may have freed a GPU.
 PAUSE_PER_LATENESS = 4.0
 PLAN_PAUSE_SECONDS_MAX = 0.2
 # As many as one node forwards at a time. Admission validates only a few concurrently.
@@ -154,6 +154,8 @@ class LeaderLoop:
         )
         self._forwarded = 0
         """The number of forwarded join requests in progress."""
+        self._has_reports = False
+        """Whether a node has reported on a replica since the cores got the last state."""
         self._plan_trouble = ""
         """The code of the last failure to commit a plan, so that it is logged only once."""
         self._nursery: trio.Nursery | None = None
@@ -193,6 +195,7 @@ class LeaderLoop:
                 assert self._nursery is not None, "the loop is running"
                 self._nursery.start_soon(self._asked, node, frame)
             case OrdersHeard() | Reported() | Returned():
+                self._has_reports |= isinstance(frame, Reported)
                 self._given.from_node(node, frame)
             case JoinForwarded():
                 assert self._nursery is not None, "the loop is running"
@@ -234,6 +237,7 @@ class LeaderLoop:
             self._nursery.start_soon(drive, self.autoscaler, self._autoscaler_inbox, self._perform_scaling)
             self._nursery.start_soon(self._given.run)
             self._nursery.start_soon(self._follow_state)
+            self._nursery.start_soon(self._publish_plans)
             self._nursery.start_soon(self._rotate_keys)
             self._nursery.start_soon(self._expire_restrictions)
             self._given.led(self.term)
@@ -249,6 +253,13 @@ class LeaderLoop:
         """Tell all subscribed nodes that this node is no longer the leader, and which node is, if known."""
         self._given.leadership_lost(leader)
 
+    async def _publish_plans(self) -> None:
+        """Send the assignments of each committed plan without the pause of `_follow_state`."""
+        state = self.raft.state.value
+        while True:
+            state = await self.raft.state.wait_for(lambda new, old=state: new.planned_at != old.planned_at)  # type: ignore[misc]
+            self._given.advanced(state)
+
     async def _follow_state(self) -> None:
         """Pass each new state to the cores."""
         seen: ClusterState | None = None
@@ -258,9 +269,9 @@ class LeaderLoop:
             due_at = trio.current_time() + PLAN_PAUSE_SECONDS
             await trio.sleep_until(due_at)
             late_seconds = trio.current_time() - due_at
-            if late_seconds > PLAN_PAUSE_SECONDS:
+            if late_seconds > PLAN_PAUSE_SECONDS and not self._has_reports:
                 await trio.sleep(min(PAUSE_PER_LATENESS * late_seconds, PLAN_PAUSE_SECONDS_MAX))
-            state = self.raft.state.value
+            state, self._has_reports = self.raft.state.value, False
             ring_is_new = seen is not None and seen.key_ring.version != state.key_ring.version
             seen = state
             self._inbox.put_nowait(StateAdvanced(state=state))
