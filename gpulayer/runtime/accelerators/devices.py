@@ -46,7 +46,7 @@ ABSENT_POLL_SECONDS = 5.0
 ACQUIRE_SECONDS_MAX = 4.0
 # A replica that has just exited may still be releasing its lock.
 RELEASE_SECONDS_MAX = 2.0
-ACQUIRE_PAUSE_SECONDS = 0.05
+ACQUIRE_PAUSE_SECONDS = 0.005
 # How long to wait for the driver's first reading.
 FIRST_READING_SECONDS_MAX = 3.5
 # How long a device is skipped after its lock file proved unusable.
@@ -291,7 +291,7 @@ class Devices:
             left = self._left.get(device.uuid)
             if left is not None and left.pids & self.inventory.pids_on(device.uuid):
                 elsewhere[device.uuid] = Elsewhere(milli=MILLI, text=left.text)
-            elif milli > 0:
+            elif milli > 0 and (before is not None or not self._was_just_released(device.uuid)):
                 is_as_before = before is not None and before.milli == milli
                 elsewhere[device.uuid] = before if before is not None and is_as_before else Elsewhere(milli=milli)
         self._left = {uuid: left for uuid, left in self._left.items() if uuid in elsewhere}
@@ -299,6 +299,10 @@ class Devices:
         now = Instant(trio.current_time())
         self.inventory.step(ExternalLocksChecked(elsewhere=elsewhere), now)
         self.inventory.step(LockFailure(troubles=troubles), now)
+
+    def _was_just_released(self, uuid: str) -> bool:
+        """Return whether a lock on the device may be the copy of a shim that is leaving."""
+        return trio.current_time() < self._released_at.get(uuid, -math.inf) + RELEASE_SECONDS_MAX
 
     def _milli_elsewhere(self, uuid: str) -> int:
         """Return the milli-GPUs of the device that other processes have locked. Raises StorageFailed."""
@@ -410,12 +414,11 @@ class Devices:
                 return self._failure(shares, found)
             share, held = found
             now = trio.current_time()
-            was_just_released = now < self._released_at.get(share.uuid, -math.inf) + RELEASE_SECONDS_MAX
             try:
                 milli = self._milli_elsewhere(share.uuid)
             except GpulayerError as error:
                 return self._failure(shares, error.message)
-            if now >= deadline or (milli and not was_just_released):
+            if now >= deadline or (milli and not self._was_just_released(share.uuid)):
                 text = await trio.to_thread.run_sync(_text_of, held)  # scans /proc
                 seen = {share.uuid: Elsewhere(milli=milli, text=text)} if milli else {}
                 self.inventory.step(ExternalLocksChecked(elsewhere=seen, only=frozenset((share.uuid,))), Instant(now))

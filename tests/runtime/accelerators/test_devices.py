@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from gpulayer.core.agent.gpu_health import Inventory
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import DeviceShare
+from gpulayer.runtime.accelerators import devices as devices_module
 from gpulayer.runtime.accelerators.device_locks import DeviceLocks, Hold
 from gpulayer.runtime.accelerators.devices import Devices
 from tests.fakes.nvml import FakeNvml
@@ -60,4 +62,26 @@ async def test_a_gpu_that_another_held_only_between_two_looks_is_told_to_be_free
     anothers.close()
     await devices.poll_now()
     assert told[-1] == 0
+    nursery.cancel_scope.cancel()
+
+
+async def test_the_lock_of_a_leaving_shim_is_not_taken_for_an_external_user(
+    nursery: trio.Nursery, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: a poll between a release and the shim's exit withheld the GPU from a sweep for seconds."""
+    monkeypatch.setattr(devices_module, "RELEASE_SECONDS_MAX", 600)
+    gpu = Accelerator(uuid="GPU-a", kind="cuda", vendor="nvidia", model="H100", memory_mib=80 * 1024)
+    inventory = Inventory(declared=(gpu,))
+    devices = Devices(inventory=inventory, locks=DeviceLocks(tmp_path, tmp_path), assigned=dict, changed=lambda: None)
+    await nursery.start(devices.run)
+    attempt = AttemptId(ReplicaId(JobId("j-aaaaaaaaaa"), 0), 1)
+    assert await devices.take(attempt, [DeviceShare(uuid=gpu.uuid, milli=1000)]) is None
+    (shims_copy,) = map(os.dup, devices.shared_fds(attempt).values())
+    devices.release(attempt)
+    await devices.poll_now()
+    assert inventory.device(gpu.uuid).foreign_milli == 0
+    monkeypatch.setattr(devices_module, "RELEASE_SECONDS_MAX", 0)  # the shim is stuck
+    await devices.poll_now()
+    assert inventory.device(gpu.uuid).foreign_milli == 1000
+    os.close(shims_copy)
     nursery.cancel_scope.cancel()
