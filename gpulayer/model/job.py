@@ -5,11 +5,12 @@ Each field that a user sets declares its option here (options.py), and every sur
 
 # No `from __future__ import annotations`: every submit reads the annotations, and evaluating them as text is slow.
 from collections.abc import Iterable, Mapping
+from copy import copy
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import force_setattr
 
 from gpulayer.model.batch import COMPLETIONS_MAX, PARALLELISM_MAX, RETRIES_MAX, validate_batch
 from gpulayer.model.check import HealthCheck
@@ -677,7 +678,11 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         validate_exposure(self, OPTIONS)
 
     def named(self, name: str) -> "JobSpec":
-        return self if name == self.name else replace(self, name=name)
+        if name == self.name:
+            return self
+        renamed = copy(self)  # `replace` would validate every field again
+        force_setattr(renamed, "name", checked_name(name))
+        return renamed
 
     @property
     def shares_nodes(self) -> bool:
@@ -732,17 +737,18 @@ _BOUNDED = [each for each in OPTIONS.values() if each.choices or each.most]
 _OF_REQUIREMENTS = tuple(each for each in _BOUNDED if each.part)
 _OF_THE_SPEC = tuple(each for each in _BOUNDED if not each.part)
 _SERVICE_ONLY = tuple(each for each in OPTIONS.values() if each.service_only)
+_DEFAULTS = {kind: {name: each.default_for(kind) for name, each in OPTIONS.items()} for kind in ("service", "batch")}
 _BATCH_ONLY = tuple(each for each in OPTIONS.values() if each.batch_only)
 
 
 def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
     """Build a specification from option values by field name. Missing options get the default of this kind of job."""
-    given = {name: each.default_for(kind) for name, each in OPTIONS.items()} | dict(values)
+    given = {**_DEFAULTS["service" if kind == "service" else "batch"], **values}
     if kind == "batch" and given["port"]:
         raise for_services_only(OPTIONS["port"])
     if given["nodes"] is not None and given["replicas"] == 1 and 1 <= given["nodes"] <= TOGETHER_MAX:
         given["replicas"] = given["nodes"]
-    needs = {name: given.pop(name) for name, each in OPTIONS.items() if each.part}
+    needs = {name: given.pop(name) for name in Requirements.__struct_fields__}
     return JobSpec(kind=kind, requirements=Requirements(**needs), **given)
 
 

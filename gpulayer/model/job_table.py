@@ -54,8 +54,7 @@ class JobTable(SharedMap[JobId, Job]):
     def _with(self, changes: Mapping[JobId, Job | None]) -> JobTable[Job]:
         if not changes:
             return self
-        made, jobs = JobTable.__new__(JobTable), self.changed(changes)
-        made._base, made._recent, made._merged, made._size = jobs._base, jobs._recent, jobs._merged, jobs._size
+        made = self.changed(changes)
         made.live_names, made.active, made._suffixes = self.live_names, self.active, self._suffixes
         made._index((self.get(id), job) for id, job in changes.items())
         return made

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from itertools import chain, compress, repeat
 from operator import is_not
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -28,13 +28,14 @@ class SharedMap(Mapping[Key, Value]):
         self._merged: dict[Key, Value] | None = self._base
         self._size = len(self._base)
 
-    def changed(self, changes: Mapping[Key, Value | None]) -> SharedMap[Key, Value]:
-        """Return a version with these values. None removes a key."""
+    def changed(self, changes: Mapping[Key, Value | None]) -> Self:
+        """Return a version with these values. None removes a key. A subclass must set its own attributes."""
         if not changes:
             return self
-        made: SharedMap[Key, Value] = SharedMap()
-        made._base, made._recent, made._merged = self._base, {**self._recent, **changes}, None
-        made._size = self._size + sum((value is not None) - (key in self) for key, value in changes.items())
+        made = object.__new__(type(self))
+        made._base, made._recent, made._merged, made._size = self._base, {**self._recent, **changes}, None, self._size
+        for key, value in changes.items():
+            made._size += (value is not None) - (key in self)
         if len(made._recent) > RECENT_MAX:
             made._base, made._recent = made._whole(), {}
         return made

@@ -199,7 +199,7 @@ class _Application:
         check_role(caller, operation)
         if int(length := headers.get("content-length", "0")) > BODY_BYTES_MAX:
             raise _too_large(length)
-        body, has_more = await _read_body(scope, receive, operation)
+        body, has_more = await _read_body(headers, receive, operation)
         if operation.is_duplex:
             body, _, rest = body.partition(b"\n")
             receive = _after({"type": "http.request", "body": rest, "more_body": has_more}, receive)
@@ -332,7 +332,7 @@ def _after(first: Message, receive: Receive) -> Receive:
     return receive_all
 
 
-async def _read_body(scope: Scope, receive: Receive, operation: Operation) -> tuple[bytes, bool]:
+async def _read_body(headers: Headers, receive: Receive, operation: Operation) -> tuple[bytes, bool]:
     """Read the whole body, or at least the first line of a duplex one. Also return whether more follows."""
     parts: list[bytes] = []
     size = 0
@@ -351,7 +351,7 @@ async def _read_body(scope: Scope, receive: Receive, operation: Operation) -> tu
                 body = b"".join(parts)
                 if body:
                     _check_media_type(
-                        Headers(scope=scope).get("content-type", ""),
+                        headers.get("content-type", ""),
                         BINARY if operation.raw_body == BINARY else "application/json",
                     )
                 return body, has_more

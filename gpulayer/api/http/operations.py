@@ -103,7 +103,8 @@ class Operation:
         """Parse the request, call the handler and encode its result."""
         parsed = {}
         if not self.ignores_query:
-            pairs = [pair for pair in request.query_params.multi_items() if pair[0] != "stale" or not self.allows_stale]
+            given = request.query_params.multi_items() if request.scope["query_string"] else ()
+            pairs = [pair for pair in given if pair[0] != "stale" or not self.allows_stale]
             parsed["query"] = parse_query(self.types["query"], pairs)
         if self.types["body"] is not None:
             parsed["body"] = parse_body(self.types["body"], body_of(request))

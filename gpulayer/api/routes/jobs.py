@@ -340,9 +340,9 @@ async def cancel(request: Request) -> CancelledJson:
     node = node_of(request)
     job = resolve_job(node.state, request.path_params["job"])
     await node.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text="cancelled by a user")))
-    current = view_of(request)
-    now = current.state.jobs.get(job.id, job)
-    return {"id": job.id, "name": job.name, "state": current.view(now).state}
+    now = node.state.jobs.get(job.id, job)
+    state = view_of(request).view(now).state if now.outcome is None else now.outcome.result
+    return {"id": job.id, "name": job.name, "state": state}
 
 
 @operation("POST", "/v1/jobs/{job}/restart", role="submit", status=202, errors=(404, 409, 507))

@@ -64,6 +64,7 @@ class Planner:
 
     def __init__(self) -> None:
         self.index = Index()
+        self._last_obstacle: tuple[object, Reason | None] = None, None
 
     def plan(
         self,
@@ -113,8 +114,15 @@ class Planner:
     def obstacle(self, state: ClusterState, spec: JobSpec) -> Reason | None:
         """Return why a new job could not be placed even on an empty cluster, or None if it could.
 
-        Submission waits for this, so it checks one node of each kind and updates only the nodes in the index.
+        Submission waits for this, and consecutive jobs are often alike, so the last result is kept.
         """
+        inputs = spec.requirements, spec.node, spec.nodes, spec.replicas, spec.shares_nodes, state.nodes
+        if inputs != self._last_obstacle[0]:
+            self._last_obstacle = inputs, self._obstacle(state, spec)
+        return self._last_obstacle[1]
+
+    def _obstacle(self, state: ClusterState, spec: JobSpec) -> Reason | None:
+        """Check one node of each kind. Only the nodes in the index are updated."""
         self.index.follow(replace(self.index.state, nodes=state.nodes))
         refused: list[tuple[Refusal, Iterable[Node]]] = []
         able = 0

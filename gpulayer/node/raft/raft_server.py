@@ -306,7 +306,11 @@ class RaftServer:
     def propose_nowait(self, command: Command) -> Proposal:
         """Propose a command without waiting. Commands enter the log in call order."""
         proposal = Proposal(command)
-        refused = self.refusal(ends_something=isinstance(command, ENDING))
+        ends_something = isinstance(command, ENDING)
+        # The free space is checked once per batch, and again if the batch has only passed the laxer check.
+        has_room = bool(self._wanted) and (ends_something or not isinstance(self._wanted[0].command, ENDING))
+        is_open = self.failed is None and self.store is not None
+        refused = None if has_room and is_open else self.refusal(ends_something=ends_something)
         if refused is not None:
             proposal.resolve(refused)
         else:

@@ -27,6 +27,7 @@ _SHOWN_CHARS_MAX = 60
 # The closing quote is optional, so an unterminated string is one match and the search stays linear.
 _STRING = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"?', re.DOTALL)
 _BRACKETS = bytes.maketrans(b"{}", b"[]")
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 _NO_BRACKET = bytes(byte for byte in range(256) if byte not in b"[]{}")
 
 
@@ -238,5 +239,4 @@ def merged(document: Json, changes: Mapping[str, Any]) -> Json:
 
 def dump(document: object) -> bytes:
     """Encode a document as compact UTF-8 on one line. A lone surrogate, as in a file name, becomes its JSON escape."""
-    text = json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-    return text.encode("utf-8", "backslashreplace")
+    return _ENCODER.encode(document).encode("utf-8", "backslashreplace")
