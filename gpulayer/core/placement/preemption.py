@@ -7,8 +7,11 @@ already stopping count as gone, so a later plan finds the same room without furt
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import reduce
 from heapq import heappop, heappush
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from gpulayer.core.placement.fit import Choice, Free, fit
 from gpulayer.core.placement.index import Index
@@ -54,17 +57,17 @@ class Preemptor:
         """Claim room for up to `count` replicas on these nodes, where it costs least."""
         before, claims = (dict(self.evicted), dict(self._claimed)), list[Claim]()
         offers: dict[NodeId, list[_Victim] | None] = {}
-        heap: list[tuple[tuple[int, int, int], str, NodeId]] = []
+        heap: list[tuple[tuple[int, int, int], int, str, NodeId]] = []
 
         def offer(node: NodeId) -> None:
             victims = offers[node] = self._victims_on(node, job)
             if victims is not None:
-                heappush(heap, (_cost(victims), self._index.state.nodes[node].name, node))
+                heappush(heap, (_cost(victims), self._reluctance(node, job), self._index.state.nodes[node].name, node))
 
         for node in nodes:
             offer(node)
         while heap and len(claims) < count and (is_all_or_nothing or len(self.evicted) < EVICTED_MAX):
-            cost, _, node = heappop(heap)
+            cost, _, _, node = heappop(heap)
             victims = offers.get(node)
             if victims is None or _cost(victims) != cost:
                 continue  # superseded
@@ -79,6 +82,14 @@ class Preemptor:
             self.evicted, self._claimed = before
             return []
         return claims
+
+    def _reluctance(self, node: NodeId, job: Job) -> int:
+        """Prefer the room that earlier plans made for this job, and avoid the room that they made for others."""
+        jobs = self._index.state.jobs
+        stopping = (each for each in self._index.held_on(node) if each.withdrawn and each.withdrawn.code == "preempted")
+        names = [jobs[each.replica.job].replica(each.replica.index).preempted_by for each in stopping]
+        claimed = sum(each.replica.job == job.id for each in self._claimed.get(node, ()))
+        return -1 if names.count(job.name) > claimed else int(any(name != job.name for name in names))
 
     def _claim(self, node: NodeId, job: Job) -> Claim:
         needs = job.spec.requirements
@@ -104,35 +115,35 @@ class Preemptor:
         return copy.id in self.evicted or job.replica(copy.replica.index).outcome is not None
 
     def _free_later(self, node: NodeId) -> Free:
-        free = self._index.free[node]
-        for copy in filter(self._is_going, self._index.held_on(node)):
-            free = free.given_back(copy)
-        for claimed in self._claimed.get(node, ()):
-            free = free.without(claimed)
-        return free
+        # Nothing here reads `replicas`, which is expensive to update.
+        free = replace(self._index.free[node], replicas={})
+        free = reduce(Free.given_back, filter(self._is_going, self._index.held_on(node)), free)
+        return reduce(Free.without, self._claimed.get(node, ()), free)
 
     def _victims_on(self, node: NodeId, job: Job) -> list[_Victim] | None:
         """Return the cheapest victims that were found to make room for a replica, or None if there are none."""
         free, known = self._free_later(node), self._index.state.nodes[node]
 
-        def is_enough(victims: Sequence[_Victim]) -> bool:
-            left = free
-            for copy in (copy for victim in victims for copy in victim.copies if copy.node == node):
-                left = left.given_back(copy)
+        def here(*victims: _Victim) -> Iterable[Assignment]:
+            return (copy for victim in victims for copy in victim.copies if copy.node == node)
+
+        def fits(left: Free) -> bool:
             return isinstance(fit(job.spec.requirements, known, left), Choice)
 
-        if is_enough(()):
+        if fits(free):
             return []
         candidates = self._candidates(node, job)
-        if not candidates or not is_enough(candidates):
+        if candidates and fits(reduce(Free.given_back, here(candidates[0]), free)):
+            return candidates[:1]
+        if not fits(left := reduce(Free.given_back, here(*candidates), free)):
             return None
-        single = next(([victim] for victim in candidates if is_enough([victim])), None)
-        if single is not None and single[0] is candidates[0]:
-            return single
-        chosen = candidates
+        chosen: list[_Victim] = []
         for victim in reversed(candidates):  # spare the most expensive ones first
-            if is_enough(rest := [each for each in chosen if each is not victim]):
-                chosen = rest
+            if fits(spared := reduce(Free.without, here(victim), left)):
+                left = spared
+            else:
+                chosen.append(victim)
+        single = next(([each] for each in candidates if fits(reduce(Free.given_back, here(each), free))), None)
         return chosen if single is None else min(single, chosen, key=_cost)
 
     def _candidates(self, node: NodeId, job: Job) -> list[_Victim]:

@@ -115,6 +115,15 @@ def test_the_room_that_an_eviction_makes_is_not_reserved_for_a_job_that_still_do
     assert len(victims(cluster)) == 1
 
 
+def test_a_later_plan_gives_each_job_the_room_that_was_made_for_it():
+    """The small job claimed the first node on which anything was stopping, so the large job evicted again."""
+    cluster = Batches(2, 1, 2)
+    cluster.start(*(batch(f"low{n}", gpus=gpus, node=f"n{n}", **YIELDS) for n, gpus in enumerate((2, 1, 2))))
+    cluster.start(batch("small", gpus=1), batch("large", gpus=2))
+    cluster.plan()
+    assert victims(cluster) == ["low0.0", "low1.0"]
+
+
 @pytest.mark.parametrize(("sizes", "needed"), [((1, 1, 2, 4), 1), ((1, 1, 2, 4), 3), ((1, 3, 4), 4), ((2, 2, 3), 4)])
 def test_the_fewest_gpus_are_evicted(sizes, needed):
     cluster = Batches(sum(sizes))
