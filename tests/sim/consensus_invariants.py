@@ -43,7 +43,10 @@ Invariants across the log, gossip, assignments and processes are in system_invar
 | X8 when many nodes are silent, one is marked lost every ten seconds | _look_at_brake() |
 | X9 a removed node is never admitted after its leave grace period | _admits() of processes.py |
 | X10 work leaves a host that a firewall blocks, unless only UDP is cut | test_firewalls.py |
-| a GPU is never overcommitted; a batch job reruns only after a node loss | executed() |
+| a GPU is never overcommitted; a batch job reruns only after a node loss or with a retry | executed() |
+| no attempt runs twice; an array has no more processes than its parallelism | executed() |
+| gangs start whole; dependents start after success; only preemptible jobs of lower priority yield | check_log() |
+| after faults, every batch job ends | calm() of consensus_run.py, with --batches |
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Run Raft clusters under random faults, and check that responses are linearizable and no write is lost.
 
-    python -m tests.sim.consensus_run --seed N [--seeds K]
+    python -m tests.sim.consensus_run --seed N [--seeds K] [--batches]
 
 A seed chooses the cluster, its clocks and its faults. After the faults the cluster must recover within seconds.
 consensus_invariants.py has the per-step invariants, and raft_cluster.py the simulated Raft shell.
@@ -35,7 +35,7 @@ from tests.sim.faults import BadCable, Fault, Firewall, Kill, Loss, NoRoute, Par
 from tests.sim.linearizability import JobOfAKey, Linearizable, check
 from tests.sim.log_disks import SYNC_SECONDS
 from tests.sim.raft_cluster import PROFILE, Together, read_entry
-from tests.sim.users import People
+from tests.sim.users import BatchUsers, People
 from tests.sim.workload_run import Working
 
 Made = TypeVar("Made", bound=Together)
@@ -47,6 +47,8 @@ CALM_SECONDS = 120.0
 LED_SECONDS = 5.0
 COMMITTED_SECONDS = 2.0
 WELL_SECONDS = 30.0
+# One node runs the tasks of twenty arrays in turn, with retries.
+BATCHES_SECONDS = 900.0
 
 
 # --- disks ----------------------------------------------------------------------------------------------------------
@@ -201,6 +203,13 @@ def draw(seed: int) -> tuple[int, list[Fault]]:
     return size, sorted(faults, key=lambda fault: fault.at)
 
 
+def _long_outage(seed: int, size: int) -> Fault:
+    """Return a fault that lasts until its node is declared lost, which few of the others do."""
+    chance = random.Random(f"{seed}/outage")
+    host, when = chance.randrange(size), {"at": chance.uniform(15.0, 45.0), "seconds": 20.0}
+    return chance.choice((PowerOff(host=host, **when), _partition(frozenset({host}), size, is_one_way=False, **when)))
+
+
 def _partition(sources: frozenset[int], size: int, *, is_one_way: bool, **when: float) -> Partition:
     return Partition(sources=sources, targets=frozenset(range(size)) - sources, is_one_way=is_one_way, **when)
 
@@ -233,14 +242,21 @@ class Life:
     people: People
 
 
-def life(seed: int, only: Sequence[int] | None = None, begun: Callable[[Life], None] = lambda _: None) -> Life:
+def life(
+    seed: int,
+    only: Sequence[int] | None = None,
+    begun: Callable[[Life], None] = lambda _: None,
+    users: type[People] = People,
+) -> Life:
     """Play one seed, raising AssertionError on a violation. `begun` gets the cluster before the first fault."""
     size, faults = draw(seed)
+    if users is BatchUsers:
+        faults.append(_long_outage(seed, size))
     # The run's garbage is freed all at once at the end.
     gc.disable()
     try:
         together = founded(seed, size, clocks=(0.0, 0.0, 0.05)[seed % 3])
-        lived = Life(together, Clients(together, 3), People(together))
+        lived = Life(together, Clients(together, 3), users(together))
         begun(lived)
         for number, fault in enumerate(faults):
             if only is None or number in only:
@@ -282,6 +298,8 @@ def calm(lived: Life) -> None:
 
     together.wait_for(is_settled, CALM_SECONDS, 0.5)
     clients.is_over = lived.people.is_over = True
+    if isinstance(lived.people, BatchUsers):
+        _finish_batches(together, lived.people)
     _be_well(together)  # as far as the drained nodes allow
     lived.people.end()
     _be_well(together)
@@ -291,6 +309,14 @@ def calm(lived: Life) -> None:
     assert together.promises.elections == elections, f"an election, and nothing has happened\n{together.tail()}"
     _commit(together)
     _judge(lived)
+
+
+def _finish_batches(together: Working, users: BatchUsers) -> None:
+    users.end()
+    try:
+        together.wait_for(lambda: together.leading() is not None and not users.unfinished(), BATCHES_SECONDS, 1.0)
+    except AssertionError as error:
+        raise AssertionError(f"{users.unfinished()} never end: {error}") from error
 
 
 def _be_well(together: Working) -> None:
@@ -327,6 +353,7 @@ def _judge(lived: Life) -> None:
         assert log.machine is not None
         assert log.machine.state.index == state.index, f"{log.process} is at {log.machine.state.index} of {state.index}"
     assert encode(_replayed(together, state)) == blob, "the whole log, applied anew, makes another state"
+    together.across.check_log(together.promises.whole_log(state))
     verdict = check(clients.history, JobOfAKey())
     assert isinstance(verdict, Linearizable), verdict.told()
 
@@ -356,6 +383,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--only", help="numbers of the faults that happen, with commas")
     parser.add_argument("--story", action="store_true")
+    parser.add_argument("--batches", action="store_true", help="submit arrays, gangs and preemptible jobs")
     given = parser.parse_args()
     only = None if given.only is None else [int(word) for word in given.only.split(",") if word]
     began, failed, node_seconds, operations, elections = time.process_time(), [], 0.0, 0, 0
@@ -363,7 +391,7 @@ def main() -> int:
     for seed in range(given.seed, given.seed + given.seeds):
         made: list[Life] = []
         try:
-            life(seed, only, begun=made.append)
+            life(seed, only, begun=made.append, users=BatchUsers if given.batches else People)
         except AssertionError as error:
             failed.append(seed)
             print(f"--seed {seed}: {error}", flush=True)

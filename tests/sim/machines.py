@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
+from random import Random
 from typing import TYPE_CHECKING
 
 from gpulayer.core.orders.lease import lease_until
@@ -62,6 +63,8 @@ class Program:
     ready: float = 0.2
     lasts: float = math.inf
     code: int = 0
+    flaky: float = 0.0
+    """The probability that a run exits with code 1 instead."""
     stops: float = 0.05
     loads: float = 0.0
     """Its health check passes from this age on, until the age `sickens`."""
@@ -343,9 +346,10 @@ class Machine:
             return
         run.is_alive = False
         by = f"stop:{run.stopping}" if run.stopping else by
+        is_flaky = Random(f"{run.attempt} {run.began_at}").random() < run.program.flaky
         run.exit = Exit(
             run=run.start.run,
-            code=None if killed else run.program.code if by == "itself" else 0,
+            code=None if killed else (run.program.code or int(is_flaky)) if by == "itself" else 0,
             signal=9 if killed else None,
             ended_by=by,
             ended_at_utc=self.working.now_utc,

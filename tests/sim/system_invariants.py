@@ -6,7 +6,11 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
+from gpulayer.core.cluster.apply import apply, check
 from gpulayer.core.cluster.commands import Command, CommitPlan, MarkLost
+from gpulayer.core.consensus.log import Entry
 from gpulayer.core.leader.node_loss import (
     BLOCKED_LOST_AFTER,
     BLOCKED_ROUNDS,
@@ -24,10 +28,13 @@ from gpulayer.core.orders.subscriber import CURRENT_SECONDS, PAUSE_SECONDS_MAX
 from gpulayer.core.placement.plan import PLACEMENTS_MAX, Planner, plan
 from gpulayer.core.replica.messages import AttemptEffect, Order, StartRun, StopRun
 from gpulayer.core.replicated_state import PlanMade
-from gpulayer.model.ids import AttemptId, NodeId, ReplicaId
+from gpulayer.model.cluster import ClusterState, Replica
+from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import LOST_AFTER_SECONDS
 from gpulayer.model.member import TCP_IMPAIRED, Member
 from gpulayer.model.units import MILLI
+from tests.core.cluster.batch_invariants import BatchInvariants
+from tests.sim.raft_cluster import read_entry
 
 if TYPE_CHECKING:
     from tests.sim.machines import Execution, Machine
@@ -44,13 +51,16 @@ class Across:
     def __init__(self, working: Working) -> None:
         self._working = working
         self.counts: Counter[str] = Counter()
+        self.parallelism: Counter[JobId] = Counter()
+        """The highest parallelism of each array that a user has updated."""
+        self._lost: set[AttemptId] = set()
         self._planner = Planner()
         self._planned: set[tuple[int, int, int]] = set()
         self._followed: dict[NodeId, OrderStamp] = {}
         self._told_to_stop: set[AttemptId] = set()
         self._executed: dict[ReplicaId, list[tuple[Machine, Execution]]] = defaultdict(list)
         self._tries: dict[NodeId, list[tuple[float, NodeId, bool]]] = defaultdict(list)
-        self._losses: dict[tuple[NodeId, int], list[tuple[float, NodeId]]] = defaultdict(list)
+        self._losses: dict[tuple[NodeId, int], list[tuple[float, NodeId, int]]] = defaultdict(list)
 
     # --- processes ------------------------------------------------------------------------------------------------
 
@@ -72,13 +82,35 @@ class Across:
         earlier.append((machine, run))
 
     def _look_at_batch(self, machine: Machine, run: Execution, earlier: Sequence[tuple[Machine, Execution]]) -> None:
-        """Check that a batch replica reruns only after a committed node loss or a requested stop."""
+        """Check that a batch replica reruns only after a committed node loss, a retry or a requested stop."""
         assert all(other.attempt != run.attempt for _, other in earlier), f"{run.attempt} is executed a second time"
         state = self._state_at(self._followed[self._working.hosts[machine.index].disk.node])
         job = state.jobs.get(run.attempt.replica.job)
-        losses = job.replicas[run.attempt.replica.index].losses if job is not None else 0
+        replica = job.replica(run.attempt.replica.index) if job is not None else Replica(index=0)
         again = [other for _, other in earlier if other.attempt not in self._told_to_stop or not other.is_gone]
-        assert len(again) <= losses, f"{run.attempt} runs, and so did {again[-1].attempt}, which nobody had given up"
+        if run.order.spec.nodes is not None:  # a rank that has ended starts again with its gang
+            again = [other for other in again if not other.is_gone]
+        allowed = replica.losses + replica.retries
+        assert len(again) <= allowed, f"{run.attempt} runs, and so did {again[-1].attempt}, which nobody had given up"
+        if run.order.spec.completions is not None:
+            self._check_parallelism(run.attempt.replica.job, run.order.spec.tasks_at_once)
+
+    def _check_parallelism(self, job: JobId, limit: int) -> None:
+        """Count an array's processes, except those of lost nodes, which the cluster cannot stop."""
+        running = {run.attempt for _, run in self._working.running() if run.attempt.replica.job == job}
+        assert len(running - self._lost) <= max(limit, self.parallelism[job]), f"too many tasks run: {running}"
+
+    def check_log(self, entries: Sequence[Entry]) -> None:
+        """Apply the whole log again, and check each command."""
+        invariants, state = BatchInvariants(), ClusterState()
+        for entry in entries:
+            if entry.kind == "command":
+                logged = read_entry(entry.payload)
+                applied = apply(replace(state, index=entry.index - 1), replace(logged, index=entry.index))
+                check(applied.state)
+                invariants.check(state, logged.command, applied)
+                state = applied.state
+        self.counts.update(invariants.counts)
 
     # --- assignments ----------------------------------------------------------------------------------------------
 
@@ -133,6 +165,7 @@ class Across:
     def _look_at_loss(self, leading: Leading, lost: MarkLost) -> None:
         working, process = self._working, leading.obeying.process
         self.counts["losses"] += 1
+        self._lost.update(lost.attempts)
         working.say(f"{process}: gives up {working.at[lost.node].name}: {lost.reason.text}")
         member = process.gossip.member(lost.node)
         if member is not None and member.state != "dead":
@@ -162,9 +195,12 @@ class Across:
 
     def _look_at_brake(self, leading: Leading, lost: NodeId) -> None:
         now, known = self._working.now, self._losses[leading.obeying.node, leading.term]
-        known.append((now, lost))
+        nodes = leading.state.nodes
+        known.append((now, lost, nodes[lost].generation))
         most = max(BRAKE_NODES, len(leading.state.nodes) * BRAKE_PERCENT // 100)
-        recent = {node for at, node in known if at > now - BRAKE_WINDOW}
+        # A node that has returned no longer counts.
+        away = ((at, id) for at, id, generation in known if nodes[id].lost_at_utc or nodes[id].generation == generation)
+        recent = {node for at, node in away if at > now - BRAKE_WINDOW}
         if len(recent) > most:
             gap = now - known[-2][0]
             text = f"{len(recent)} silent nodes are given up within {BRAKE_WINDOW:g} s, the last two in {gap:.1f} s"

@@ -19,12 +19,14 @@ from gpulayer.core.cluster.commands import (
     StopReplica,
     UnblockNode,
     UncordonNode,
+    UpdateBatch,
     UpdateJob,
 )
 from gpulayer.model.check import HealthCheck
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import JobId
 from gpulayer.model.job import JobSpec
+from tests.core.cluster.batch_invariants import draw_batch
 from tests.core.cluster.states import batch, service, submit
 from tests.sim.clients import GONE, command_wanted
 from tests.sim.machines import command
@@ -126,6 +128,47 @@ class People:
         led = self.working.leading()
         if led is not None:
             led.ask(partial(command_wanted, wanted), lambda _: None)
+
+
+class BatchUsers(People):
+    """Users who mostly submit arrays, gangs and dependent jobs, and some services that preempt them."""
+
+    def __init__(self, working: Working) -> None:
+        super().__init__(working)
+        for at in range(6, 60, 4):
+            working.timeline.after(at, self._submit)
+
+    def _submit(self) -> None:
+        self._count += 1
+        chance, name = self._chance, f"p{self._count}"
+        if chance.random() < 0.2:
+            spec = replace(draw_job(chance, name), priority=chance.choice((10, 70)), preemptible=chance.random() < 0.5)
+        else:
+            earlier = [job.id for job in self._jobs() if job.spec.kind == "batch"][-4:]
+            spec = draw_batch(chance, name, len(self.working.hosts), earlier, stop_grace_seconds=2.0)
+            does = {"lasts": chance.choice((0.3, 2.0, 6.0)), "stops": chance.choice((0.05, 0.5, 8.0))}
+            spec = with_command(spec, flaky=chance.choice((0.0, 0.0, 0.3)), **does)
+        self._ask(submit(spec, JobId(f"j-{name}")))
+
+    def _update(self, job: Job) -> None:
+        if job.spec.kind == "service":
+            super()._update(job)
+            return
+        limit = job.tasks and self._chance.randint(1, 4)
+        self.working.across.parallelism |= {job.id: max(limit or 0, job.spec.tasks_at_once)}
+        self._ask(UpdateBatch(job=job.id, parallelism=limit, priority=self._chance.choice((10, 90)), preemptible=True))
+
+    def _jobs(self) -> list[Job]:
+        led = self.working.leading()
+        return [job for id, job in led.machine.state.jobs.items() if id.startswith("j-p")] if led else []
+
+    def unfinished(self) -> list[str]:
+        """Cancel the services, which may hold what the batch jobs need, and return the names of the live jobs."""
+        live = [job for job in self._jobs() if job.is_live]
+        for job in live:
+            if job.spec.kind == "service" and job.stopping is None:
+                self._ask(StopJob(job=job.id, reason=GONE))
+        return [job.name for job in live]
 
 
 def draw_job(chance: random.Random, name: str) -> JobSpec:
