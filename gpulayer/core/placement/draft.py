@@ -219,7 +219,8 @@ class Draft:
         self._index.put(node.id, free.given_back(assignment))
         try:
             own = own_replicas(job, self._index.state)
-            own[node.id] -= not assignment.leaving
+            copies = job.replica(assignment.replica.index).copies
+            own[node.id] -= sum(copy.node == node.id and not copy.leaving for copy in copies)
             return self._verdict(job, node, +own)
         finally:
             self._index.put(node.id, free)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gpulayer.core.cluster.apply import Accepted, apply, check
-from gpulayer.core.cluster.commands import CordonNode, DrainNode, LogEntry, ScaleJob, StopJob, StopReplica
+from gpulayer.core.cluster.commands import CordonNode, DeviceFailed, DrainNode, LogEntry, ScaleJob, StopJob, StopReplica
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.placement.plan import (
     PLACEMENTS_MAX,
@@ -35,6 +35,7 @@ from gpulayer.core.placement.score import told
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.node import excluded_by
+from gpulayer.model.replica import Reason
 from tests.core.cluster.states import (
     CANCELLED,
     GIB,
@@ -524,3 +525,14 @@ def test_a_refusal_calls_a_node_drained_only_once_it_is_empty() -> None:
         cluster.do(DrainNode(node=NodeId(node)))
     [refusals] = plan(cluster.state, {}).refusals.values()
     assert refusals == (NotPlaceable(node="n1", reason="draining"), NotPlaceable(node="n2", reason="drained"))
+
+
+def test_a_replica_is_explained_while_its_replacement_starts_on_the_same_node() -> None:
+    """The replacement counted as another replica on the node, and the explanation raised KeyError."""
+    cluster = Cluster(admit("n1", gpu("g0"), gpu("g1")), submit(service(gpus=1)))
+    cluster.plan()
+    cluster.do(DeviceFailed(job=cluster.job().id, replica=0, attempt=1, reason=Reason(code="device_lost")))
+    cluster.plan()
+    assert [copy.node for copy in cluster.job().replicas[0].copies] == ["n-n1", "n-n1"]
+    [explained] = Planner().explain(cluster.state, cluster.job(), {})
+    assert explained.node == "n-n1"
