@@ -31,6 +31,8 @@ from gpulayer.model.units import MILLI
 # The caches of verdicts and rankings are cleared when they exceed these sizes.
 ANSWERS_MAX = 1_000_000
 RANKED_MAX = 500_000
+# Every placement adds a change of about 1 KB. Ranking all groups again is cheaper than keeping more.
+CHANGES_MAX = 10_000
 
 GroupKey: TypeAlias = tuple[object, ...]
 Answer: TypeAlias = Score | Refusal
@@ -301,6 +303,8 @@ class Index:
         group = self._groups.get(known.group_key)
         if group is None:
             group = self._groups[known.group_key] = _new_group(known, self.free[node_id])
+            if len(self._changes) > CHANGES_MAX + len(self._groups):
+                self._drop_rankings()
             self._changes.append(known.group_key)
         insort(group.names, (known.node.name, node_id))
 
