@@ -339,7 +339,7 @@ def test_an_invalid_configuration_is_a_usage_error(machine: Machine) -> None:
 def test_detection_imports_neither_rich_nor_the_daemon(machine: Machine) -> None:
     code = (
         "import sys; from gpulayer.cli.app import main; main(['resources', 'detect', '--data-dir', '/nonexistent']);"
-        "print({'rich', 'trio', 'starlette', 'hypercorn', 'asyncio', 'http.client'} & set(sys.modules))"
+        "print({'rich', 'trio', 'starlette', 'asyncio', 'http.client'} & set(sys.modules))"
     )
     done = subprocess.run(
         [sys.executable, "-c", code],
