@@ -80,7 +80,9 @@ class DaemonChoice:
             else:
                 note("the daemon is back")
 
-        gc.enable()
+        if not gc.isenabled():
+            gc.freeze()  # otherwise the first collection would traverse everything that was imported
+            gc.enable()
         if not self.names_a_daemon():
             self.wait_for_start()
         client = connect(self.url, self.token, self.data_dir)
