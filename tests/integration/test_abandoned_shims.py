@@ -60,11 +60,12 @@ def test_shims_of_a_running_daemon_are_left_alone_and_audited_once_it_stops(
     make_daemon: DaemonMaker, old_pids: set[int]
 ) -> None:
     original = make_daemon(config=ONE_GPU).start()
-    _, backup = serve_and_back_up(original, old_pids)
+    job, backup = serve_and_back_up(original, old_pids)
     restored = Daemon(original.home / "restored", config=ONE_GPU)
     try:
         restore(restored, backup)
         restored.start()
+        restored.wait_ready(job)  # in a shared cgroup, this start killed the original's run
         assert all(map(is_alive, old_pids))
         assert "abandoned_shim" not in {each["kind"] for each in restored.differences()}
         original.stop()

@@ -6,6 +6,8 @@ moment: all that its successor needs is on disk or in the shims, and `find_attem
 
 from __future__ import annotations
 
+import os
+import zlib
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -406,7 +408,9 @@ class Supervisor:
         self._held.append(event)
 
     def _prepare_cgroups(self) -> None:
-        prepared = cgroups.prepare(f"gpulayer-{self._services.node_id}", mode=self._cgroup_mode)
+        # A daemon that was restored beside the original has the same node id and attempts, but another directory.
+        place = zlib.crc32(os.fsencode(self._services.sandboxes.root.resolve()))
+        prepared = cgroups.prepare(f"gpulayer-{self._services.node_id}-{place:08x}", mode=self._cgroup_mode)
         if isinstance(prepared, cgroups.CgroupBase):
             self._services.cgroup_base = prepared
         else:
