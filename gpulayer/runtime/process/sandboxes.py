@@ -16,7 +16,7 @@ import math
 import os
 import re
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -128,24 +128,24 @@ class Sandboxes:
     def attempts(self) -> list[AttemptId]:
         return sorted(attempt for _, attempt in self._listed())
 
-    def unfinished(self, replicas: Container[ReplicaId]) -> list[AttemptId]:
+    def unfinished(self, replicas: Iterable[ReplicaId]) -> list[AttemptId]:
         """Return the attempts of `replicas`, and those whose shim is alive or died without cleaning up.
 
         A shim removes shim.json only when no process of its run is left.
         """
-        root = str(self.root)
-        return [
-            attempt
-            for name, attempt in self._listed()
-            if attempt.replica in replicas or os.access(f"{root}/{name}/shim.json", os.F_OK)
-        ]
+        root, prefixes = str(self.root), {f"{replica.job}.{replica.index}" for replica in replicas}
 
-    def _listed(self) -> Iterator[tuple[str, AttemptId]]:
+        def is_unfinished(name: str) -> bool:
+            return name.rpartition(".")[0] in prefixes or os.access(f"{root}/{name}/shim.json", os.F_OK)
+
+        return [attempt for _, attempt in self._listed(is_unfinished)]
+
+    def _listed(self, is_wanted: Callable[[str], bool] = bool) -> Iterator[tuple[str, AttemptId]]:
         try:
             names = [entry.name for entry in os.scandir(self.root) if entry.is_dir(follow_symlinks=False)]
         except OSError:
             names = []
-        return ((name, found) for name in names if (found := attempt_id(name)) is not None)
+        return ((name, found) for name in filter(is_wanted, names) if (found := attempt_id(name)) is not None)
 
     def read_attempt(self, attempt: AttemptId) -> Json | None:
         return _read_json(self.path(attempt) / "attempt.json")
