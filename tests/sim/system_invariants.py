@@ -54,6 +54,8 @@ class Across:
         self.parallelism: Counter[JobId] = Counter()
         """The highest parallelism of each array that a user has updated."""
         self._lost: set[AttemptId] = set()
+        self._lost_while_stopping: set[AttemptId] = set()
+        """A drain deadline or a preemption had requeued these, whether or not their node ever learned of it."""
         self._planner = Planner()
         self._planned: set[tuple[int, int, int]] = set()
         self._followed: dict[NodeId, OrderStamp] = {}
@@ -88,6 +90,7 @@ class Across:
         job = state.jobs.get(run.attempt.replica.job)
         replica = job.replica(run.attempt.replica.index) if job is not None else Replica(index=0)
         again = [other for _, other in earlier if other.attempt not in self._told_to_stop or not other.is_gone]
+        again = [other for other in again if other.attempt not in self._lost_while_stopping]
         if run.order.spec.nodes is not None:  # a rank that has ended starts again with its gang
             again = [other for other in again if not other.is_gone]
         allowed = replica.losses + replica.retries
@@ -134,7 +137,10 @@ class Across:
         is_order = (isinstance(done, StartRun) and done.run == 1) or (
             isinstance(done, StopRun) and (order is None or order.assignment.withdrawn is not None)
         )
-        if is_order:
+        box = obeying.machine.sandboxes.get(effect.attempt)
+        # A drain that a leader has ordered ends by the node's own clock.
+        is_draining = box is not None and box.last is not None and box.last.draining_since is not None
+        if is_order and not is_draining:
             waited = obeying.working.now - obeying.heard_at
             most = CURRENT_SECONDS * CLOCKS + PAUSE_SECONDS_MAX
             text = f"{obeying.process}: {type(done).__name__} of {effect.attempt}, and no leader for {waited:.1f} s"
@@ -166,6 +172,7 @@ class Across:
         working, process = self._working, leading.obeying.process
         self.counts["losses"] += 1
         self._lost.update(lost.attempts)
+        self._lost_while_stopping.update(copy.id for copy in leading.state.assignments(lost.node) if copy.withdrawn)
         working.say(f"{process}: gives up {working.at[lost.node].name}: {lost.reason.text}")
         member = process.gossip.member(lost.node)
         if member is not None and member.state != "dead":
