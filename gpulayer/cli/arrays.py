@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gpulayer.cli.render import clean, note, reason_sentence
+from gpulayer.model import ranges
 from gpulayer.model.units import format_duration
 
 _BAR_WIDTH = 24
@@ -54,8 +55,10 @@ class ArrayProgress:
         with self._lock:
             self._tasks = status["tasks"]
             self._report_wait(status)
+            failed = ranges.parsed(status["task_indices"]["failed"])
             for task in status["replicas"]:
-                self._report_failure(task)
+                if ranges.contains(failed, task["index"]):  # a task that will be retried also ends for a moment
+                    self._report_failure(task)
             self._draw()
 
     def _report_wait(self, status: Mapping[str, Any]) -> None:
@@ -68,12 +71,8 @@ class ArrayProgress:
                 self._note(f"hint: {clean(reason['hint'])}")
 
     def _report_failure(self, task: Mapping[str, Any]) -> None:
-        reason = task["reason"]
-        has_failed = (
-            task["state"] == "ended" and reason and reason["code"] not in ("exit_zero", "cancelled", "tasks_failed")
-        )
-        if has_failed and task["index"] not in self._failed and len(self._failed) < _FAILURES_SHOWN_MAX:
-            self._note(f"gpulayer: task {task['index']} failed: {reason_sentence(reason)}")
+        if task["index"] not in self._failed and len(self._failed) < _FAILURES_SHOWN_MAX:
+            self._note(f"gpulayer: task {task['index']} failed: {reason_sentence(task['reason'])}")
             for line in () if self._failed else task["last_lines"]:
                 self._note(f"  {clean(line)}")
             self._failed.add(task["index"])

@@ -10,6 +10,7 @@ import os
 import stat
 import termios
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 
 from gpulayer.cli.render import clean, note
@@ -21,6 +22,8 @@ from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.shell_line import read
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.job import OPTIONS, JobSpec
+
+_SCRIPT_HEAD_BYTES = 4096
 
 
 def warn_before_submit(request: JobRequest, client: Client) -> None:
@@ -36,6 +39,7 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
     if _has_waiting_input():
         said.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     said += _ineffective_options(spec)
+    said += _slurm_directives(spec)
     if suggestion := command_lint.missing_check(spec):
         said.append(str(suggestion))
     for text in said:
@@ -48,6 +52,14 @@ def _ineffective_options(spec: JobSpec) -> Iterator[str]:
     for flag, count in (("--parallelism", spec.parallelism), ("--max-failures", spec.max_failures)):
         if count and spec.completions and count > spec.completions:
             yield f"{flag} {count} is never reached, because it exceeds --completions {spec.completions}"
+
+
+def _slurm_directives(spec: JobSpec) -> Iterator[str]:
+    path = script_in(spec.argv) or spec.argv[0]
+    if os.path.isfile(path):
+        with suppress(OSError), open(path, "rb") as script:
+            if b"\n#SBATCH" in b"\n" + script.read(_SCRIPT_HEAD_BYTES):
+                yield f"the #SBATCH lines of {path} are ignored; pass options such as --gpus and --completions instead"
 
 
 def _has_waiting_input() -> bool:

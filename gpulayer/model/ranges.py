@@ -53,3 +53,9 @@ def formatted(ranges: Ranges) -> str:
     """Return a text such as `0-4,7`."""
     pairs = zip(ranges[::2], ranges[1::2], strict=True)
     return ",".join(str(start) if end == start + 1 else f"{start}-{end - 1}" for start, end in pairs)
+
+
+def parsed(text: str) -> Ranges:
+    """Reverse `formatted`."""
+    runs = (run.split("-") for run in text.split(",") if run)
+    return tuple(bound for run in runs for bound in (int(run[0]), int(run[-1]) + 1))

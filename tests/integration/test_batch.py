@@ -125,6 +125,17 @@ def test_limits_without_an_effect_are_pointed_out(daemon):
     assert "--parallelism 3 is never reached" in said
     assert "--max-failures 4 is never reached" in said
     assert "only jobs with --priority above 50 preempt this job" in said
+    (daemon.home / "job.sh").write_text("#!/bin/sh\n#SBATCH --array=0-3\ntrue\n")
+    assert "the #SBATCH lines of job.sh are ignored" in run(daemon, "submit --detach -- bash job.sh")
+
+
+@full
+@shared
+def test_an_attempt_that_is_retried_is_not_reported_as_a_failed_task(daemon):
+    options = "--completions 24 --parallelism 8 --retries 1"
+    said = run(daemon, f"submit {options} -- sh -c 'sleep 0.3; test $GPULAYER_ATTEMPT = 2'")
+    assert "24/24 done" in said
+    assert "failed" not in said
 
 
 @full

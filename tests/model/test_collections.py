@@ -34,6 +34,7 @@ def test_ranges_behave_like_a_set(some, others, index):
 
 def test_ranges_are_formatted_inclusively_and_malformed_ones_are_detected():
     assert ranges.formatted((0, 5, 7, 8)) == "0-4,7"
+    assert (ranges.parsed("0-4,7"), ranges.parsed("")) == ((0, 5, 7, 8), ())
     assert not any(ranges.is_valid(each, 9) for each in [(1,), (2, 2), (3, 1), (-1, 2), (0, 10), (0, 2, 2, 4)])
 
 

@@ -152,7 +152,7 @@ class _Exchange:
         connection, request = self._connection, self._request
         if connection.is_broken or (connection.parser.error is not None and not request.is_complete):
             return False
-        if not (request.is_complete or self.has_started or self._has_asked_for_body):
+        if request.version == "1.1" and not (request.is_complete or self.has_started or self._has_asked_for_body):
             self._has_asked_for_body = True
             if any(name == b"expect" and value.lower() == b"100-continue" for name, value in request.headers):
                 await connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -216,7 +216,7 @@ def _origin_form(target: bytes) -> bytes:
 
 
 def _malformed(status: HTTPStatus) -> bytes:
-    hint = f"headers are limited to {HEADER_BYTES_MAX // 1024} KiB" if status == 431 else "send HTTP/1.1"
+    hint = f"headers are limited to {HEADER_BYTES_MAX // 1024} KiB" if status == 431 else "check the HTTP syntax"
     return closing_error(status, "invalid_request", f"malformed HTTP request: {status.phrase}", hint)
 
 

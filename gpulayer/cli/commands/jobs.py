@@ -167,7 +167,7 @@ def say_status(found: Mapping[str, Any], count: int, addresses: Sequence[str] = 
 
 def _say_array(found: Mapping[str, Any]) -> None:
     tasks, has_ended = found["tasks"], found["state"] in ENDED_STATES
-    limits = pairs(parallelism=None if has_ended else tasks["parallelism"], retries=tasks["retries"] or None)
+    limits = pairs(parallelism=None if has_ended else tasks["parallelism"], retries_used=tasks["retries"] or None)
     say(f"tasks: {progress_text(tasks)}{limits and f' ({limits})'}")
     for state, indices in found["task_indices"].items():
         if indices:

@@ -172,6 +172,9 @@ def cluster_restore(
         f"restored {counted(len(found.state.jobs), 'job')} as of {utc(found.made_at_utc)}; start the daemon with: "
         + " ".join(["gpulayer up", *words])
     )
+    if batches := [job.name for job in found.state.jobs.values() if job.is_live and job.spec.kind == "batch"]:
+        named = ", ".join(sorted(batches)[:5]) + (" and others" if len(batches) > 5 else "")
+        note(f"warning: batch jobs that had not ended at the backup may repeat work that they did since: {named}")
     if len(found.state.nodes) > 1:
         note(
             "nodes that rejoin will stop the jobs that were submitted after the backup; if one of them still "

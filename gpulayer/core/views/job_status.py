@@ -220,7 +220,7 @@ def job_view(
         kind=job.spec.kind,
         revision=job.revision,
         state=state,
-        reason=with_hint(reason, job.name) if reason is not None else None,
+        reason=None if reason is None else _with_own_hint(reason, job),
         replicas=replicas,
         restarts=sum(replica.restarts for replica in replicas),
         submitted_at_utc=job.submitted_at_utc,
@@ -387,12 +387,14 @@ def _with_node_warning(
     return replace(view, is_verified=node.is_verified, warning=with_hint(warning, job.name))
 
 
-def _with_own_hint(reason: Reason, job: Job, index: int) -> Reason:
-    """Add the hint. For a task, it names that task's log."""
+def _with_own_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
+    """Add the hint. For an array, it names the task's log, and a rerun that skips the succeeded tasks."""
     hinted = with_hint(reason, job.name)
     if job.tasks is None:
         return hinted
-    return replace(hinted, hint=hinted.hint.replace(f"job logs {job.name}`", f"job logs {job.name}.{index}`"))
+    hint = hinted.hint.replace(f"job rerun {job.name}`", f"job rerun {job.name} --failed`")
+    task = job.name if index is None else f"{job.name}.{index}"
+    return replace(hinted, hint=hint.replace(f"job logs {job.name}`", f"job logs {task}`"))
 
 
 def _hint_without_retries(spec: JobSpec, replica: Replica, now_utc: float) -> str:
