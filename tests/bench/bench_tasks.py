@@ -1,6 +1,6 @@
 """Measure the rate of instant one-GPU tasks beside tuned Slurm, and a restart after many jobs beside release 0.1.0.
 
-    python -m tests.bench.bench_tasks [rate] [restart] [--tasks 500] [--finished 5000] [--rounds 3] [--alone]
+    python -m tests.bench.bench_tasks [rate] [restart] [--tasks 500] [--finished 5000] [--rounds 3] [--alone|--epilog]
 
 - rate: `true` on one node with 8 declared GPUs, from the first submit until the last task has ended, as separate jobs
   and as one array. One client submits separate jobs in sequence: with HTTP requests here, and with sbatch for Slurm.
@@ -78,8 +78,12 @@ def spread(samples: list[float], unit: str, digits: int = 0) -> str:
     return f"{median}{unit} ({low} to {high})"
 
 
-def slurm_rate(directory: Path, count: int, *, as_array: bool) -> float:
-    with closing(network.Lan(1)) as lan, closing(slurm.Slurm(directory, lan.hosts[0], GPUS)) as peer:
+def slurm_rate(directory: Path, options: argparse.Namespace, *, as_array: bool) -> float:
+    count, has_epilog = options.tasks, options.epilog
+    with (
+        closing(network.Lan(1)) as lan,
+        closing(slurm.Slurm(directory, lan.hosts[0], GPUS, has_epilog=has_epilog)) as peer,
+    ):
         peer.start()
         peer.run_tasks(1, as_array=False)
         return count / peer.run_tasks(count, as_array=as_array)
@@ -97,7 +101,7 @@ def rate(directory: Path, options: argparse.Namespace) -> None:
                 assert len(list((daemon.data_dir / "sandboxes").iterdir())) == options.tasks + 1
                 cpu.append(1000 * (cpu_seconds(daemon) - before) / options.tasks)
             if not absent:
-                theirs.append(slurm_rate(directory / f"slurm-{as_array}-{number}", options.tasks, as_array=as_array))
+                theirs.append(slurm_rate(directory / f"slurm-{as_array}-{number}", options, as_array=as_array))
         print(f"{options.tasks} tasks on {GPUS} GPUs, as {name}")
         print(f"  gpulayer: {spread(ours, '/s')}; event loop CPU per task: {spread(cpu, ' ms', 1)}")
         if absent:
@@ -148,6 +152,7 @@ def main() -> None:
     parser.add_argument("--finished", type=int, default=5000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--alone", action="store_true", help="skip Slurm")
+    parser.add_argument("--epilog", action="store_true", help="give Slurm an empty epilog, which makes it faster")
     options = parser.parse_args()
     if unknown := set(options.parts) - parts.keys():
         parser.error(f"unknown part: {', '.join(sorted(unknown))}")

@@ -1,7 +1,7 @@
 """Run a one-node Slurm (Debian's slurm-wlm) as the baseline of bench_tasks, with its scheduling delays turned off.
 
 It runs from a temporary directory in its own network namespace, so it needs root. It has no accounting and no cgroups,
-which would only slow it down.
+which would only slow it down. It schedules about once a second, unless an epilog's end triggers a pass.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ PartitionName=all Nodes=ALL Default=YES State=UP
 class Slurm:
     """munged, slurmctld and slurmd on `host`, with empty files as GPUs."""
 
-    def __init__(self, directory: Path, host: Host, gpus: int) -> None:
+    def __init__(self, directory: Path, host: Host, gpus: int, *, has_epilog: bool = False) -> None:
         self._directory, self._host = directory, host
         self._env = os.environ | {"SLURM_CONF": str(directory / "slurm.conf")}
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -59,7 +59,7 @@ class Slurm:
             (directory / f"gpu{index}").touch()
         name = socket.gethostname().partition(".")[0]
         config = _CONFIG.format(name=name, address=host.address, directory=directory, gpus=gpus)
-        (directory / "slurm.conf").write_text(config)
+        (directory / "slurm.conf").write_text(config + "Epilog=/bin/true\n" * has_epilog)
         (directory / "gres.conf").write_text(f"Name=gpu File={directory}/gpu[0-{gpus - 1}]\n")
         # Otherwise each name lookup would wait for a DNS server that the namespace cannot reach.
         (directory / "hosts").write_text(f"127.0.0.1 localhost\n{host.address} {name}\n")
