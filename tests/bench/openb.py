@@ -131,7 +131,7 @@ def ours(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
         nonlocal state, submitted
         submitted += 1
         job = job_for(task, f"j-{submitted}", (Replica(index=0),), submitted_at_index=index)
-        asked = replace(state, jobs={**state.jobs, job.id: job})
+        asked = replace(state, jobs=state.job_table.with_jobs([job]))
         made = planner.plan(asked, {}, why_of=())
         if not made.placements:
             return False
@@ -147,7 +147,7 @@ def ours(there: list[Host], known: list[Task]) -> Callable[[Task], bool]:
             memory_mib=needs.memory_mib,
         )
         running = replace(job, replicas=(Replica(index=0, attempts=1, assignment=assignment, last_node=placed.node),))
-        state = replace(state, jobs={**state.jobs, job.id: running})
+        state = replace(state, jobs=state.job_table.with_jobs([running]))
         return True
 
     return place
