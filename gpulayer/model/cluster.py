@@ -222,6 +222,8 @@ class Job(Struct, frozen=True, kw_only=True):
     """The jobs that were submitted to start after this one."""
     preempted: tuple[str, ...] = ()
     """The latest replicas that were preempted for this job, as NAME.N."""
+    owner: str = ""
+    """Who submitted it. Empty for a job from before feature level 1."""
 
     def position(self, index: int) -> int:
         """Return where the replica with this index is, or belongs, in `replicas`."""
@@ -407,6 +409,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """`based_on` of the latest applied plan, from which the leader learns that its plan has committed."""
     feature_level: int = 0
     """Every member supports this level (model/features.py). It never decreases."""
+    quotas: Mapping[str, int] = {}
+    """By owner: the most GPUs, in thousandths, that the owner's jobs may hold together."""
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

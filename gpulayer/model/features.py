@@ -114,6 +114,18 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=1, name="activity reports", formats=("ActivityReported",)),
+    Feature(level=1, name="job owners", formats=("SubmitJob.owner", "Job.owner")),
+    Feature(level=1, name="jobs of the role user", formats=("Requirements.user", "Capabilities.accounts")),
+    Feature(level=1, name="GPU quotas", formats=("ClusterState.quotas",)),
+    Feature(
+        level=1,
+        name="resource limits",
+        formats=(
+            *("Requirements.memory_limit_mib", "Requirements.cpu_limit_milli", "Requirements.pids_limit"),
+            "Capabilities.unenforced",
+        ),
+    ),
+    Feature(level=1, name="retiring exposed keys", formats=("KeyRing.exposed",)),
     # Add new features above this line.
 )
 

@@ -56,6 +56,8 @@ GPU_MODELS_MAX = 32
 GPU_MODEL_CHARS_MAX = 128
 VOLUMES_MAX = 32
 PORTS_MAX = 64
+# PID_MAX_LIMIT, the highest value that the kernel accepts in pids.max.
+PIDS_MAX = 4 * 2**20
 
 # gpulayer controls these variables. Setting one is an error, because overriding it silently would hide a mistake.
 RESERVED_PREFIX = "GPULAYER_"
@@ -70,6 +72,7 @@ PRE_STOP_SECONDS = 30.0
 SIGNALS: tuple[str, ...] = ("TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL")
 
 _ADDED_IN_PLACE: Mapping[str, Any] = {"service_only": True, "in_place": True, "added": True}
+_OF_LIMITS: Mapping[str, Any] = {"group": "needs", "added": True, "default_text": "no limit"}
 _OF_BATCHES: Mapping[str, Any] = {"group": "batch", "batch_only": True, "added": True}
 
 
@@ -162,6 +165,19 @@ class Requirements(Struct, frozen=True, kw_only=True):
             added=True,
         ),
     ] = None
+    memory_limit_mib: Annotated[
+        int | None,
+        option("size", "Most memory that a replica may use. Above it, the run is killed.", least=8, **_OF_LIMITS),
+    ] = None
+    cpu_limit_milli: Annotated[
+        int | None, option("cpus", "Most CPU time that a replica may use, in CPUs, such as 4 or 0.5.", **_OF_LIMITS)
+    ] = None
+    pids_limit: Annotated[
+        int | None,
+        option("count", "Most processes and threads that a replica may have.", least=1, most=PIDS_MAX, **_OF_LIMITS),
+    ] = None
+    user: str | None = None
+    """Not an option. The owner of a job that was submitted with the role `user`, whose account it runs as."""
 
     def __post_init__(self) -> None:
         _validate_declared(self, _OF_REQUIREMENTS)
@@ -190,6 +206,12 @@ class Requirements(Struct, frozen=True, kw_only=True):
             raise InvalidOption(
                 OPTIONS["cpus_milli"], problem, hint="use a number such as 4 or 0.5", value=self.cpus_milli / MILLI
             )
+
+    @property
+    def limits(self) -> list[str]:
+        """The cgroup controllers that its limits need."""
+        given = {"memory": self.memory_limit_mib, "cpu": self.cpu_limit_milli, "pids": self.pids_limit}
+        return [name for name, value in given.items() if value is not None]
 
     @property
     def volume_names(self) -> list[str]:
@@ -829,7 +851,7 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
         raise for_services_only(OPTIONS["port"])
     if given["nodes"] is not None and given["replicas"] == 1 and 1 <= given["nodes"] <= TOGETHER_MAX:
         given["replicas"] = given["nodes"]
-    needs = {name: given.pop(name) for name in Requirements.__struct_fields__}
+    needs = {name: given.pop(name) for name in Requirements.__struct_fields__ if name in OPTIONS}
     return JobSpec(kind=kind, requirements=Requirements(**needs), **given)
 
 

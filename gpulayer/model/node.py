@@ -7,6 +7,7 @@ from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
+from gpulayer.model.accounts import Accounts
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.image import Containers
@@ -142,6 +143,10 @@ class Capabilities(Struct, frozen=True, kw_only=True):
     """The --reuse keys that the node has directories for, sorted, with their number. Those in use count too."""
     containers: Containers | None = None
     """None if the node has no container engine."""
+    accounts: Accounts | None = None
+    """None if the node has not reported any support for jobs of the role `user`."""
+    unenforced: tuple[tuple[str, str], ...] | None = None
+    """The limits (`memory`, `cpu`, `pids`) that it cannot enforce, each with the reason. None until it reports."""
 
 
 class Block(Struct, frozen=True, kw_only=True):

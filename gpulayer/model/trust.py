@@ -45,6 +45,8 @@ class KeyRing(Struct, frozen=True, kw_only=True):
     rotation: Rotation = ""
     """`installing`: the new key is last and not used yet. `using`: it is first, and the old key still decrypts."""
     changed_at_utc: float = 0.0
+    exposed: tuple[int, ...] = ()
+    """The ids of the keys that a removed host knew. The leader replaces and retires them."""
 
 
 class JoinToken(Struct, frozen=True, kw_only=True):

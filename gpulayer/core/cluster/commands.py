@@ -119,6 +119,7 @@ class SubmitJob(Struct, frozen=True, kw_only=True):
     request_digest: str = ""
     indices: Ranges = ()
     """For an array: run only these tasks."""
+    owner: str = ""
 
 
 class UpdateBatch(Struct, frozen=True, kw_only=True):

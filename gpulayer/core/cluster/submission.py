@@ -49,7 +49,7 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
         return rejected(state, "invalid_request", f"{name} does not have the requested tasks")
     if (obstacle := obstacle_to_wait(state, spec)) is not None:
         return Applied(state=state, result=obstacle)
-    job = new_job(state, command.job, spec, command.indices)
+    job = new_job(state, command.job, spec, command.indices, owner=command.owner)
     if key:
         kept = IdempotentResult(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)
         state = replace(state, answers=shared(state.answers).changed({key: kept}))
@@ -66,7 +66,7 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
     return finish(state, job, events)
 
 
-def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Ranges = ()) -> Job:
+def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Ranges = (), *, owner: str = "") -> Job:
     """Return a job as it is submitted to `state`, which must have its dependencies."""
     others = (state.jobs[JobId(each)] for each in dict.fromkeys(spec.after))
     return Job(
@@ -74,6 +74,7 @@ def new_job(state: ClusterState, id: JobId, spec: JobSpec, indices: ranges.Range
         name=spec.name,
         revision=1,
         spec=spec,
+        owner=owner,
         submitted_at_utc=state.time_utc,
         submitted_at_index=state.index,
         replicas=() if spec.completions else tuple(Replica(index=index) for index in range(spec.replicas)),

@@ -134,7 +134,7 @@ def request_json(spec: JobSpec) -> Json:
 
 def _written(option: Option, value: Any) -> Any:
     match option.kind:
-        case "gpus" | "cpus":
+        case "gpus" | "cpus" if value is not None:
             return share(value)
         case "version" | "capability":
             return value or None

@@ -1,0 +1,16 @@
+"""Which jobs a node can run under an unprivileged Unix account."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class Accounts(Struct, frozen=True, kw_only=True):
+    """A node's support for jobs that were submitted with the role `user`."""
+
+    error: str = ""
+    """Why it can run no such job; empty if it can."""
+    refused: tuple[tuple[str, str], ...] = ()
+    """The users for whom it has found no usable account, sorted, each with the reason."""
+    image_error: str = ""
+    """Why it cannot run such a job in a container; empty if it can."""
