@@ -9,8 +9,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Mapping
+from functools import lru_cache
 from itertools import accumulate
 
+from msgspec.structs import replace
+
+from gpulayer.core.placement.fit import is_confined
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.job import Requirements
 from gpulayer.model.units import MILLI
@@ -37,8 +41,15 @@ def typical_demand(state: ClusterState) -> Counter[Requirements]:
     until = seen_until(state)
     for job in state.jobs.values():
         if job.submitted_at_index < until and job.spec.requirements.gpus_milli:
-            usual[job.spec.requirements] += job.spec.replicas
+            needs = job.spec.requirements
+            usual[_unconfined(needs) if is_confined(needs) else needs] += job.spec.replicas
     return usual
+
+
+@lru_cache(maxsize=4096)
+def _unconfined(needs: Requirements) -> Requirements:
+    """Drop the account and the limits, which take no capacity."""
+    return replace(needs, user=None, memory_limit_mib=None, cpu_limit_milli=None, pids_limit=None)
 
 
 def sample(usual: Mapping[Requirements, int]) -> tuple[Requirements, ...]:

@@ -131,9 +131,9 @@ class Draft:
         if starting:
             waiting.sort(key=starting.__contains__)
         tried = waiting[: self._placements_max - len(self.placements)]
-        is_new = not own
+        is_new, needs = not own, self._index.general(job.spec.requirements)
         placed = 0
-        if not (is_new and job.spec.requirements in self._refused):
+        if not (is_new and needs in self._refused):
             for replica in tried:
                 failed = job.replica(replica).failed_nodes(self._index.state.time_utc)
                 found = (failed and self.best_except(job, own, failed)) or self._best(job, own)
@@ -149,7 +149,7 @@ class Draft:
                 placed += self._place_beside(job, tried[placed:], own)
         if placed < len(tried):
             if is_new and not placed and job.spec.node is None:
-                self._refused.add(job.spec.requirements)
+                self._refused.add(needs)
             given_back = len(starting.intersection(tried[:placed]))
             if given_back:
                 self._give_back(given_back)
@@ -258,7 +258,7 @@ class Draft:
         has_it: Callable[[NodeId], bool],
     ) -> list[tuple[Score, NodeId]]:
         """Like `_best`, among the nodes that have `what`: a stopped sandbox with a key, or an image."""
-        needs, nodes = job.spec.requirements, self._index.state.nodes
+        needs, nodes = self._index.general(job.spec.requirements), self._index.state.nodes
         if (key := (*what, needs)) not in self._preferred:
             self._preferred[key] = PreferredNodes(self._index, needs, candidates, has_it, self._changed)
         ranked = (node for node in self._preferred[key].nodes() if node not in own)
@@ -353,7 +353,7 @@ class Draft:
 
     def _refusals(self, job: Job, own: Mapping[NodeId, int], given_back: int) -> tuple[Refusal, ...]:
         """Return each node's refusal. `given_back` counts placements that were undone because the rest did not fit."""
-        needs = job.spec.requirements
+        needs = self._index.general(job.spec.requirements)
         is_shared = not own and not given_back and job.spec.node is None
         known = self._refusal_cache.get(needs) if is_shared else None
         if known is None:

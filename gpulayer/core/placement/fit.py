@@ -9,6 +9,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -18,13 +19,16 @@ from msgspec.structs import replace
 from gpulayer.core.placement.refusal import (
     BlockedDevices,
     DevicesInUse,
+    LimitNotEnforced,
     MissingLabel,
     MissingVolume,
     NoAccelerators,
+    NoAccount,
     NoContainerEngine,
     NoShareFree,
     NotEnoughGpusFree,
     NotFree,
+    NoUnprivilegedContainers,
     Refusal,
     TooFewCpus,
     TooLittleDisk,
@@ -50,6 +54,9 @@ from gpulayer.model.versions import accepts, serves_cuda
 _MEMORY_PERCENT_NEEDED = 99
 # A model pattern that names MIG, or a profile such as 1g.10gb.
 _ASKS_FOR_MIG = re.compile(r"mig|[0-9*?\]]g\.", re.IGNORECASE)
+_NOT_REPORTED = "no support reported"
+# No owner has this name.
+_ANY_USER = "*"
 
 
 class Free(Struct, frozen=True, kw_only=True):
@@ -170,7 +177,7 @@ def count_fitting(needs: Requirements, node: Node, free: Free, most: int) -> int
 
 
 def _place_refusal(needs: Requirements, node: Node) -> Refusal | None:
-    """Check labels, volumes and the container engine."""
+    """Check labels, volumes, accounts, limits and the container engine."""
     there = dict(node.capabilities.labels) if needs.labels else {}
     for key, value in needs.labels:
         if there.get(key) != value:
@@ -180,9 +187,46 @@ def _place_refusal(needs: Requirements, node: Node) -> Refusal | None:
         for volume in needs.volume_names:
             if volume not in names:
                 return MissingVolume(node=node.name, needed=volume, there=names)
+    if is_confined(needs) and (refusal := _confinement_refusal(needs, node)):
+        return refusal
     if needs.image is not None and ((engine := node.capabilities.containers) is None or engine.error):
         return NoContainerEngine(node=node.name, error="" if engine is None else engine.error)
     return None
+
+
+def _confinement_refusal(needs: Requirements, node: Node) -> Refusal | None:
+    has = node.capabilities
+    if needs.user is not None:
+        if has.accounts is None or has.accounts.error:
+            return NoAccount(node=node.name, error=has.accounts.error if has.accounts else _NOT_REPORTED)
+        if (error := dict(has.accounts.refused).get(needs.user)) is not None:
+            return NoAccount(node=node.name, error=error, user=needs.user)
+        if needs.image is not None and has.containers is not None and has.accounts.image_error:
+            return NoUnprivilegedContainers(node=node.name, error=has.accounts.image_error)
+    for limit in needs.limits:
+        if (error := _NOT_REPORTED if has.unenforced is None else dict(has.unenforced).get(limit)) is not None:
+            return LimitNotEnforced(node=node.name, limit=limit, error=error)
+    return None
+
+
+def is_confined(needs: Requirements) -> bool:
+    """Return whether a replica needs an account or a limit."""
+    return (needs.user, needs.memory_limit_mib, needs.cpu_limit_milli, needs.pids_limit) != (None, None, None, None)
+
+
+@lru_cache(maxsize=4096)
+def generalized(needs: Requirements, *, keeps_user: bool = False) -> Requirements:
+    """Return requirements with the same verdicts, but without the user's name and the values of the limits.
+
+    The name matters only if some node refuses that user.
+    """
+    return replace(
+        needs,
+        user=needs.user if keeps_user or needs.user is None else _ANY_USER,
+        memory_limit_mib=needs.memory_limit_mib and max(1024, needs.memory_mib),
+        cpu_limit_milli=needs.cpu_limit_milli and max(MILLI, needs.cpus_milli),
+        pids_limit=needs.pids_limit and 1024,
+    )
 
 
 def _host(needs: Requirements, node: Node, free: Free) -> Refusal | None:

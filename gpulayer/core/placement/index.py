@@ -16,7 +16,18 @@ from operator import xor
 from typing import TypeAlias
 
 from gpulayer.core.placement.demand import sample, seen_until, typical_demand
-from gpulayer.core.placement.fit import Choice, DeviceKind, Free, fit, gpus_of, idle_milli_of, kind_of, left_of
+from gpulayer.core.placement.fit import (
+    Choice,
+    DeviceKind,
+    Free,
+    fit,
+    generalized,
+    gpus_of,
+    idle_milli_of,
+    is_confined,
+    kind_of,
+    left_of,
+)
 from gpulayer.core.placement.queue import Queue, digest_of
 from gpulayer.core.placement.refusal import Refusal
 from gpulayer.core.placement.score import CapacityValue, Score, together_milli
@@ -106,6 +117,8 @@ class Index:
         self._held: dict[NodeId, dict[AttemptId, Assignment]] = {}
         self._numbers: dict[object, int] = {}
         self._device_counts: Counter[DeviceKind] = Counter()
+        self._refused_users: Counter[str] = Counter()
+        """How many nodes refuse each user."""
         self._worth = CapacityValue((), {})
         self._usual_until = -1
         self._hidden: set[NodeId] = set()
@@ -183,6 +196,8 @@ class Index:
             has.gpu_detect,
             has.undetected,
             has.containers and has.containers.error,
+            has.accounts,
+            has.unenforced,
         )
         kinds = [kind_of(device) for device in devices]
         # Refusals name unhealthy and foreign-used devices, so each of those is unique.
@@ -209,6 +224,7 @@ class Index:
             make=make,
         )
         self._device_counts.update(kinds)
+        self._refused_users.update(_refused_users(node))
         self.by_name[node.name] = node.id
         for key, count in has.reuse_keys:
             self.reusable.setdefault(key, {})[node.id] = count
@@ -242,6 +258,7 @@ class Index:
         self.marked.discard(node_id)
         self.lost.discard(node_id)
         self._device_counts -= Counter(map(kind_of, gpus_of(node)))
+        self._refused_users -= Counter(_refused_users(node))
 
     def _number_of(self, value: object) -> int:
         return self._numbers.setdefault(value, len(self._numbers))
@@ -319,6 +336,7 @@ class Index:
 
     def groups(self, needs: Requirements) -> Iterator[tuple[Answer, tuple[str, NodeId]]]:
         """Yield each visible group's verdict, with its first node by name."""
+        needs = self.general(needs)
         answers = self._answers.setdefault(needs, {})
         for group_key, group in self._groups.items():
             found = answers.get(group_key)
@@ -326,9 +344,13 @@ class Index:
 
     # --- verdicts -----------------------------------------------------------------------------------------------------
 
+    def general(self, needs: Requirements) -> Requirements:
+        """Return the cache key of `needs`, which jobs share if they differ only in their users and limit values."""
+        return generalized(needs, keeps_user=needs.user in self._refused_users) if is_confined(needs) else needs
+
     def answer(self, needs: Requirements, node_id: NodeId) -> Answer:
         """Return a node's verdict, even if it is hidden. A refusal may name an equivalent node."""
-        known = self._nodes[node_id]
+        known, needs = self._nodes[node_id], self.general(needs)
         answers = self._answers.setdefault(needs, {})
         return answers.get(known.group_key) or self._evaluate(
             needs, known.group_key, _new_group(known, self.free[node_id]), answers
@@ -343,7 +365,7 @@ class Index:
 
     def best(self, needs: Requirements, number: int) -> list[tuple[Score, NodeId]]:
         """Return up to `number` visible nodes that fit, best first."""
-        heap = self._ranked(needs)
+        heap = self._ranked(self.general(needs))
         taken: dict[GroupKey, tuple[Score, int, GroupKey]] = {}
         found: list[tuple[Score, NodeId]] = []
         while heap and len(found) < number:
@@ -419,6 +441,11 @@ class Index:
         if self._answers_count > ANSWERS_MAX:
             self._answers, self._answers_count = {}, 0
         return answer
+
+
+def _refused_users(node: Node) -> list[str]:
+    accounts = node.capabilities.accounts
+    return [user for user, _ in accounts.refused] if accounts else []
 
 
 def _new_group(known: _IndexedNode, free: Free) -> _Group:

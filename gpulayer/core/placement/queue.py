@@ -12,6 +12,7 @@ from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 from typing import TypeAlias
 
+from gpulayer.core.placement.fit import generalized, is_confined
 from gpulayer.model.cluster import Job
 from gpulayer.model.ids import JobId
 
@@ -27,7 +28,8 @@ def class_of(job: Job) -> Hashable:
     spec = job.spec
     if job.refusing_nodes or (job.tasks is None and any(replica.copies for replica in job.replicas)):
         return job.id  # its own replicas exclude nodes
-    return spec.priority, spec.requirements, spec.node, spec.nodes, job.starts_together and job.size
+    needs = generalized(spec.requirements, keeps_user=True) if is_confined(spec.requirements) else spec.requirements
+    return spec.priority, needs, spec.node, spec.nodes, job.starts_together and job.size
 
 
 def _position(job: Job) -> _Position:

@@ -92,6 +92,29 @@ class NoContainerEngine(Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
+class NoAccount(Struct, frozen=True, kw_only=True):
+    """The node cannot run a job of the role `user` unprivileged. `user` is set if only that user is affected."""
+
+    node: str
+    error: str
+    user: str = ""
+
+
+class NoUnprivilegedContainers(Struct, frozen=True, kw_only=True):
+    """The job has the role `user` and an image, and the node's engine cannot confine it to the account."""
+
+    node: str
+    error: str
+
+
+class LimitNotEnforced(Struct, frozen=True, kw_only=True):
+    """`limit` is memory, cpu or pids."""
+
+    node: str
+    limit: str
+    error: str
+
+
 class NoAccelerators(Struct, frozen=True, kw_only=True):
     """The node has no GPUs. `undetected` lists detection errors, which mean that it may have some."""
 
@@ -232,6 +255,9 @@ Refusal: TypeAlias = (
     | MissingLabel
     | MissingVolume
     | NoContainerEngine
+    | NoAccount
+    | NoUnprivilegedContainers
+    | LimitNotEnforced
     | NoAccelerators
     | WrongAcceleratorKind
     | WrongVendor
@@ -279,7 +305,7 @@ def is_permanent(refusal: Refusal) -> bool:
             return True
         case NoAccelerators(undetected=why) | NoContainerEngine(error=why):
             return not why  # a failing driver or engine may recover
-        case TooLittleGpuMemory() | PinnedElsewhere():
+        case TooLittleGpuMemory() | PinnedElsewhere() | NoAccount() | NoUnprivilegedContainers() | LimitNotEnforced():
             return True
         case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce() | Preempting():
             return False
@@ -323,6 +349,14 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"no container engine on {where}"
         case NoContainerEngine(error=error):
             return f"the container engine on {where} is unusable: {error}"
+        case NoAccount(error=error, user=""):
+            return f"{where} cannot run jobs of the role user: {error}"
+        case NoAccount(error=error, user=user):
+            return f"no usable Unix account for {user} on {where}: {error}"
+        case NoUnprivilegedContainers(error=error):
+            return f"{where} cannot run containers for the role user: {error}"
+        case LimitNotEnforced(limit=limit, error=error):
+            return f"{where} cannot enforce --{limit}-limit: {error}"
         case NoAccelerators(needed_milli=needed, undetected=(), excluded=excluded):
             return f"no GPU on {where}{_excluded(excluded)}, {format_gpus(needed)} needed"
         case NoAccelerators(needed_milli=needed, undetected=why):
@@ -491,6 +525,8 @@ def _never_fits_hint(refusals: Iterable[Refusal]) -> str:
         return "install podman or Docker on a node, or omit --image to run the command directly"
     if all(isinstance(refusal, NoAccelerators) for refusal in refusals):
         return "omit --gpus; `gpulayer resources detect` on that node shows why it has no GPU"
+    if hint := next(filter(None, map(_isolation_hint, refusals)), ""):
+        return hint
     wrong_models = [refusal for refusal in refusals if isinstance(refusal, WrongModel)]
     too_small = [refusal for refusal in refusals if isinstance(refusal, TooLittleGpuMemory)]
     otherwise = ", or add a suitable node; see `gpulayer resources list`"
@@ -513,6 +549,20 @@ def _never_fits_hint(refusals: Iterable[Refusal]) -> str:
         largest = max(too_small, key=lambda refusal: (refusal.largest_mib, refusal.node))
         return f"request at most {format_size(largest.largest_mib)}{otherwise}"
     return f"change the job's requirements{otherwise}"
+
+
+def _isolation_hint(refusal: Refusal) -> str:
+    match refusal:
+        case NoAccount(user=""):
+            return "ask an administrator to set up a node with `gpulayer systemd --run-as NAME`"
+        case NoAccount(user=user):
+            return f"ask an administrator to create an unprivileged Unix account named {user} on the nodes"
+        case NoUnprivilegedContainers():
+            return "omit --image to run the command directly, or ask an administrator to submit the job"
+        case LimitNotEnforced(limit=limit):
+            return f"omit --{limit}-limit, or delegate the {limit} cgroup controller to the daemon (Delegate=yes)"
+        case _:
+            return ""
 
 
 def _nearest(patterns: Iterable[str], models: Sequence[str]) -> str:
