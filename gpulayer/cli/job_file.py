@@ -11,6 +11,7 @@ from gpulayer.cli.check_options import options_of_table, without_replaced
 from gpulayer.cli.job_options import FLAGS
 from gpulayer.cli.render import clean, note
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.secret import merged_references
 from gpulayer.wire.api.fields import nearest
 
 _NOT_OF_THE_JOB = ("target", "wait", "detach", "dry_run", "json", "file", "url", "token", "data_dir")
@@ -30,14 +31,15 @@ _TYPES_OF_KIND: Mapping[str, tuple[tuple[type, ...], str]] = {
     "models": ((str, list), "a name, or an array of them"),
     "names": ((str, list), "a name, or an array of them"),
     "volumes": ((str, list), "a name, or an array of them"),
+    "secrets": ((str, list), 'a name, or an array like ["HF_TOKEN", "name=VAR"]'),
     "labels": ((str, list, dict), 'a table, or an array like ["zone=a"]'),
     "env": ((dict, list), 'a table, or an array like ["K=V"]'),
 }
-# A file may also use the Python name of these options: `labels`, `volumes`, and `port` for the opposite of `no_port`.
+# A file may also use these options' Python names: plurals such as `labels`, and `port` for the opposite of `no_port`.
 _ALIASES = {
     flag.option.python: key
     for key, flag in FLAGS.items()
-    if flag.option.kind in ("flag", "labels", "names", "volumes") and flag.option.python != key
+    if flag.option.kind in ("flag", "labels", "names", "volumes", "secrets") and flag.option.python != key
 }
 _TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TEXT) for key in (*FLAGS, *_ALIASES)} | {
     "command": ((list,), 'an array of arguments, like ["python", "train.py"]'),
@@ -50,24 +52,26 @@ _TYPES = {key: _TYPES_OF_KIND.get(FLAGS[_ALIASES.get(key, key)].option.kind, _TE
     "unready_after": _WHOLE,
     "restart_after": _WHOLE,
 }
-_MAY_HOLD_SECRETS = ("env", "check_header", "check_body")
+_MAY_HOLD_SECRETS = ("env", "secret", "secrets", "check_header", "check_body")
 _LISTS = (
     "command",
     *(
         key
         for key, flag in FLAGS.items()
-        if flag.option.kind in ("patterns", "models", "names", "volumes", "labels", "env")
+        if flag.option.kind in ("patterns", "models", "names", "volumes", "secrets", "labels", "env")
     ),
 )
 
 
 def with_file(path: str, flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the file's keys, overridden by `flags`. Variables and labels are overridden one name at a time."""
+    """Return the file's keys, overridden by `flags`. Variables, secrets and labels are overridden one by one."""
     from_file = _read(path)
     merged = without_replaced(from_file, flags) | dict(flags)
     for key in from_file.keys() & flags.keys() & FLAGS.keys():
         if FLAGS[key].option.kind == "labels":
             merged[key] = [*from_file[key], *flags[key]]
+        elif key == "secret":
+            merged[key] = merged_references(from_file[key], flags[key])
     if flags.keys() & {"env", "env_file"}:
         merged |= {"inherited": from_file, "env": flags.get("env", []), "env_file": flags.get("env_file", [])}
     if merged.get("command") and "command" not in flags:

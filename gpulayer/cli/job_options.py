@@ -52,6 +52,7 @@ _FORMS: Mapping[str, tuple[Any, str, str]] = {
     "models": (REPEATED, "NAME", " Repeatable."),
     "names": (REPEATED, "NAME", " Repeatable."),
     "volumes": (REPEATED, "NAME", " Repeatable."),
+    "secrets": (REPEATED, "NAME[=VAR]", " Repeatable."),
     "image": (str, "REF", ""),
     "labels": (REPEATED, "K=V", " Repeatable."),
     "env": (REPEATED, "K=V", " K alone takes its value from this shell. Repeatable."),

@@ -45,6 +45,7 @@ from gpulayer.model.job import (
     derived_name,
 )
 from gpulayer.model.options import InvalidOption, Option, Surface, blaming
+from gpulayer.model.secret import checked_references
 from gpulayer.model.units import parse_cpus, parse_gpus
 from gpulayer.model.versions import parse_capability, parse_range
 from gpulayer.wire.api.job_spec import request_json, spec_to_json
@@ -204,6 +205,7 @@ def service(
     image: str | None = None,
     shm_size: str | None = None,
     pull: Pull = "missing",
+    secrets: str | Iterable[str] = (),
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -216,6 +218,7 @@ def service(
     - `gpus` and `cpus` are numbers per replica, where 0.5 is a share.
     - `gpu_memory`, `memory` and `disk` are sizes such as "24GiB".
     - `gpu_model` and `volumes` take one string or several. `env` and `labels` map names to strings.
+    - `secrets` names secrets from `client.set_secret`: "HF_TOKEN" sets that variable, and so does "hf=HF_TOKEN".
     - `compute_capability`, `driver`, `cuda` and `rocm` take a minimum version ("12.4") or a range (">=12.4,<13").
     - With `port`, the node sets $PORT and the service must listen on it. `ports` reserves a range from $PORT on.
     - `check` is a health check: a path such as "/health", or a `gl.Check`.
@@ -278,6 +281,7 @@ def batch(
     image: str | None = None,
     shm_size: str | None = None,
     pull: Pull = "missing",
+    secrets: str | Iterable[str] = (),
     completions: int | None = None,
     parallelism: int | None = None,
     retries: int = 0,
@@ -358,6 +362,10 @@ def _read(option: Option, key: str, value: Any) -> Any:
             return checked_names(key, job_names(key, value))
         case "volumes":
             return checked_volumes(key, texts(key, value, "a name", '"models"'))
+        case "secrets":
+            if isinstance(value, Mapping):  # probably with values, which must not be quoted
+                raise InvalidRequest(f"{key}: a mapping is not accepted", hint='use names, such as ["HF_TOKEN"]')
+            return checked_references(key, texts(key, value, "a name", '"HF_TOKEN"'))
         case "labels" | "env":
             return text_pairs(key, value)
         case "retry":

@@ -21,6 +21,7 @@ from gpulayer.model.job import TOGETHER_MAX, JobSpec
 from gpulayer.model.job_table import JobTable
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, Outcome, Reason
+from gpulayer.model.secret import Secret
 from gpulayer.model.trust import Authority, JoinToken, KeyRing
 
 Role = Literal["admin", "submit", "read", "invoke"]
@@ -411,6 +412,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """Every member supports this level (model/features.py). It never decreases."""
     quotas: Mapping[str, int] = {}
     """By owner: the most GPUs, in thousandths, that the owner's jobs may hold together."""
+    secrets: Mapping[str, Mapping[str, Secret]] = {}
+    """By owner, then by name."""
 
     def __post_init__(self) -> None:
         if type(self.jobs) is not JobTable:

@@ -126,6 +126,14 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(level=1, name="retiring exposed keys", formats=("KeyRing.exposed",)),
+    Feature(
+        level=1,
+        name="secrets",
+        formats=(
+            *("SetSecret", "RemoveSecret", "ClusterState.secrets", "JobSpec.secrets", "JobSpec.secret_pins"),
+            "Order.secrets",
+        ),
+    ),
     # Add new features above this line.
 )
 

@@ -31,6 +31,7 @@ from gpulayer.model.image import (
 )
 from gpulayer.model.node import ACCELERATOR_KINDS
 from gpulayer.model.options import InvalidOption, Option, Setting, option, options_of
+from gpulayer.model.secret import checked_references, variable_of
 from gpulayer.model.units import MILLI
 from gpulayer.model.versions import parse_range
 
@@ -690,6 +691,19 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     ] = "missing"
     image_pin: ImagePin | None = None
     """Not an option: committed once, when the first node has the image (core/cluster/images.py)."""
+    secrets: Annotated[
+        tuple[str, ...],
+        option(
+            "secrets",
+            "Set a variable from one of the owner's secrets: NAME sets $NAME, and NAME=VAR sets $VAR.",
+            group="process",
+            cli="secret",
+            added=True,
+        ),
+    ] = ()
+    """Sorted by variable."""
+    secret_pins: tuple[tuple[str, int], ...] = ()
+    """Not an option: each secret's name, with the index of this revision's version (core/cluster/secrets.py)."""
 
     def __post_init__(self) -> None:
         checked_name(self.name)
@@ -708,6 +722,8 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         _validate_command(self.argv, self.env, has_image=self.image is not None)
         self._validate_container()
         _validate_reserved(self.env, has_port=self.port)
+        if self.secrets:
+            self._validate_secrets()
         _validate_declared(self, _OF_THE_SPEC)
         _validate_shell_line("setup", self.setup)
         _validate_shell_line("pre_stop", self.pre_stop)
@@ -756,6 +772,16 @@ class JobSpec(Struct, frozen=True, kw_only=True):
             problem = ": only a service with a port can reserve ports"
             raise InvalidOption(OPTIONS["ports"], problem, hint="remove {field}")
         validate_exposure(self, OPTIONS)
+
+    def _validate_secrets(self) -> None:
+        option = OPTIONS["secrets"]
+        for variable in map(variable_of, checked_references("secrets", self.secrets)):
+            if variable in dict(self.env):
+                problem, hint = ": {key} is also set by {other}", "remove one of them; in an update, unset env.{key}"
+                raise InvalidOption(option, problem, hint=hint, key=variable, other=OPTIONS["env"])
+            # Messages about a command that is not found quote PATH.
+            if variable == "PATH" or _is_controlled(variable):
+                raise InvalidOption(option, ": {key} is reserved by gpulayer", hint="use NAME=VAR", key=variable)
 
     def _validate_container(self) -> None:
         if self.image is not None:
@@ -938,13 +964,17 @@ def _validate_string(field: str, what: str, text: str) -> None:
         )
 
 
+def _is_controlled(name: str) -> bool:
+    return name.startswith(RESERVED_PREFIX) or name.endswith("_VISIBLE_DEVICES") or name in RESERVED_ON_NODES
+
+
 def checked_node_env(env: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     """Validate the variables that a node gives to every replica. Errors never include a value."""
     for name, value in env.items():
         if not name or not name.isprintable() or " " in name or "=" in name:
             problem = f"env: the name that starts with {name.partition('=')[0][:80]!r} is not a valid variable name"
             raise InvalidRequest(problem, hint='use NAME = "value"')
-        if name.startswith(RESERVED_PREFIX) or name.endswith("_VISIBLE_DEVICES") or name in RESERVED_ON_NODES:
+        if _is_controlled(name):
             raise InvalidRequest(
                 f"env: {name} is controlled by gpulayer",
                 hint="remove it; to withhold GPUs, use exclude in [devices]" if "DEVICE" in name else "remove it",

@@ -43,6 +43,7 @@ Kind: TypeAlias = Literal[
     "image",
     "labels",
     "env",
+    "secrets",  # each is NAME or NAME=VAR
     "retry",  # a count, but a gl.Retry in Python
     "check",
 ]

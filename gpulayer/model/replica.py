@@ -21,6 +21,7 @@ REASON_CODES: tuple[str, ...] = (
     "bad_command",
     "bad_workdir",
     "bundle_unavailable",
+    "secret_unavailable",
     "pulling",
     "image_unavailable",
     "pull_failed",

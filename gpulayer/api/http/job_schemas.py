@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import assert_never
 
-from gpulayer.model import check
+from gpulayer.model import check, secret
 from gpulayer.model.gateway import HOLD_SECONDS, MODEL_BYTES_MAX, MODELS_MAX
 from gpulayer.model.ids import NAME_PATTERN
 from gpulayer.model.image import REFERENCE_CHARS_MAX, REFERENCE_PATTERN, VARIABLE_PATTERN
@@ -13,6 +13,7 @@ from gpulayer.model.job import (
     GPU_MODEL_CHARS_MAX,
     GPU_MODELS_MAX,
     OPTIONS,
+    RESERVED_ON_NODES,
     STRING_BYTES_MAX,
     TOGETHER_MAX,
     VOLUMES_MAX,
@@ -62,6 +63,8 @@ _WORD = text(pattern=r"^[^\u0000]*$", maxLength=STRING_BYTES_MAX)
 _NAME = text(pattern=f"^{NAME_PATTERN.pattern}$")
 # Whitespace is what Python's str.isspace accepts.
 _VARIABLE = r"^(?!GPULAYER_|(?:NOTIFY_SOCKET|WATCHDOG_PID|WATCHDOG_USEC)$)[^=\s\u0000\u001c-\u001f\u0085]+$"
+_RESERVED = "|".join(("GPULAYER_.*", ".*_VISIBLE_DEVICES", "PATH", *RESERVED_ON_NODES))
+_SECRET = f"^(?!(?:.*=)?(?:{_RESERVED})$){secret.REFERENCE_PATTERN}$"
 _SHELL_LINE = r"^[\s\u001c-\u001f\u0085]*[^\s\u0000\u001c-\u001f\u0085][^\u0000]*$"
 _MODEL = r"^[^\s\u0000-\u001f\u007f-\u009f](?:[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f])?$"
 _UNITS = {"seconds": " In seconds.", "size": " In MiB."}
@@ -238,6 +241,8 @@ def _accepted(option: Option) -> Json:
             return array(_NAME, maxItems=VOLUMES_MAX)
         case "volumes":
             return array(text(pattern=f"^{NAME_PATTERN.pattern}(?::r[ow])?$"), maxItems=VOLUMES_MAX)
+        case "secrets":
+            return array(text(pattern=_SECRET), maxItems=secret.PER_JOB_MAX)
         case "image":
             return text(pattern=f"^{REFERENCE_PATTERN}$", maxLength=REFERENCE_CHARS_MAX)
         case "labels":
@@ -280,7 +285,7 @@ def _returned(option: Option) -> Json:
             schema = number()
         case "gpus":
             schema = number(minimum=0)
-        case "command" | "patterns" | "models" | "names" | "volumes":
+        case "command" | "patterns" | "models" | "names" | "volumes" | "secrets":
             schema = array(text())
         case "labels" | "env":
             schema = pairs(text())

@@ -32,6 +32,7 @@ from gpulayer.core.cluster import (
     relocation,
     retries,
     scaling,
+    secrets,
     submission,
     updates,
 )
@@ -174,6 +175,10 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return credentials.create_join_token(state, command)
         case cmd.RevokeToken():
             return credentials.revoke_token(state, command)
+        case cmd.SetSecret():
+            return secrets.set_secret(state, command)
+        case cmd.RemoveSecret():
+            return secrets.remove_secret(state, command)
         case _:
             assert_never(command)
 

@@ -18,6 +18,7 @@ from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Accelerator, Capabilities
 from gpulayer.model.ranges import Ranges
 from gpulayer.model.replica import DeviceShare, Outcome, Reason
+from gpulayer.model.secret import Sealed
 from gpulayer.model.trust import Authority, GossipKey
 
 
@@ -494,6 +495,21 @@ class RevokeToken(Struct, frozen=True, kw_only=True):
     token: TokenId
 
 
+class SetSecret(Struct, frozen=True, kw_only=True):
+    """Create a secret, or add a version to it. The value is encrypted before it is proposed."""
+
+    owner: str
+    name: str
+    value: Sealed
+
+
+class RemoveSecret(Struct, frozen=True, kw_only=True):
+    """Remove a secret with all its versions. Rejected while a live job needs it."""
+
+    owner: str
+    name: str
+
+
 Command: TypeAlias = (
     CreateCluster
     | RaiseFeatureLevel
@@ -542,6 +558,8 @@ Command: TypeAlias = (
     | ForgetJobs
     | CreateToken
     | RevokeToken
+    | SetSecret
+    | RemoveSecret
 )
 
 

@@ -28,7 +28,15 @@ from gpulayer.model.ids import AttemptId
 from gpulayer.model.replica import Assignment, Reason
 
 # A start that fails with one of these codes has executed nothing.
-_NEVER_EXECUTED = ("bad_command", "bad_workdir", "bundle_unavailable", "spawn_failed", "disk_full", "no_gpu_index")
+_NEVER_EXECUTED = (
+    "bad_command",
+    "bad_workdir",
+    "bundle_unavailable",
+    "spawn_failed",
+    "disk_full",
+    "no_gpu_index",
+    "secret_unavailable",
+)
 
 
 def permit_restart(state: ClusterState, command: PermitRestart) -> Applied:

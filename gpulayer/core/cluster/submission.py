@@ -10,6 +10,7 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, name_in_use, rejected
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.instances import with_job
+from gpulayer.core.cluster.secrets import obstacle_to_secrets, pinned
 from gpulayer.core.cluster.termination import after_end_of, finish
 from gpulayer.model import ranges
 from gpulayer.model.autoscaling import within_range
@@ -47,8 +48,9 @@ def submit_job(state: ClusterState, command: cmd.SubmitJob) -> Applied:
         spec = replace(spec, replicas=within_range(spec, spec.replicas))
     if not ranges.is_valid(command.indices, spec.completions or 0):
         return rejected(state, "invalid_request", f"{name} does not have the requested tasks")
-    if (obstacle := obstacle_to_wait(state, spec)) is not None:
+    if (obstacle := obstacle_to_wait(state, spec) or obstacle_to_secrets(state, command.owner, spec)) is not None:
         return Applied(state=state, result=obstacle)
+    spec = pinned(state, command.owner, spec)
     job = new_job(state, command.job, spec, command.indices, owner=command.owner)
     if key:
         kept = IdempotentResult(at_utc=state.time_utc, request_digest=command.request_digest, job=job.id)

@@ -5,7 +5,7 @@ The messages travel over the peer link to the leader, and are a wire format (wir
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import ClassVar, TypeAlias
 
 from msgspec import Struct
 
@@ -14,6 +14,7 @@ from gpulayer.core.cluster.commands import ImagePulled, ReplicaAccepted, Replica
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.redaction import WithSecrets
 
 
 class OrderStamp(Struct, frozen=True, order=True):
@@ -32,12 +33,16 @@ class OrderStamp(Struct, frozen=True, order=True):
 BEFORE_ALL = OrderStamp(0, 0, 0)
 
 
-class OrdersAsked(Struct, frozen=True, kw_only=True):
+class OrdersAsked(WithSecrets, frozen=True, kw_only=True):
     """Request all orders. Sent after connecting, a change of leader or term, a gap, or a local stall of over 1 s."""
+
+    secrets: ClassVar = ("secrets_key",)
 
     serial: int
     """The response repeats it."""
     heard: OrderStamp
+    secrets_key: bytes = b""
+    """The key with which the leader encrypts the secrets in this node's orders. The shells set and use it."""
 
 
 class OrdersHeard(Struct, frozen=True, kw_only=True):

@@ -79,8 +79,9 @@ class LeaderSession:
         on_registry: Callable[[RegistryLearned], None],
         found: Callable[[], tuple[AttemptId, ...] | None],
         on_lease: Callable[[float], None],
+        secrets_key: bytes = b"",
     ) -> None:
-        """`first` is the last known leader. `found` and `on_lease` are passed to AssignmentSubscriber."""
+        """`first` is the last known leader. The last three arguments are passed to AssignmentSubscriber."""
         self._transport = transport
         self._search = LeaderSearch(first, own=own)
         self._here = AssignmentSubscriber(
@@ -91,6 +92,7 @@ class LeaderSession:
             on_registry=on_registry,
             found=found,
             on_lease=on_lease,
+            secrets_key=secrets_key,
         )
         self._asked: NodeId | None = None
         self._told: NodeId | None = None

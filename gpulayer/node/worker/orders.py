@@ -13,6 +13,7 @@ from typing import Protocol, assert_never
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from gpulayer.core.cluster.commands import Reconcile
 from gpulayer.core.leader.core import StateAdvanced
@@ -91,6 +92,7 @@ class AssignmentSubscriber:
     - `on_orders` passes assignments to the agent, in order. `on_registry` passes on the node list.
     - `found` returns the local attempts for a leader that had marked this node lost, or None if not known yet.
     - `on_lease` renews the `--stop-after` leases from the given uptime.
+    - `secrets_key` is the key with which the leader encrypts the secrets in the assignments.
     """
 
     def __init__(
@@ -104,9 +106,10 @@ class AssignmentSubscriber:
         found: Callable[[], tuple[AttemptId, ...] | None] = lambda: (),
         on_lease: Callable[[float], None] = lambda _: None,
         uptime: Callable[[], float] = uptime,
+        secrets_key: bytes = b"",
     ) -> None:
         """`heard` is what the store recovered. `uptime` returns the host's uptime in seconds, including sleep."""
-        self._store = store
+        self._store, self._secrets_key = store, secrets_key
         self._send, self._on_orders, self._on_registry = send, on_orders, on_registry
         self._found, self._on_lease, self._uptime = found, on_lease, uptime
         self._leases = Leases()
@@ -223,6 +226,8 @@ class AssignmentSubscriber:
 
     def _perform(self, effect: msg.SubscriberEffect) -> None:
         match effect:
+            case msg.ToLeader(node=node, message=msg.OrdersAsked() as asked):
+                self._send(node, replace(asked, secrets_key=self._secrets_key))
             case msg.ToLeader(node=node, message=message):
                 self._send(node, message)
             case msg.Persist(stamp=stamp, orders=orders, registry=registry):

@@ -4,6 +4,7 @@
     joining.key   the private key while the node is joining
     ca.pem        the cluster's CA certificate
     keyring.cbor  the last received gossip keys
+    secrets.key   encrypts the secrets in this node's assignments; sent only to the leader
     node.pem      the node's certificate, then the CA's; written last, so it implies the other files
 
 All methods block. They are called at startup, and after a certificate renewal or key rotation.
@@ -27,6 +28,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.trust import KeyRing
 from gpulayer.runtime.pki import x509
+from gpulayer.runtime.pki.secret_keys import KEY_BYTES
 from gpulayer.runtime.pki.x509 import Contexts, Identity, KeyPair, rejoin_hint
 from gpulayer.runtime.storage.data_dir import atomic_write, sync_directory
 from gpulayer.wire.codec import DecodeError, decode, encode
@@ -60,6 +62,7 @@ class TrustFiles:
         self.joining_key_path = self.directory / "joining.key"
         self.ca_path = self.directory / "ca.pem"
         self.key_ring_path = self.directory / "keyring.cbor"
+        self.secrets_key_path = self.directory / "secrets.key"
 
     @property
     def exist(self) -> bool:
@@ -143,6 +146,21 @@ class TrustFiles:
             raise self._cannot("write", error) from error
         return keys
 
+    def secrets_key(self) -> bytes:
+        """Return the key for the secrets in this node's assignments, and create it if it is missing or damaged.
+
+        If it cannot be stored, it lasts for this daemon run (P10), and the next one needs the leader to start a run.
+        """
+        with suppress(StorageFailed):
+            if len(key := self._bytes(self.secrets_key_path)) == KEY_BYTES:
+                return key
+        key = os.urandom(KEY_BYTES)
+        try:
+            atomic_write(self.secrets_key_path, key)
+        except OSError as error:
+            log.warning("trust.secrets_key_not_stored", path=str(self.secrets_key_path), reason=error.strerror)
+        return key
+
     def has_joined(self) -> None:
         """Delete the joining key, so that a later join uses a new one. Raises OSError."""
         self.joining_key_path.unlink(missing_ok=True)
@@ -165,6 +183,7 @@ class TrustFiles:
         """Delete all credentials. Raises OSError."""
         for path in (self.certificate_path, self.key_path, self.joining_key_path, self.key_ring_path, self.ca_path):
             path.unlink(missing_ok=True)
+        self.secrets_key_path.unlink(missing_ok=True)
 
     def write_key_ring(self, ring: KeyRing) -> None:
         """Durably store the gossip keys. Raises StorageFailed."""

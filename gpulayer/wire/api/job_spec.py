@@ -21,6 +21,7 @@ from gpulayer.model.job import (
     derived_name,
 )
 from gpulayer.model.options import InvalidOption, Option, blaming
+from gpulayer.model.secret import checked_references
 from gpulayer.model.units import MILLI, parse_cpus, parse_gpus
 from gpulayer.model.versions import parse_capability, parse_range
 from gpulayer.wire.api.fields import BODY_BYTES_MAX, Fields, Json, invalid, parse_json, shown
@@ -112,6 +113,8 @@ def _read(fields: Fields, option: Option) -> Any:
             return checked_names(key, fields.texts(key))
         case "volumes":
             return checked_volumes(key, fields.texts(key))
+        case "secrets":
+            return checked_references(key, fields.texts(key))
         case "labels" | "env":
             return fields.text_pairs(key)
         case "check":
@@ -138,7 +141,7 @@ def _written(option: Option, value: Any) -> Any:
             return share(value)
         case "version" | "capability":
             return value or None
-        case "command" | "patterns" | "models" | "names" | "volumes":
+        case "command" | "patterns" | "models" | "names" | "volumes" | "secrets":
             return list(value)
         case "labels" | "env":
             return dict(value)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec import Meta, Struct, inspect
 
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.redaction import WithSecrets
 from gpulayer.wire.api.fields import Fields, Json, invalid, parse_json, shown
 
 S = TypeVar("S", bound=Struct)
@@ -40,7 +41,15 @@ class _Field(NamedTuple):
 
 def parse_body(struct: type[S], body: bytes) -> S:
     """Parse a JSON body. An empty body means `{}`. Raises InvalidRequest."""
-    return _build(struct, parse_json(body) if body.strip() else {})
+    try:
+        return _build(struct, parse_json(body) if body.strip() else {})
+    except InvalidRequest as error:
+        if not issubclass(struct, WithSecrets):
+            raise
+        code = error.code
+    # The original error may quote any part of the body.
+    wanted = ", ".join(f'"{key}": "…"' for key in struct.__struct_fields__)
+    raise InvalidRequest("the body is not the expected JSON object", hint=f"send {{{wanted}}}", code=code)
 
 
 def parse_query(struct: type[S], pairs: Iterable[tuple[str, str]]) -> S:

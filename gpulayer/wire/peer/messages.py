@@ -220,12 +220,14 @@ class ActivityReported(Struct, frozen=True, kw_only=True):
 # --- forwarded API requests (use "bulk", one at a time per stream) ---
 
 
-class RequestHead(Struct, frozen=True, kw_only=True):
+class RequestHead(WithSecrets, frozen=True, kw_only=True):
     """An API request forwarded to another node.
 
     `role` is `admin` for a request from the unix socket, `node` for the node's own request, and `token` for one that
     the receiver authorizes by `token_digest`. The token itself is never forwarded.
     """
+
+    secrets: ClassVar = ("body",)
 
     method: str
     path: str

@@ -1,0 +1,145 @@
+"""Encrypt and decrypt the values of secrets with ChaCha20-Poly1305 (decision 0046).
+
+    key          held by                                   encrypts
+    file key     every node, if `secrets_key_file` is set  values in the log and in assignments
+    cluster key  log replicas, derived from the CA's key   values in the log, if there is no file key
+    node key     one node, in trust/; sent to the leader   those values in that node's assignments
+
+Plaintext leaves this module only through `SecretKeys.open`.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import ClassVar, NamedTuple
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from msgspec.structs import replace
+
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.redaction import WithSecrets
+from gpulayer.model.replica import Reason
+from gpulayer.model.secret import CLUSTER_KEY_ID, AssignedSecret, Sealed, name_of, variable_of
+from gpulayer.model.trust import Authority
+
+KEY_BYTES = 32
+# Whoever has a backup can test guesses offline. 32 random hexadecimal digits are 128 bits.
+KEY_CHARACTERS_MIN = 32
+FILE_KEYS_MAX = 16
+_NODE_KEY_ID = "node"
+# Values are padded with NUL to a multiple of this, which hides the length of a password or token.
+_BLOCK_BYTES = 128
+
+
+class SecretKey(WithSecrets, frozen=True):
+    secrets: ClassVar = ("key",)
+
+    id: str
+    key: bytes
+
+    def seal(self, padded: bytes, nonce: bytes) -> Sealed:
+        return Sealed(key_id=self.id, nonce=nonce, ciphertext=ChaCha20Poly1305(self.key).encrypt(nonce, padded, None))
+
+    def open(self, sealed: Sealed) -> bytes | None:
+        """Return the padded value, or None if it was not encrypted with this key."""
+        try:
+            return ChaCha20Poly1305(self.key).decrypt(sealed.nonce, sealed.ciphertext, None)
+        except (InvalidTag, ValueError):
+            return None
+
+
+def parse_key_file(text: str, path: str) -> tuple[SecretKey, ...]:
+    """Parse one key per line. The first encrypts, and all decrypt. Raises InvalidRequest, without quoting the file."""
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
+    if not 1 <= len(lines) <= FILE_KEYS_MAX or any(len(line) < KEY_CHARACTERS_MIN or " " in line for line in lines):
+        raise InvalidRequest(
+            f"secrets_key_file: {path} must have 1 to {FILE_KEYS_MAX} lines, each a key of at least "
+            f"{KEY_CHARACTERS_MIN} characters without spaces",
+            hint="generate a key with: openssl rand -hex 32",
+        )
+    return tuple(SecretKey(_derived(line, "key id")[:4].hex(), _derived(line, "file key")) for line in lines)
+
+
+def seal_value(value: str, state: ClusterState, file_keys: Sequence[SecretKey], node_name: str) -> Sealed:
+    """Encrypt a value for the log, on the leader. Raises Refused."""
+    stored = {each.versions[-1].value.key_id for own in state.secrets.values() for each in own.values()}
+    if file_keys:
+        key = file_keys[0]
+    elif stored - {CLUSTER_KEY_ID}:
+        raise Refused(
+            f"the cluster's secrets are encrypted with a key file, but the leader {node_name} has none",
+            hint=f"set secrets_key_file on {node_name} and restart its daemon, or remove those secrets first",
+        )
+    elif state.authority is None:
+        raise Refused("this node has no cluster key, so it cannot store secrets", hint="start it with gpulayer up")
+    else:
+        key = _cluster_key(state.authority)
+    data = value.encode()
+    return key.seal(data + bytes(-len(data) % _BLOCK_BYTES), os.urandom(12))
+
+
+def sealed_for_node(secret: AssignedSecret, authority: Authority | None, node_key: bytes) -> AssignedSecret:
+    """Encrypt a value with a node's key instead of the cluster key. Any other value is returned unchanged.
+
+    The nonce is kept. It belongs to this one value, and an assignment that is sent again must compare equal.
+    """
+    if secret.value.key_id != CLUSTER_KEY_ID or authority is None or len(node_key) != KEY_BYTES:
+        return secret
+    if (padded := _cluster_key(authority).open(secret.value)) is None:
+        return secret
+    return replace(secret, value=SecretKey(_NODE_KEY_ID, node_key).seal(padded, secret.value.nonce))
+
+
+class Opened(NamedTuple):
+    variables: dict[str, str]
+    failure: Reason | None
+    """Set if a variable is missing, in which case no run may start."""
+
+    def __repr__(self) -> str:
+        return f"Opened({sorted(self.variables)}, {self.failure})"
+
+
+class SecretKeys:
+    """The keys with which a node decrypts the secrets in its assignments."""
+
+    def __init__(self, node_name: str = "", file_keys: Sequence[SecretKey] = ()) -> None:
+        self._node_name, self._file_keys = node_name, file_keys
+        self.node_key = b""
+        """Set before the first assignment is read. Empty on a private node."""
+
+    def open(self, references: Sequence[str], secrets: Sequence[AssignedSecret]) -> Opened:
+        """Return the variables that a job's references set."""
+        keys = {key.id: key for key in (*self._file_keys, SecretKey(_NODE_KEY_ID, self.node_key))}
+        values = {each.name: each.value for each in secrets}
+        variables, failure = {}, None
+        for reference in references:
+            value = values.get(name_of(reference))
+            padded = keys[value.key_id].open(value) if value is not None and value.key_id in keys else None
+            if padded is None:
+                failure = self._failure(name_of(reference), value)
+            else:
+                variables[variable_of(reference)] = padded.rstrip(b"\0").decode()
+        return Opened(variables, failure)
+
+    def _failure(self, name: str, value: Sealed | None) -> Reason:
+        node = self._node_name
+        if value is None or value.key_id in (_NODE_KEY_ID, CLUSTER_KEY_ID):
+            text = f"{node} has no usable value of secret {name}"
+            hint = "the leader sends it again when the node reconnects; see gpulayer cluster status"
+        else:
+            text = f"{node} cannot decrypt secret {name}, because it lacks key {value.key_id}"
+            hint = f"give {node} the same secrets_key_file as the other nodes, and restart its daemon"
+        return Reason(code="secret_unavailable", text=text, hint=hint)
+
+
+def _cluster_key(authority: Authority) -> SecretKey:
+    return SecretKey(CLUSTER_KEY_ID, _derived(authority.private_key_pem, "cluster key"))
+
+
+def _derived(material: str, purpose: str) -> bytes:
+    return HKDF(SHA256(), KEY_BYTES, salt=None, info=f"gpulayer secrets: {purpose}".encode()).derive(material.encode())
