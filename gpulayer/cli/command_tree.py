@@ -19,6 +19,7 @@ COMMANDS = {
     "audit": ("audit:audit", "Compare the processes on every host with its assignments."),
     "login": ("login:login", "Save a remote cluster's CA and a token."),
     "logout": ("login:logout", "Remove a saved login."),
+    "whoami": ("tokens:whoami", "Show your name and role in the cluster."),
     "leave": ("leave:leave", "Take this node out of the cluster."),
     "completion": ("completion:completion", "Print or install the completion for bash, zsh or fish."),
 }
@@ -79,6 +80,14 @@ GROUPS = {
             "backup": ("recovery:cluster_backup", "Back up the cluster state to a file."),
             "restore": ("recovery:cluster_restore", "Restore a cluster from a backup."),
             "rotate-keys": ("cluster:cluster_rotate_keys", "Replace the gossip encryption key."),
+        },
+    ),
+    "quota": (
+        "Limit the GPUs of each owner.",
+        {
+            "list": ("quotas:quota_list", "List the owners' quotas and the GPUs that they hold."),
+            "set": ("quotas:quota_set", "Limit the GPUs that an owner's jobs hold together."),
+            "remove": ("quotas:quota_remove", "Remove an owner's quota."),
         },
     ),
     "token": (

@@ -40,9 +40,19 @@ def fits(self: object, request: JobRequest) -> Call[Document]:
     return post("/v1/resources/fits", body_of(request))
 
 
-def jobs_page(state: str, stale: bool, cursor: str | None) -> Call[tuple[list[Document], str | None]]:
+def jobs_page(
+    state: str, stale: bool, cursor: str | None, *, mine: bool, owner: str | None
+) -> Call[tuple[list[Document], str | None]]:
     """Request one page of jobs and the cursor of the next."""
-    path = path_of("/v1/jobs", state=state, limit=_PAGE_JOBS, cursor=cursor, stale="ok" if stale else None)
+    path = path_of(
+        "/v1/jobs",
+        state=state,
+        limit=_PAGE_JOBS,
+        cursor=cursor,
+        stale="ok" if stale else None,
+        mine=1 if mine else None,
+        owner=owner,
+    )
     return Call(path=path, read=lambda page: (array(page["jobs"]), page["next"]))
 
 
@@ -72,7 +82,7 @@ def status(self: object) -> Call[Document]:
 
 
 def whoami(self: object) -> Call[Document]:
-    """Return this client's `role`, the id of its `token`, and the responding `node`."""
+    """Return this client's `name` and `role`, the id of its `token`, and the responding `node`."""
     return get("/v1/whoami")
 
 
@@ -230,22 +240,31 @@ def leave(self: object, stop_all: bool = False) -> Feed[Document]:
 
 
 def tokens(self: object) -> Call[list[Document]]:
-    """Return each token's id, role, label, job and creation time, but never its secret.
+    """Return each token's id, role, label, job, user, creation time and expiry, but never its secret.
 
-    Tokens with the role `join` also have their remaining uses and expiry.
+    Tokens with the role `join` also have their remaining uses.
     """
     return Call(path="/v1/tokens", read=lambda response: array(response["tokens"]))
 
 
 def create_token(
-    self: object, role: Literal["admin", "submit", "read", "invoke"], label: str = "", *, job: str | None = None
+    self: object,
+    role: Literal["admin", "submit", "read", "user", "invoke"],
+    label: str = "",
+    *,
+    job: str | None = None,
+    user: str | None = None,
+    lasts_seconds: float | None = None,
+    max_gpus: float | None = None,
 ) -> Call[Document]:
-    """Create a token. Returns `id`, `role`, `label`, `job` and the secret `token`, which is never shown again.
+    """Create a token. Returns its fields with the secret `token`, which is never shown again.
 
-    A token with the role `invoke` is a key for the gateway, and `job` limits it to the service with that name.
+    `user` names the owner of its jobs and secrets, and `max_gpus` sets that owner's quota. A token with the role
+    `invoke` is a key for the gateway, and `job` limits it to the service with that name.
     """
     # An empty name must be sent and refused: omitting it would create a key for all services.
-    return post("/v1/tokens", {"role": role, "label": label} | ({} if job is None else {"job": job}))
+    given = {"job": job, "user": user, "lasts_seconds": lasts_seconds, "max_gpus": max_gpus}
+    return post("/v1/tokens", {"role": role, "label": label} | {k: v for k, v in given.items() if v is not None})
 
 
 def create_join_token(
@@ -267,6 +286,21 @@ def create_join_token(
 def revoke_token(self: object, token_id: str) -> Call[None]:
     """Revoke a token. Raises NotFound."""
     return Call(method="DELETE", path=f"/v1/tokens/{segment(token_id, 'token')}", read=lambda response: None)
+
+
+def quotas(self: object) -> Call[list[Document]]:
+    """Return the `owner`, `max_gpus` and `held_gpus` of each owner who has a quota or holds GPUs."""
+    return Call(path="/v1/quotas", read=lambda response: array(response["quotas"]))
+
+
+def set_quota(self: object, owner: str, max_gpus: float) -> Call[Document]:
+    """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped."""
+    return post(f"/v1/quotas/{segment(owner, 'owner')}", {"max_gpus": max_gpus})
+
+
+def remove_quota(self: object, owner: str) -> Call[None]:
+    """Remove an owner's quota. Raises NotFound."""
+    return Call(method="DELETE", path=f"/v1/quotas/{segment(owner, 'owner')}", read=lambda response: None)
 
 
 # --- consensus --------------------------------------------------------------------------------------------------------

@@ -135,6 +135,9 @@ class Client:
     create_token = _method(cluster_calls.create_token)
     create_join_token = _method(cluster_calls.create_join_token)
     revoke_token = _method(cluster_calls.revoke_token)
+    quotas = _method(cluster_calls.quotas)
+    set_quota = _method(cluster_calls.set_quota)
+    remove_quota = _method(cluster_calls.remove_quota)
     cluster = _method(cluster_calls.cluster)
     recover = _method(cluster_calls.recover)
     backup = _method(cluster_calls.backup)
@@ -161,11 +164,21 @@ class Client:
                 pause_seconds = retries.pause_after(error)
             time.sleep(pause_seconds)
 
-    def jobs(self, state: Literal["live", "ended", "all"] = "live", stale: bool = False) -> list[Document]:
-        """Return a summary of each job, newest first. `stale` reads the node's own log, also without a leader."""
-        found, cursor = self._call(cluster_calls.jobs_page(state, stale, None))
+    def jobs(
+        self,
+        state: Literal["live", "ended", "all"] = "live",
+        stale: bool = False,
+        *,
+        mine: bool = False,
+        owner: str | None = None,
+    ) -> list[Document]:
+        """Return a summary of each job, newest first. `stale` reads the node's own log, also without a leader.
+
+        `mine` selects the jobs of this client, and `owner` those of somebody else.
+        """
+        found, cursor = self._call(cluster_calls.jobs_page(state, stale, None, mine=mine, owner=owner))
         while cursor:
-            page, cursor = self._call(cluster_calls.jobs_page(state, stale, cursor))
+            page, cursor = self._call(cluster_calls.jobs_page(state, stale, cursor, mine=mine, owner=owner))
             found += page
         return found
 

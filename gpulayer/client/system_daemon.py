@@ -5,9 +5,7 @@ from __future__ import annotations
 import os
 
 from gpulayer.model.errors import Unreachable
-from gpulayer.model.locations import API_PORT, SOCKET_NAME, default_data_dir
-
-SYSTEM_SOCKET = f"{default_data_dir({}, 0)}/{SOCKET_NAME}"
+from gpulayer.model.locations import API_PORT, SOCKET_NAME, SYSTEM_SOCKET, default_data_dir
 
 
 def no_access(socket_path: str) -> Unreachable | None:

@@ -47,6 +47,7 @@ class CommandWanted(Struct, frozen=True, kw_only=True):
     id: int
     command: Command
     at_utc: float
+    by: str = ""
 
 
 class StateArrived(Struct, frozen=True, kw_only=True):
@@ -228,7 +229,9 @@ class ReplicatedState:
                 self._effects.append(NotDecided(id=wanted.id, code="too_much", text=text))
                 continue
             stamp = max(tip.time_utc, wanted.at_utc)
-            entry = LogEntry(index=tip.index + 1, term=consensus.term, at_utc=stamp, command=wanted.command)
+            entry = LogEntry(
+                index=tip.index + 1, term=consensus.term, at_utc=stamp, command=wanted.command, by=wanted.by
+            )
             applied = apply(tip, entry)
             if isinstance(applied.result, Rejected) or applied.result.replayed:
                 unconfirmed.append(_Pending(tip.index, tip.term, wanted.id, applied.result))

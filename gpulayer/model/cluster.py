@@ -20,13 +20,14 @@ from gpulayer.model.image import IMAGE_FAILURES, WantedImage
 from gpulayer.model.job import TOGETHER_MAX, JobSpec
 from gpulayer.model.job_table import JobTable
 from gpulayer.model.node import Node
+from gpulayer.model.owners import token_owner
 from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.secret import Secret
 from gpulayer.model.trust import Authority, JoinToken, KeyRing
 
-Role = Literal["admin", "submit", "read", "invoke"]
-ROLES: tuple[str, ...] = ("admin", "submit", "read", "invoke")
-"""From the most to the least privileged. No API operation accepts `invoke`, which is for gateways."""
+Role = Literal["admin", "submit", "read", "user", "invoke"]
+ROLES: tuple[str, ...] = ("admin", "submit", "read", "user", "invoke")
+"""Each of the first three includes the next. `user` is declared per operation, and `invoke` is only for gateways."""
 
 # A service's count of lost nodes is reset after this long without a loss.
 LOSSES_COUNT_SECONDS = 24 * 3600.0
@@ -370,6 +371,14 @@ class Token(Struct, frozen=True, kw_only=True):
     created_at_utc: float
     job: str = ""
     """For the invoke role: the name of the only service that it may call. Empty for all services."""
+    user: str = ""
+    """The person who holds it. Required for the role user."""
+    expires_at_utc: float | None = None
+
+    @property
+    def owner(self) -> str:
+        """The owner of the jobs and secrets that are created with it."""
+        return self.user or token_owner(self.id)
 
 
 class IdempotentResult(Struct, frozen=True, kw_only=True):

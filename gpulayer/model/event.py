@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 
 class Event(Struct, frozen=True, kw_only=True):
@@ -20,3 +21,6 @@ class Event(Struct, frozen=True, kw_only=True):
     node: str = ""
     text: str = ""
     data: tuple[tuple[str, str], ...] = ()
+
+    def made_by(self, actor: str) -> Event:
+        return replace(self, text=f"{self.text} (by {actor})", data=(*self.data, ("by", actor)))

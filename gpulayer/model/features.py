@@ -34,6 +34,7 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=0, name="raising the level", formats=("CreateCluster.feature_level", "RaiseFeatureLevel")),
     Feature(level=0, name="level check on join", formats=("JoinNode.supported_level",)),
     Feature(level=0, name="join secrets", formats=("JoinRequest.secret_proof", "JoinAccepted.secret_proof")),
+    Feature(level=0, name="naming who made a change", formats=("LogEntry.by", "RequestHead.user")),
     Feature(level=1, name="feature levels", formats=("ClusterState.feature_level",)),
     Feature(
         level=1,
@@ -116,7 +117,10 @@ FEATURES: tuple[Feature, ...] = (
     Feature(level=1, name="activity reports", formats=("ActivityReported",)),
     Feature(level=1, name="job owners", formats=("SubmitJob.owner", "Job.owner")),
     Feature(level=1, name="jobs of the role user", formats=("Requirements.user", "Capabilities.accounts")),
-    Feature(level=1, name="GPU quotas", formats=("ClusterState.quotas",)),
+    Feature(level=1, name="GPU quotas", formats=("ClusterState.quotas", "SetQuota", "CreateToken.max_gpus_milli")),
+    Feature(level=1, name="the role user", formats=("Token.role=user", "CreateToken.role=user")),
+    Feature(level=1, name="named tokens", formats=("Token.user", "CreateToken.user")),
+    Feature(level=1, name="expiring tokens", formats=("Token.expires_at_utc", "CreateToken.expires_at_utc")),
     Feature(
         level=1,
         name="resource limits",

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 SOCKET_NAME = "gpulayer.sock"
+SYSTEM_DATA_DIR = "/var/lib/gpulayer"
+SYSTEM_SOCKET = f"{SYSTEM_DATA_DIR}/{SOCKET_NAME}"
 # Exists from the moment a node has left its cluster until its cluster data has been removed.
 LEFT_NAME = "cluster-left.json"
 API_PORT = 7450
@@ -20,7 +22,7 @@ def default_data_dir(environ: Mapping[str, str], uid: int) -> str:
     if named:
         return named
     if uid == 0:
-        return "/var/lib/gpulayer"
+        return SYSTEM_DATA_DIR
     state_home = environ.get("XDG_STATE_HOME") or environ.get("HOME", "/nonexistent") + "/.local/state"
     return f"{state_home}/gpulayer"
 

@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from gpulayer.api.http.backend import AuditReport, LogMember, LogStatus, PeerAnswer
+from gpulayer.api.http.caller import ACTOR
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.core.agent.core import Agent
 from gpulayer.core.cluster.applied import Accepted
@@ -26,6 +27,7 @@ from gpulayer.core.metrics.restart_total import RestartTotal
 from gpulayer.core.metrics.service_counts import ServiceCounts
 from gpulayer.core.placement.plan import Planner, Verdict
 from gpulayer.core.replica.messages import Order
+from gpulayer.core.uploads import Uploads
 from gpulayer.core.views.node_table import make_table
 from gpulayer.model import ids
 from gpulayer.model.autoscaling import CurrentLoad
@@ -107,6 +109,7 @@ class Facade:
         self.stop_requested = trio.Event()
         chunks = ChunkStore(data.path, config.disk_free_min_mib * 2**20)
         self.bundles = BundleFetcher(chunks, config.name, self.table, partial(ask_node, self))
+        self.uploads = Uploads()
         self.traffic_totals = TrafficTotals()
         self.activity, self.replica_gpu_use = monitor.exchange.activity, monitor.replica_gpu_use
         self.measurements = monitor.history
@@ -339,7 +342,7 @@ class Facade:
         return self._supervisor.surroundings(attempt)
 
     def announce(self, attempt: AttemptId, kind: str, text: str, *, is_frequent: bool) -> None:
-        self._own_events.report_access(attempt, kind, text, is_frequent=is_frequent)
+        self._own_events.report_access(attempt, kind, text, by=ACTOR.get(), is_frequent=is_frequent)
 
     def sandbox(self, attempt: AttemptId) -> Path:
         return self._supervisor.sandbox_path(attempt)
@@ -397,7 +400,7 @@ class Facade:
 
     async def propose(self, command: Command) -> Accepted:
         try:
-            return await self._context.raft.propose(command)
+            return await self._context.raft.propose(command, by=ACTOR.get())
         except Refused as error:
             # The log does not know the nodes' versions, so its refusal cannot name them.
             if error.code == REFUSAL_CODE and (

@@ -18,15 +18,18 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from gpulayer.api.http.auth import ADMIN, NODE, Caller, TokenValidator, caller_of, check_role, digest_in
+from gpulayer.api.http.access import check_role, job_for_user
+from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
 from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.compression import accepts_gzip, compressing
 from gpulayer.api.http.feature_gate import require_leader_support
+from gpulayer.api.http.local_callers import local_caller
 from gpulayer.api.http.openapi import describe
 from gpulayer.api.http.operations import BINARY, Operation, operation, operations_in
 from gpulayer.api.http.page import is_page_request, page_response
 from gpulayer.api.http.problems import MethodNotAllowed, bug_response, error_response, no_such_path
-from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, ROLE, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
+from gpulayer.api.http.request_context import BODY, CALLER, PEER_REQUEST, VIEWS, WAIT_FOR_REVOCATION, ViewFactory
 from gpulayer.api.http.to_leader import ELECTION_SECONDS, POLL_SECONDS, NoLeader, forward, may_elect
 from gpulayer.api.routes import (
     audit,
@@ -48,6 +51,7 @@ from gpulayer.api.routes import (
     nodes,
     overview,
     prometheus_discovery,
+    quotas,
     recovery,
     series,
     sessions,
@@ -87,6 +91,7 @@ OPERATIONS = operations_in(
     leave,
     nodes,
     tokens,
+    quotas,
     metrics,
     series,
     prometheus_discovery,
@@ -98,7 +103,7 @@ Authenticate: TypeAlias = Callable[[Scope, Headers], Awaitable[Caller | None]]
 """Returns the caller or raises. Returns None on a public path."""
 
 
-@operation("GET", "/v1/openapi.json", role="read", served_by="any_node")
+@operation("GET", "/v1/openapi.json", role="read", users="all", served_by="any_node")
 async def openapi(request: Request) -> Json:
     """Describe this API as an OpenAPI 3.1 document."""
     return openapi_document()
@@ -116,8 +121,8 @@ def openapi_document() -> Json:
 def make_app(node: NodeFacade, *, trusted: bool, over_tls: bool = False) -> ASGIApp:
     """Return the application for clients.
 
-    `trusted` is for the unix socket, where every caller is an admin. `over_tls` skips the Host header check, because
-    a browser then verifies the name against the certificate.
+    `trusted` is for the unix socket, which needs no token. `over_tls` skips the Host header check, because a
+    browser then verifies the name against the certificate.
     """
     return _Application(node, _at_socket if trusted else _BearerAuthenticator(node, over_tls=over_tls))
 
@@ -131,7 +136,7 @@ def make_peer_app(node: NodeFacade) -> ASGIApp:
 
 
 async def _at_socket(scope: Scope, headers: Headers) -> Caller:
-    return ADMIN
+    return await local_caller(scope["state"]["uid"], admits_users=scope["state"]["admits_users"])
 
 
 class _BearerAuthenticator:
@@ -154,11 +159,11 @@ class _BearerAuthenticator:
 async def _of_peer(node: NodeFacade, scope: Scope, headers: Headers) -> Caller:
     """Authenticate a request from a node that the link has verified. A forwarded token is checked here."""
     head: RequestHead = scope[PEER_REQUEST]
-    if head.role == "node":
-        return NODE
-    if head.role == "admin":
-        return ADMIN
-    caller = caller_of(head.token_digest, node.state)
+    if head.role in ("node", "admin"):
+        return Caller(role="admin", name=head.user, is_node=head.role == "node")
+    if head.role == "user":
+        return Caller(role="user", name=head.user)
+    caller = caller_of(head.token_digest, node)
     scope[WAIT_FOR_REVOCATION] = partial(TokenValidator(node).wait_for_revocation, caller)
     return caller
 
@@ -216,8 +221,8 @@ class _Application:
         if operation.is_duplex:
             body, _, rest = body.partition(b"\n")
             receive = _after({"type": "http.request", "body": rest, "more_body": has_more}, receive)
-        scope[VIEWS], scope[BODY], scope[CALLER] = self._views, body, caller and caller.token
-        scope[ROLE] = caller and caller.role
+        scope[VIEWS], scope[BODY], scope[CALLER] = self._views, body, caller
+        ACTOR.set(caller.name if caller else "")
         if operation.compresses and accepts_gzip(headers):
             send = compressing(send)
         if operation.served_by == "any_node":
@@ -271,9 +276,7 @@ class _Application:
                 f"{self._node.node_name} is not the leader either, and a request is forwarded only once",
                 hint="try again in a few seconds",
             )
-        # A token is forwarded as its digest. A caller without one came through the unix socket.
-        role = "token" if caller.digest else "admin"
-        await forward(self._node, scope, scope[BODY], receive, send, role=role, token_digest=caller.digest)
+        await forward(self._node, scope, scope[BODY], receive, send, caller)
 
 
 def _route(scope: Scope, operations: tuple[Operation, ...]) -> tuple[Operation, dict[str, str]]:
@@ -291,6 +294,11 @@ def _route(scope: Scope, operations: tuple[Operation, ...]) -> tuple[Operation, 
 
 
 async def _respond(operation: Operation, scope: Scope, receive: Receive, send: Send) -> None:
+    caller, parameters = scope[CALLER], scope["path_params"]
+    # A node that serves a request from its own knowledge may not know the owner, so those handlers check it.
+    if caller and caller.role == "user" and "job" in parameters and operation.served_by != "any_node":
+        text = job_for_user(scope[VIEWS].node.state, caller, operation, parameters["job"])
+        scope = {**scope, "path_params": {**parameters, "job": text}}
     response = await operation.respond(Request(scope, receive, send))
     await response(scope, receive, send)
 

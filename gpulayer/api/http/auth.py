@@ -1,4 +1,4 @@
-"""Authenticate API tokens and check roles.
+"""Authenticate API tokens.
 
 The replicated state holds the token digests, so the leader validates tokens and other nodes ask it. Only a token's
 digest is sent between nodes, never its secret.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
+import math
 from collections import OrderedDict
 from typing import cast
 
@@ -17,36 +18,21 @@ from msgspec import Struct
 from starlette.datastructures import Headers
 
 from gpulayer.api.http.backend import NodeFacade
-from gpulayer.api.http.operations import Operation
-from gpulayer.api.http.problems import NotAuthenticated, no_such_path
+from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.api.http.to_leader import ask_leader
-from gpulayer.model.cluster import ROLES, ClusterState, Role, Token
-from gpulayer.model.errors import PermissionDenied, Unreachable
+from gpulayer.model.cluster import Role, Token
+from gpulayer.model.errors import Unreachable
 from gpulayer.model.ids import TokenId
+from gpulayer.model.owners import token_owner
 from gpulayer.model.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
+from gpulayer.model.units import format_time
 from gpulayer.wire.peer.messages import RequestHead
 
 APPROVED_MAX = 1024
 # Limits the load that invalid tokens can put on the leader and its links.
 LOOKUPS_AT_A_TIME_MAX = 8
 TOKEN_PATH = "/v1/local/token"
-
-
-class Caller(Struct, frozen=True, kw_only=True):
-    """The authenticated sender of a request."""
-
-    role: Role
-    token: TokenId | None = None
-    """None if the caller needed no token."""
-    digest: str = ""
-    """The digest of the token's secret."""
-    is_node: bool = False
-
-
-ADMIN = Caller(role="admin")
-"""A user of the unix socket, on this node or on the one that forwarded the request."""
-NODE = Caller(role="admin", is_node=True)
-"""Another daemon of the cluster, acting for itself."""
 
 
 class _Approved(Struct, frozen=True):
@@ -64,8 +50,11 @@ class TokenValidator:
 
     async def validate(self, digest: str) -> Caller:
         """Return a token's caller. Raises NotAuthenticated, or Unreachable if it is uncached and there is no leader."""
+        return _unless_expired(await self._find(digest), self._node)
+
+    async def _find(self, digest: str) -> Caller:
         if self._node.leads:
-            return caller_of(digest, self._node.state)
+            return caller_of(digest, self._node)
         known = self._known(digest, APPROVED_SECONDS)
         if known is not None:
             return known
@@ -75,7 +64,11 @@ class TokenValidator:
             return known if known is not None else await self._ask(digest)
 
     async def wait_for_revocation(self, caller: Caller) -> None:
-        """Wait until the token is revoked or can no longer be validated. Streams end then."""
+        """Wait until the token is revoked, expires, or can no longer be validated. Streams end then."""
+        with trio.move_on_after(max(0.0, (caller.expires_at_utc or math.inf) - self._node.now_utc())):
+            await self._wait_while_valid(caller)
+
+    async def _wait_while_valid(self, caller: Caller) -> None:
         seen = self._node.version_of_view
         while True:
             if self._node.leads:
@@ -102,7 +95,7 @@ class TokenValidator:
             raise
         except Unreachable as error:
             if self._node.leads:  # it won the election that the request waited for
-                return caller_of(digest, self._node.state)
+                return caller_of(digest, self._node)
             known = self._known(digest, APPROVED_SECONDS_ALONE)
             if known is None:
                 raise Unreachable(
@@ -114,7 +107,13 @@ class TokenValidator:
                     code=error.code,
                 ) from error
             return known
-        caller = Caller(role=cast(Role, document["role"]), token=TokenId(document["id"]), digest=digest)
+        caller = Caller(
+            role=cast(Role, document["role"]),
+            name=document.get("name") or token_owner(document["id"]),
+            token=TokenId(document["id"]),
+            digest=digest,
+            expires_at_utc=document.get("expires_at_utc"),
+        )
         self._approved[digest] = _Approved(caller, trio.current_time())
         self._approved.move_to_end(digest)
         if len(self._approved) > APPROVED_MAX:
@@ -133,37 +132,25 @@ def digest_in(headers: Headers) -> str:
     return hashlib.sha256(secret.strip().encode("latin-1", "replace")).hexdigest()
 
 
-def caller_of(digest: str, state: ClusterState) -> Caller:
+def caller_of(digest: str, node: NodeFacade) -> Caller:
+    """Return a token's caller from the node's own state. Raises NotAuthenticated."""
     found: Token | None = None
     # Compare with every token, so that timing does not reveal which one matched.
-    for token in state.tokens.values():
+    for token in node.state.tokens.values():
         if hmac.compare_digest(token.digest, digest):
             found = token
     if found is None:
         raise NotAuthenticated(
             "this token is unknown", hint="it may have been revoked; gpulayer token create issues a new one"
         )
-    return Caller(role=found.role, token=found.id, digest=digest)
+    caller = Caller(
+        role=found.role, name=found.owner, token=found.id, digest=digest, expires_at_utc=found.expires_at_utc
+    )
+    return _unless_expired(caller, node)
 
 
-def check_role(caller: Caller | None, operation: Operation) -> None:
-    """Raise unless the caller may use the operation. This is the only place where a role is checked."""
-    needed = operation.role
-    if needed == "public":
-        return
-    assert caller is not None
-    if needed == "peer":
-        if not caller.is_node:
-            raise no_such_path(operation.path)
-    elif caller.role == "invoke":
-        raise PermissionDenied(
-            "this token has the role invoke, which can only call services through a gateway",
-            hint=f"send it to the service's URL; for the API, use gpulayer token create --role {needed}",
-            parameters={"role": caller.role, "needed": needed},
-        )
-    elif ROLES.index(caller.role) > ROLES.index(needed):
-        raise PermissionDenied(
-            f"{operation.method} {operation.path} needs the role {needed}, but this token has {caller.role}",
-            hint=f"ask an admin for a token: gpulayer token create --role {needed}",
-            parameters={"role": caller.role, "needed": needed},
-        )
+def _unless_expired(caller: Caller, node: NodeFacade) -> Caller:
+    if caller.expires_at_utc is not None and caller.expires_at_utc <= node.now_utc():
+        when = format_time(caller.expires_at_utc, seen_from_utc=node.now_utc())
+        raise NotAuthenticated(f"this token expired at {when}", hint="ask an admin for a new one")
+    return caller

@@ -21,6 +21,7 @@ from gpulayer.core.metrics.restart_total import RestartTotal
 from gpulayer.core.metrics.service_counts import ServiceCounts
 from gpulayer.core.placement.plan import Planner, Verdict
 from gpulayer.core.replica.messages import Order
+from gpulayer.core.uploads import Uploads
 from gpulayer.model.activity import Activity, ReplicaGpuUse
 from gpulayer.model.autoscaling import CurrentLoad
 from gpulayer.model.check import CheckStatus
@@ -316,6 +317,9 @@ class NodeFacade(Protocol):
     def verified_seconds_ago(self) -> float:
         """Return the age of the latest check of the listening sockets."""
         ...
+
+    @property
+    def uploads(self) -> Uploads: ...
 
     async def propose(self, command: Command) -> Any:
         """Commit a command and return its Accepted. Raises the error that matches a rejection, or StorageFailed."""

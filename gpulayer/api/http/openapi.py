@@ -58,6 +58,9 @@ class ErrorJson(TypedDict):
     field: NotRequired[Annotated[str, doc("The invalid key, parameter or header, if there is one.")]]
 
 
+_FOR_USERS = {"none": "", "own": " The role user may use it on its own jobs.", "all": " The role user may use it."}
+
+
 def describe(operations: Iterable[Operation]) -> Json:
     schemas = Schemas()
     paths: dict[str, Json] = {}
@@ -90,6 +93,7 @@ def _operation(operation: Operation, schemas: Schemas) -> Json:
     summary, _, details = cleandoc(operation.handler.__doc__ or "").partition("\n\n")
     is_public = operation.role == "public"
     access = "Needs no token." if is_public else f"Needs the role {operation.role} or a higher one."
+    access += _FOR_USERS[operation.users]
     statuses = {*_ERRORS_OF_ANY_REQUEST, *operation.errors} - ({401, 403} if is_public else set())
     responses = {status: {"$ref": f"#/components/responses/{_ERRORS[status][0]}"} for status in statuses}
     declared = operation.responses or {operation.status: Content(json=operation.types["return"])}

@@ -30,6 +30,12 @@ from gpulayer.wire.api.request_structs import NothingBody, parse_body, parse_que
 BINARY = "application/octet-stream"
 Access: TypeAlias = Role | Literal["public", "peer"]
 """The least role of a token. `public` needs no token, and `peer` is only for other nodes."""
+Users: TypeAlias = Literal[
+    "none",
+    "own",  # only on a `{job}` of their own
+    "all",  # the handler leaves out what belongs to others
+]
+"""How the role `user` may use an operation."""
 ServedBy: TypeAlias = Literal[
     "leader",  # other nodes forward the request
     "any_node",  # from its own knowledge, without the log
@@ -59,6 +65,7 @@ class Operation:
     path: str
     role: Access
     handler: Handler
+    users: Users = "none"
     served_by: ServedBy = "leader"
     status: int = 200
     responses: Mapping[int, Content] = field(default_factory=dict)

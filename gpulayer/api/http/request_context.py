@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.remote.endpoint_probe import EndpointProber
 from gpulayer.api.remote.replica_owner import ReplicaOwners
@@ -29,8 +30,6 @@ from gpulayer.wire.api.nodes import node_to_json
 VIEWS = "gpulayer.moments"
 BODY = "gpulayer.body"
 CALLER = "gpulayer.caller"
-"""The id of the request's token, or None."""
-ROLE = "gpulayer.role"
 PEER_REQUEST = "gpulayer.asked_by_peer"
 """The RequestHead of a request that came from another node."""
 WAIT_FOR_REVOCATION = "gpulayer.refused_later"
@@ -142,6 +141,10 @@ def node_of(request: Request) -> NodeFacade:
 
 def view_of(request: Request) -> ClusterView:
     return views_of(request).now()
+
+
+def caller_of_request(request: Request) -> Caller:
+    return cast(Caller, request.scope[CALLER])
 
 
 def body_of(request: Request) -> bytes:

@@ -7,6 +7,7 @@ the rest of the daemon starts, so a port in use is a clean error.
 from __future__ import annotations
 
 import errno
+import grp
 import os
 import socket
 import ssl
@@ -24,7 +25,8 @@ from msgspec import Struct
 from starlette.types import ASGIApp
 
 from gpulayer.api.http.connection import Connection, closing_error
-from gpulayer.model.errors import StorageFailed
+from gpulayer.api.http.local_callers import is_admin, peer_uid
+from gpulayer.model.errors import InvalidRequest, StorageFailed
 from gpulayer.runtime.net.tcp_listener import listen_tcp
 from gpulayer.runtime.net.tls import Tls as TlsChannel
 
@@ -34,6 +36,9 @@ log = structlog.get_logger()
 CONNECTIONS_MAX = 512
 # Applies when the API is reachable from other hosts.
 CONNECTIONS_PER_ADDRESS_MAX = 128
+# The users of the socket's group together leave the admin a quarter of the connections.
+USER_CONNECTIONS_MAX = 384
+CONNECTIONS_PER_USER_MAX = 64
 # A handshake takes a few round trips, and a slow one occupies a connection slot.
 HANDSHAKE_SECONDS_MAX = 5.0
 # The time that in-flight requests get at shutdown. Streams end at once.
@@ -55,6 +60,8 @@ class BoundSockets(Struct, frozen=True):
     unix: socket.socket
     tcp: socket.socket | None
     """None if only the unix socket is served."""
+    admits_users: bool = False
+    """A group may use the unix socket with the role `user`."""
 
     @property
     def port(self) -> int | None:
@@ -67,7 +74,7 @@ class BoundSockets(Struct, frozen=True):
 
 
 @contextmanager
-def bind_sockets(*, unix_path: Path, host: str, port: int | None) -> Iterator[BoundSockets]:
+def bind_sockets(*, unix_path: Path, host: str, port: int | None, user_group: str = "") -> Iterator[BoundSockets]:
     """Bind both sockets, and remove the socket file on exit. `port` is 0 for any free port, or None for no TCP.
 
     If the port is in use, the error names its owner. An existing socket file is treated as stale, because the caller
@@ -77,7 +84,9 @@ def bind_sockets(*, unix_path: Path, host: str, port: int | None) -> Iterator[Bo
     try:
         unix = _bind_unix(unix_path)
         try:
-            yield BoundSockets(unix, tcp)
+            if user_group:
+                _open_to_group(unix_path, user_group)
+            yield BoundSockets(unix, tcp, admits_users=bool(user_group))
         finally:
             unix.close()
             try:
@@ -116,6 +125,18 @@ def _bind_unix(path: Path) -> socket.socket:
     return bound
 
 
+def _open_to_group(path: Path, group: str) -> None:
+    try:
+        os.chown(path, -1, grp.getgrnam(group).gr_gid)
+        os.chmod(path, 0o660)
+    except KeyError:
+        hint = f"create it with groupadd {group}, or remove the setting"
+        raise InvalidRequest(f"user_group: this host has no group {group!r}", hint=hint) from None
+    except OSError as error:
+        hint = "run the daemon as root, or as a member of that group"
+        raise InvalidRequest(f"user_group: cannot give {path} to {group}: {error.strerror}", hint=hint) from error
+
+
 def _remove_stale(path: Path) -> None:
     try:
         mode = os.lstat(path).st_mode
@@ -144,7 +165,7 @@ async def serve(
     """
     assert tls is not None or not sockets.needs_tls, "TLS is required beyond loopback"
     async with trio.open_nursery() as nursery:
-        sides = [_Listener(app_trusted, sockets.unix, shutdown, nursery, None)]
+        sides = [_Listener(app_trusted, sockets.unix, shutdown, nursery, None, admits_users=sockets.admits_users)]
         if sockets.tcp is not None:
             assert app_tcp is not None
             sides.append(_Listener(app_tcp, sockets.tcp, shutdown, nursery, tls if sockets.needs_tls else None))
@@ -169,17 +190,26 @@ class _Listener:
     """One listening socket and its connections."""
 
     def __init__(
-        self, app: ASGIApp, listener: socket.socket, shutdown: trio.Event, nursery: trio.Nursery, tls: Tls | None
+        self,
+        app: ASGIApp,
+        listener: socket.socket,
+        shutdown: trio.Event,
+        nursery: trio.Nursery,
+        tls: Tls | None,
+        *,
+        admits_users: bool = False,
     ) -> None:
         self.connections: set[Connection] = set()
         self._app = app
         self._listener = listener
         self._nursery = nursery
         self._tls = tls
+        self._admits_users = admits_users
         self._sources: Counter[str] = Counter()
+        """The connections by address, or by the uid of a user. Those of admins have an empty key."""
         self._gone = trio.lowlevel.ParkingLot()
         # Endless streams find this in scope["state"] and end when it is set.
-        self._state = {"shutdown": shutdown}
+        self._state = {"shutdown": shutdown, "admits_users": admits_users}
 
     async def accept(self, *, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
         # trio closes the descriptor that it is given, and the original belongs to the caller.
@@ -190,11 +220,12 @@ class _Listener:
             await trio.serve_listeners(self._handle, [listener], handler_nursery=self._nursery)
 
     async def _handle(self, stream: trio.SocketStream) -> None:
-        source = _source_of(stream)
-        if len(self.connections) >= CONNECTIONS_MAX or (
-            self._tls is not None and self._sources[source] >= CONNECTIONS_PER_ADDRESS_MAX
-        ):
-            await _reject(stream, is_plain=self._tls is None)
+        source, state = _source_of(stream), self._state
+        if stream.socket.family == socket.AF_UNIX:
+            uid = peer_uid(stream.socket)
+            source, state = "" if is_admin(uid) else str(uid), {**state, "uid": uid}
+        if (limit := self._limit_reached(source)) is not None:
+            await _reject(stream, limit, is_plain=self._tls is None)
             return
         connection = Connection(stream)
         self.connections.add(connection)
@@ -202,7 +233,7 @@ class _Listener:
         try:
             tls = None if self._tls is None else await _secured(stream, self._tls())
             if self._tls is None or tls is not None:
-                await connection.serve(self._app, self._state, tls)
+                await connection.serve(self._app, state, tls)
         except* (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
             pass  # the client is gone
         except* Exception:
@@ -215,6 +246,15 @@ class _Listener:
                 del self._sources[source]
             self._gone.unpark_all()
             stream.socket.close()
+
+    def _limit_reached(self, source: str) -> int | None:
+        limits = [(len(self.connections), CONNECTIONS_MAX)]
+        if self._tls is not None:
+            limits.append((self._sources[source], CONNECTIONS_PER_ADDRESS_MAX))
+        if self._admits_users and source:
+            limits.append((self._sources[source], CONNECTIONS_PER_USER_MAX))
+            limits.append((len(self.connections) - self._sources[""], USER_CONNECTIONS_MAX))
+        return next((limit for count, limit in limits if count >= limit), None)
 
     async def wait_for_none(self) -> None:
         while self.connections:
@@ -229,9 +269,9 @@ def _source_of(connection: trio.SocketStream) -> str:
     return str(name[0]) if isinstance(name, tuple) else ""
 
 
-async def _reject(connection: trio.SocketStream, *, is_plain: bool) -> None:
+async def _reject(connection: trio.SocketStream, limit: int, *, is_plain: bool) -> None:
     if is_plain:  # a TLS handshake is too expensive for a refusal
-        message = f"the limit of {CONNECTIONS_MAX} open connections has been reached"
+        message = f"the limit of {limit} open connections has been reached"
         await _send_error(connection, closing_error(503, "unreachable", message, "try again"))
     connection.socket.close()
 

@@ -13,6 +13,7 @@ from starlette.datastructures import Headers
 from starlette.types import Receive, Scope, Send
 
 from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.cancellation import cancel_with_request
 from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.model.errors import GpulayerError, Unreachable
@@ -169,11 +170,9 @@ def error_in(content: bytes, status: int) -> GpulayerError:
     return NotAuthenticated(error.message, hint=error.hint, code=error.code) if status == 401 else error
 
 
-async def forward(
-    node: NodeFacade, scope: Scope, body: bytes, receive: Receive, send: Send, *, role: str, token_digest: str
-) -> None:
+async def forward(node: NodeFacade, scope: Scope, body: bytes, receive: Receive, send: Send, caller: Caller) -> None:
     """Forward a request and stream the response back, cut if the leader's is. Raises only before sending."""
-    head = _head(scope, body, role, token_digest)
+    head = _head(scope, body, caller)
     failed: GpulayerError | None = None
     has_ended = False
     async with trio.open_nursery() as nursery:
@@ -291,14 +290,16 @@ def _forwarding_error(table: Table, leader: NodeId, error: Unreachable) -> Unrea
     )
 
 
-def _head(scope: Scope, body: bytes, role: str, token_digest: str) -> RequestHead:
+def _head(scope: Scope, body: bytes, caller: Caller) -> RequestHead:
+    """A token is forwarded as its digest. A caller without one came through the unix socket."""
     headers = Headers(scope=scope)
     return RequestHead(
         method=scope["method"],
         path=scope["raw_path"].decode("ascii"),
         query=scope["query_string"].decode("latin-1"),
         headers=tuple((key, value) for key in REQUEST_HEADERS for value in headers.getlist(key)),
-        role=role,
-        token_digest=token_digest,
+        role="token" if caller.digest else caller.role,
+        token_digest=caller.digest,
+        user="" if caller.digest else caller.name,
         body=body,
     )

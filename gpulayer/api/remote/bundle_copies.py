@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 
 import trio
 
@@ -15,6 +16,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.wire.peer.messages import RequestHead
 
 BUNDLE_PATH = "/v1/local/bundles/{digest}"
+UPLOAD_PATH = "/v1/local/uploads/{digest}"
 # A request waits this long for a transfer, and then reports that it is still in progress.
 TRANSFER_WAIT_SECONDS = 3.0
 # These two keep the response to a client within its timeout of 30 s.
@@ -45,14 +47,32 @@ async def _is_held(node: NodeFacade, holder: NodeId, digest: str, *, fetch: bool
 
 async def find_holders(node: NodeFacade, digest: str, enough: int) -> set[NodeId]:
     """Return nodes that hold the whole bundle durably. The search ends when it has found `enough`."""
+    return await _search(
+        ranked_nodes(node.table(), digest), partial(_is_held, node, digest=digest, fetch=False), enough
+    )
+
+
+async def is_uploaded_by(node: NodeFacade, digest: str, user: str, *, first: NodeId) -> bool:
+    """Return whether the user has sent the whole bundle to some node, which is probably `first`."""
+    head = RequestHead(
+        method="GET", path=UPLOAD_PATH.format(digest=digest), query="", headers=(), role="node", user=user
+    )
+
+    async def confirms(other: NodeId) -> bool:
+        return bool(json.loads(await ask_node(node, other, head))["uploaded"])
+
+    others = sorted(set(ranked_nodes(node.table(), digest)) - {node.node_id}, key=lambda each: each != first)
+    return node.uploads.has_bundle(user, digest) or bool(await _search(others, confirms, 1))
+
+
+async def _search(candidates: list[NodeId], confirms: Callable[[NodeId], Awaitable[bool]], enough: int) -> set[NodeId]:
     holders: set[NodeId] = set()
-    candidates = ranked_nodes(node.table(), digest)
 
     async def search() -> None:
         while candidates:
             candidate = candidates.pop(0)
             try:
-                if await _is_held(node, candidate, digest, fetch=False):
+                if await confirms(candidate):
                     holders.add(candidate)
             except GpulayerError:
                 continue  # a node that cannot confirm its copy does not count

@@ -7,8 +7,8 @@ from starlette.responses import Response
 
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import BINARY, operation
-from gpulayer.api.http.request_context import body_of, node_of
-from gpulayer.api.remote.bundle_copies import BUNDLE_PATH, is_held_here, replicate
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of
+from gpulayer.api.remote.bundle_copies import BUNDLE_PATH, UPLOAD_PATH, is_held_here, replicate
 from gpulayer.core.bundle_holders import needed_bundles
 from gpulayer.model.bundle import checked_digest
 from gpulayer.model.errors import NotFound, Refused
@@ -32,7 +32,7 @@ class ChunkJson(TypedDict):
     bytes: Count
 
 
-@operation("POST", "/v1/bundles/{digest}", role="submit", served_by="any_node", errors=(409, 507))
+@operation("POST", "/v1/bundles/{digest}", role="submit", users="all", served_by="any_node", errors=(409, 507))
 async def store_bundle(request: Request) -> BundleJson:
     """List the chunks of a bundle that this node lacks, or else copy the bundle to a second node."""
     node, digest = node_of(request), _digest(request)
@@ -42,7 +42,15 @@ async def store_bundle(request: Request) -> BundleJson:
     require_level(
         node, JobSpec(kind="service", name="job", argv=("true",), bundle=digest), min(levels, default=SUPPORTED_LEVEL)
     )
-    if not (missing := await node.bundles.missing(digest, needs_space=True)):
+    user = caller_of_request(request).user
+    if user is not None and node.uploads.unsent(user, [digest]):
+        return {"missing": [digest], "durable": False}  # the root would reveal the other digests
+    missing = await node.bundles.missing(digest, needs_space=True)
+    if user is not None and not missing:
+        missing = node.uploads.unsent(user, await node.bundles.in_thread(node.bundles.store.chunks_of, digest))
+        if not missing:
+            node.uploads.add_bundle(user, digest)
+    if not missing:
         try:
             return {"missing": [], "durable": await replicate(node, digest, {node.node_id})}
         except Refused:
@@ -53,11 +61,15 @@ async def store_bundle(request: Request) -> BundleJson:
     return {"missing": missing[:MISSING_LISTED_MAX], "durable": False}
 
 
-@operation("POST", "/v1/chunks/{digest}", role="submit", served_by="any_node", raw_body=BINARY, errors=(507,))
+@operation(
+    "POST", "/v1/chunks/{digest}", role="submit", users="all", served_by="any_node", raw_body=BINARY, errors=(507,)
+)
 async def store_chunk(request: Request) -> ChunkJson:
     """Upload one chunk of a bundle to this node."""
     bundles = node_of(request).bundles
     await bundles.in_thread(bundles.store.write, _digest(request), body_of(request))
+    if (user := caller_of_request(request).user) is not None:
+        node_of(request).uploads.add_chunk(user, _digest(request))
     return {"bytes": len(body_of(request))}
 
 
@@ -83,6 +95,12 @@ async def peer_fetch_bundle(request: Request) -> Json:
     return {
         "held": await is_held_here(node_of(request), _digest(request), fetch=True, source=request.scope["client"][0])
     }
+
+
+@operation("GET", UPLOAD_PATH, role="peer", served_by="any_node")
+async def peer_upload(request: Request) -> Json:
+    """Return whether the user for whom the node asks has sent a whole bundle to this node."""
+    return {"uploaded": node_of(request).uploads.has_bundle(caller_of_request(request).name, _digest(request))}
 
 
 @operation("GET", NEEDED_PATH, role="peer")

@@ -80,7 +80,7 @@ class ClusterJson(TypedDict):
     log_unknown: Annotated[str | None, doc("Why this comes from one node's log replica and not from the leader.")]
 
 
-@operation("GET", PATH, role="read", served_by="any_node")
+@operation("GET", PATH, role="read", users="all", served_by="any_node")
 async def cluster(request: Request) -> ClusterJson:
     """Show the leader, the voters, the log position and the key ids.
 

@@ -6,8 +6,9 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from starlette.requests import Request
 
+from gpulayer.api.http.access import not_own
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import node_of
+from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.routes.explain import resolved
 from gpulayer.api.routes.jobs import SubmittedJson, commit_job
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
@@ -53,9 +54,9 @@ class PrunedJson(TypedDict):
     jobs: list[Named]
 
 
-@operation("POST", "/v1/jobs/{job}/rerun", role="submit", status=201, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/rerun", role="submit", users="own", status=201, errors=(404, 409, 507))
 async def rerun(request: Request, body: RerunBody) -> RerunJson:
-    """Submit an ended job again, as a new job with the same name and specification."""
+    """Submit an ended job again, as a new job with the same name, owner and specification."""
     node = node_of(request)
     state = node.state
     job = resolve_job(state, request.path_params["job"])
@@ -69,9 +70,9 @@ async def rerun(request: Request, body: RerunBody) -> RerunJson:
     if tasks and body.failed and not indices:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
     spec = resolved(state, replace(job.spec, after=_dependencies(state, job)))
-    document = await commit_job(
-        node, SubmitJob(job=node.new_job_id(), spec=spec, name_is_derived=True, indices=indices)
-    )
+    owner = job.owner or caller_of_request(request).name
+    command = SubmitJob(job=node.new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
+    document = await commit_job(node, command)
     return {**document, "rerun_of": job.id, "tasks": ranges.count(indices) or spec.completions}
 
 
@@ -84,16 +85,21 @@ def _dependencies(state: ClusterState, job: Job) -> tuple[str, ...]:
     return tuple(sorted({*kept, *(name for _, name in job.awaited)}))
 
 
-@operation("POST", "/v1/prune", role="submit", errors=(404, 409, 507))
+@operation("POST", "/v1/prune", role="submit", users="all", errors=(404, 409, 507))
 async def prune(request: Request, body: PruneBody) -> PrunedJson:
-    """Remove ended jobs from the cluster's state. Their logs and files can no longer be requested."""
-    node = node_of(request)
+    """Remove ended jobs from the cluster's state. Their logs and files can no longer be requested.
+
+    A user removes only their own.
+    """
+    node, caller = node_of(request), caller_of_request(request)
     state, until_utc = node.state, node.cluster_time_utc() - body.older_than_seconds
-    ended = [job for job in state.jobs.values() if not job.is_live]
+    ended = [job for job in state.jobs.values() if not job.is_live and caller.may_enter(job)]
     if body.jobs is not None:
         wanted = set(body.jobs)
         for text in wanted - {key for job in ended for key in (job.id, job.name)}:
-            if (job := resolve_job(state, text)).is_live:
+            if not caller.may_enter(job := resolve_job(state, text)):
+                raise not_own(caller, job.name, job.owner)
+            if job.is_live:
                 raise Refused(f"job {job.name} has not ended", hint=f"cancel it first: gpulayer job cancel {job.name}")
             wanted.add(job.id)
         ended = [job for job in ended if job.id in wanted or job.name in wanted]

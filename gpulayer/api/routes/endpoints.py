@@ -77,6 +77,7 @@ class ReadyReplica(Struct, frozen=True, kw_only=True):
     "GET",
     "/v1/jobs/{job}/endpoints",
     role="read",
+    users="all",
     served_by="any_node",
     responses={200: Content(json=Endpoints, stream=Endpoints)},
     errors=(404,),

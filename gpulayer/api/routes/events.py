@@ -48,6 +48,7 @@ class EventJson(TypedDict):
     job_name: str | None
     replica: Count | None
     node: str | None
+    by: Annotated[str | None, doc("Who caused it; null if the cluster did.")]
     text: str
     data: dict[str, str]
 
@@ -56,13 +57,15 @@ _HEADERS = resume_headers(_OFFSET)
 _RESPONSES = {200: Content(stream=EventJson)}
 
 
-@operation("GET", "/v1/events", role="read", headers=_HEADERS, responses=_RESPONSES)
+@operation("GET", "/v1/events", role="read", users="all", headers=_HEADERS, responses=_RESPONSES)
 async def events(request: Request, query: _Query) -> Response:
     """Stream the cluster's events."""
     return await _stream(request, query, None)
 
 
-@operation("GET", "/v1/jobs/{job}/events", role="read", headers=_HEADERS, responses=_RESPONSES, errors=(404,))
+@operation(
+    "GET", "/v1/jobs/{job}/events", role="read", users="all", headers=_HEADERS, responses=_RESPONSES, errors=(404,)
+)
 async def job_events(request: Request, query: _Query) -> Response:
     """Stream a job's events."""
     return await _stream(request, query, resolve_job(node_of(request).state, request.path_params["job"]).id)
@@ -112,6 +115,7 @@ def _document(node: NodeFacade, event: Event, offset: str) -> EventJson:
         "job_name": job.name if job else None,
         "replica": event.replica,
         "node": (known.name if known else event.node) or None,
+        "by": dict(event.data).get("by"),
         "text": event.text,
         "data": dict(event.data),
     }

@@ -10,8 +10,9 @@ from starlette.requests import Request
 
 from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import body_of, node_of, view_of
+from gpulayer.api.http.request_context import body_of, caller_of_request, node_of, view_of
 from gpulayer.api.remote.replica_owner import AttemptDetails
+from gpulayer.api.routes.user_jobs import for_user
 from gpulayer.core.cluster.submission import new_job, obstacle_to_wait
 from gpulayer.core.placement.plan import ReplicaExplained, Verdict
 from gpulayer.core.placement.refusal import Preempting, Refusal, code_of, summary
@@ -128,16 +129,17 @@ def resolved(state: ClusterState, spec: JobSpec) -> JobSpec:
     return spec
 
 
-def _as_submitted(state: ClusterState, spec: JobSpec) -> Job:
-    return new_job(replace(state, index=state.index + 1), JobId("j-dry-run"), spec)
+def _as_submitted(state: ClusterState, spec: JobSpec, owner: str) -> Job:
+    return new_job(replace(state, index=state.index + 1), JobId("j-dry-run"), spec, owner=owner)
 
 
-@operation("POST", "/v1/resources/fits", role="read", raw_body="Specification", errors=(404,))
+@operation("POST", "/v1/resources/fits", role="read", users="all", raw_body="Specification", errors=(404,))
 async def resources_fits(request: Request) -> FitsJson:
     """Count the replicas of a job that could start now, in total and by node. The job's `replicas` is ignored."""
     node, spec = node_of(request), parse_submit(body_of(request)).spec
     require_pinned_node(node.state, spec)
-    job = _as_submitted(node.state, replace(spec, after=()))
+    caller = caller_of_request(request)
+    job = _as_submitted(node.state, for_user(replace(spec, after=()), caller.user), caller.name)
     nodes: list[_NodeRoom] = [
         {"node": name, "replicas": found, "refusal": None}
         if isinstance(found, int)
@@ -148,10 +150,10 @@ async def resources_fits(request: Request) -> FitsJson:
     return {"replicas": min(most, sum(each["replicas"] for each in nodes)), "nodes": nodes}
 
 
-def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
+def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     """Return where the job would be placed now, without changing anything."""
     state = node.state
-    job = _as_submitted(state, spec)
+    job = _as_submitted(state, spec, owner)
     explained = node.planner.explain(state, replace(job, awaited=()), node.placeable())
     refused = [
         verdict.refusal
@@ -193,7 +195,7 @@ def dry_run(node: NodeFacade, spec: JobSpec) -> DryRunJson:
     }
 
 
-@operation("GET", "/v1/jobs/{job}/explain", role="read", served_by="leader_unless_stale", errors=(404,))
+@operation("GET", "/v1/jobs/{job}/explain", role="read", users="all", served_by="leader_unless_stale", errors=(404,))
 async def explain(request: Request, query: _Query) -> ExplanationJson:
     """Explain each replica's placement and state, with every node's verdict."""
     current = view_of(request)

@@ -6,7 +6,7 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 
 from gpulayer.api.http.operations import operation
-from gpulayer.api.http.request_context import CALLER, node_of
+from gpulayer.api.http.request_context import node_of
 from gpulayer.core.cluster.commands import HoldReplica
 from gpulayer.core.cluster.holds import obstacle_to_hold
 from gpulayer.core.views.resolve import check_replica, resolve_job
@@ -27,20 +27,20 @@ class HeldJson(Named):
     replicas: list[Count]
 
 
-@operation("POST", "/v1/jobs/{job}/hold", role="submit", status=202, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/hold", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def hold(request: Request, body: HoldBody) -> HeldJson:
     """Stop the command and checks of a service's replica, but keep its sandbox and GPUs."""
     return await _change(request, body.replica, held=True)
 
 
-@operation("POST", "/v1/jobs/{job}/release", role="submit", status=202, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/release", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def release(request: Request, body: HoldBody) -> HeldJson:
     """End the sessions of a held replica, and start its command again."""
     return await _change(request, body.replica, held=False)
 
 
 async def _change(request: Request, index: int | None, *, held: bool) -> HeldJson:
-    node, token = node_of(request), request.scope[CALLER]
+    node = node_of(request)
     job = resolve_job(node.state, request.path_params["job"])
     if index is not None:
         check_replica(job, index)
@@ -49,7 +49,6 @@ async def _change(request: Request, index: int | None, *, held: bool) -> HeldJso
         indexes = [next((each.index for each in job.wanted if not obstacle_to_hold(job, each.index)), 0)]
     elif not (indexes := [each.index for each in job.wanted if each.is_held]):
         raise Refused(f"no replica of {job.name} is held", hint=f"see gpulayer job status {job.name}")
-    by = "a local user" if token is None else f"token {token}"
     for each in indexes:
-        await node.propose(HoldReplica(job=job.id, replica=each, held=held, by=by))
+        await node.propose(HoldReplica(job=job.id, replica=each, held=held))
     return {"id": job.id, "name": job.name, "replicas": indexes}

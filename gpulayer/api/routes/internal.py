@@ -39,10 +39,10 @@ _readers = ReaderCache()
 
 @operation("GET", TOKEN_PATH, role="peer")
 async def peer_token(request: Request) -> Json:
-    """Return the id and role of the token whose digest came with the request."""
+    """Describe the token whose digest came with the request."""
     head: RequestHead = request.scope[PEER_REQUEST]
-    caller = caller_of(head.token_digest, node_of(request).state)
-    return {"id": caller.token, "role": caller.role}
+    caller = caller_of(head.token_digest, node_of(request))
+    return {"id": caller.token, "role": caller.role, "name": caller.name, "expires_at_utc": caller.expires_at_utc}
 
 
 @operation("POST", ATTEMPTS_PATH, role="peer", served_by="any_node", raw_body="internal")

@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.ndjson import KEEPALIVE, Item, KeepaliveTimer, Stream
 from gpulayer.api.http.operations import Content, operation
@@ -19,6 +20,7 @@ from gpulayer.api.http.request_context import (
     ClusterView,
     ViewFactory,
     body_of,
+    caller_of_request,
     json_response,
     node_of,
     view_of,
@@ -27,6 +29,7 @@ from gpulayer.api.http.request_context import (
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.routes.explain import DryRunJson, dry_run, resolved
+from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
 from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, StopJob, StopReplica, SubmitJob
@@ -36,8 +39,10 @@ from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_
 from gpulayer.model.batch import COMPLETIONS_MAX
 from gpulayer.model.cluster import Job
 from gpulayer.model.errors import InvalidRequest, Refused
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
+from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.replica import Reason
 from gpulayer.wire.api.fields import Json, shown
 from gpulayer.wire.api.job_spec import IDEMPOTENCY_KEY, checked_idempotency_key, parse_submit, spec_to_json
@@ -51,6 +56,7 @@ from gpulayer.wire.api.jobs import (
     full_status,
     job_summary,
     reason_to_json,
+    without_private,
 )
 from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.schema import Count, Positive, doc, ref
@@ -91,6 +97,12 @@ _SUBMIT_RESPONSES = {
 
 class _ListQuery(Struct, frozen=True):
     state: Literal["live", "ended", "all"] = "live"
+    mine: Annotated[bool, doc("Only the caller's own jobs.")] = False
+    owner: Annotated[
+        Annotated[str, Meta(pattern=f"^{OWNER_PATTERN.pattern}$")] | None,
+        doc("Only the jobs of this owner."),
+        hint("use a name from the OWNER column of gpulayer job list"),
+    ] = None
     limit: Annotated[int, Meta(ge=1, le=1000)] = 100
     # The submit index of the last job on the previous page. It is unique, and opaque to clients.
     cursor: Annotated[
@@ -151,6 +163,7 @@ class StoppedJson(Named):
     "POST",
     "/v1/jobs",
     role="submit",
+    users="all",
     raw_body="Specification",
     headers={"Idempotency-Key": _KEY},
     responses=_SUBMIT_RESPONSES,
@@ -159,22 +172,26 @@ class StoppedJson(Named):
 async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response:
     """Submit a job, or ask where it would be placed now."""
     node = node_of(request)
-    key = _idempotency_key(request)
+    caller, key = caller_of_request(request), _idempotency_key(request)
     asked = parse_submit(body_of(request))
+    check_options(request, asked.spec)
     # A replay must not depend on nodes and jobs that may be gone by now.
     spec = asked.spec if key in node.state.answers and not query.dry_run else resolved(node.state, asked.spec)
+    spec = for_user(spec, caller.user)
     if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.state, spec.name)
         if in_use is not None:
             raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
         require_level(node, spec, node.state.feature_level)
-        return dry_run(node, spec)
+        return dry_run(node, spec, caller.name)
+    await check_bundle(request, spec)
     command = SubmitJob(
         job=node.new_job_id(),
         spec=spec,
         name_is_derived=asked.name_is_derived,
         idempotency_key=key,
         request_digest=asked.digest if key else "",
+        owner=caller.name,
     )
     document = await commit_job(node, command)
     return json_response(document, 200 if document["replayed"] else 201, {"Location": f"/v1/jobs/{document['id']}"})
@@ -182,6 +199,8 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
 
 async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     """Commit a new job, once its bundle is stored safely."""
+    if node.state.feature_level < level_of("SubmitJob.owner"):
+        command = replace(command, owner="")
     if command.spec.bundle is not None:
         require_level(node, command.spec, node.state.feature_level)
         await require_stored(node, command.spec.bundle)
@@ -204,14 +223,17 @@ def warning_of(node: NodeFacade, spec: JobSpec, name: str) -> ReasonJson | None:
 
 
 def _idempotency_key(request: Request) -> str:
-    """Return the Idempotency-Key header, or an empty string."""
+    """Return the Idempotency-Key header, or an empty string. Each user has keys of their own."""
     keys = request.headers.getlist("idempotency-key")
     if len(keys) > 1:
         raise InvalidRequest("Idempotency-Key is given twice", hint="remove one of them")
-    return checked_idempotency_key(keys[0]) if keys else ""
+    if not keys:
+        return ""
+    key, user = checked_idempotency_key(keys[0]), caller_of_request(request).user
+    return key if user is None else f"{key} of {user}"
 
 
-@operation("GET", "/v1/jobs", role="read", served_by="leader_unless_stale")
+@operation("GET", "/v1/jobs", role="read", users="all", served_by="leader_unless_stale")
 async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     """List jobs, newest first."""
     wanted, before, limit = query.state, query.cursor, query.limit
@@ -220,6 +242,8 @@ async def jobs(request: Request, query: _ListQuery) -> JobsJson:
         job
         for job in current.state.jobs.values()
         if (wanted == "all" or job.is_live == (wanted == "live"))
+        and query.owner in (None, job.owner)
+        and (not query.mine or job.owner == caller_of_request(request).name)
         and (before is None or job.submitted_at_index < before)
     ]
     jobs.sort(key=lambda job: job.submitted_at_index, reverse=True)
@@ -228,7 +252,7 @@ async def jobs(request: Request, query: _ListQuery) -> JobsJson:
     return {"jobs": summaries, "next": str(page[-1].submitted_at_index) if len(jobs) > limit else None}
 
 
-@operation("GET", "/v1/jobs/{job}", role="read", served_by="leader_unless_stale", errors=(404,))
+@operation("GET", "/v1/jobs/{job}", role="read", users="all", served_by="leader_unless_stale", errors=(404,))
 async def job_status(request: Request, query: _StatusQuery) -> JobStatusJson:
     """Show the status of a job and its replicas."""
     current = view_of(request)
@@ -236,17 +260,24 @@ async def job_status(request: Request, query: _StatusQuery) -> JobStatusJson:
     also = () if query.task is None or job.tasks is None else (query.task,)
     for index in also:
         check_replica(job, index)
-    return await _status(current, job, is_latest_wanted=True, also=also)
+    return await _status(current, job, caller_of_request(request), is_latest_wanted=True, also=also)
 
 
-@operation("GET", "/v1/jobs/{job}/watch", role="read", responses={200: Content(stream=JobStatusJson)}, errors=(404,))
+@operation(
+    "GET",
+    "/v1/jobs/{job}/watch",
+    role="read",
+    users="all",
+    responses={200: Content(stream=JobStatusJson)},
+    errors=(404,),
+)
 async def watch(request: Request) -> Response:
     """Stream a job's status now and after every change, until the job has ended."""
     job = resolve_job(node_of(request).state, request.path_params["job"])
-    return Stream(request, _statuses(views_of(request), job.id), of_leader=True)
+    return Stream(request, _statuses(views_of(request), job.id, caller_of_request(request)), of_leader=True)
 
 
-async def _statuses(views: ViewFactory, job_id: JobId) -> AsyncIterator[Sequence[Item]]:
+async def _statuses(views: ViewFactory, job_id: JobId, caller: Caller) -> AsyncIterator[Sequence[Item]]:
     shown_last: JobView | None = None
     keepalive = KeepaliveTimer()
     while True:
@@ -260,7 +291,7 @@ async def _statuses(views: ViewFactory, job_id: JobId) -> AsyncIterator[Sequence
         if is_news:
             shown_last = view
             keepalive.reset()
-            yield [Item.of(await _status(current, job))]
+            yield [Item.of(await _status(current, job, caller))]
         if job.outcome is not None:
             return
         await trio.sleep(max(took_seconds * PAUSE_FACTOR, ARRAY_PAUSE_SECONDS if job.tasks else 0))
@@ -281,7 +312,7 @@ def _without_seconds(replica: ReplicaView) -> ReplicaView:
 
 
 async def _status(
-    current: ClusterView, job: Job, *, is_latest_wanted: bool = False, also: Sequence[int] = ()
+    current: ClusterView, job: Job, caller: Caller, *, is_latest_wanted: bool = False, also: Sequence[int] = ()
 ) -> JobStatusJson:
     view = current.view(job, also=also)
     placed = {_attempt(job.id, replica): replica for replica in view.replicas if replica.attempt and replica.node_id}
@@ -299,7 +330,7 @@ async def _status(
     details = await current.owners.details(asked)
     latest = {attempt.replica.index: each.check for attempt, each in details.items() if each.check and each.check.last}
     sandboxes = await current.owners.sandboxes(owners)
-    return full_status(
+    status = full_status(
         replace(
             view, replicas=tuple(replace(each, check=latest.get(each.index, each.check)) for each in view.replicas)
         ),
@@ -309,6 +340,7 @@ async def _status(
         sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},
     )
+    return status if caller.may_enter(job) else without_private(status)
 
 
 def _missing(details: AttemptDetails) -> list[str]:
@@ -327,14 +359,14 @@ def _shows_lines(replica: ReplicaView) -> bool:
     return replica.state != "ready" and code not in ("cancelled", "restart_requested")
 
 
-@operation("GET", "/v1/jobs/{job}/spec", role="submit", served_by="log_replica", errors=(404,))
+@operation("GET", "/v1/jobs/{job}/spec", role="submit", users="own", served_by="log_replica", errors=(404,))
 async def spec(request: Request) -> SpecificationInForce:
     """Return a job's current specification. Its environment may contain secrets."""
     job = resolve_job(node_of(request).state, request.path_params["job"])
     return spec_to_json(job.spec) | {"revision": job.revision}
 
 
-@operation("POST", "/v1/jobs/{job}/cancel", role="submit", status=202, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/cancel", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def cancel(request: Request) -> CancelledJson:
     """Stop all replicas of a job permanently."""
     node = node_of(request)
@@ -345,7 +377,7 @@ async def cancel(request: Request) -> CancelledJson:
     return {"id": job.id, "name": job.name, "state": state}
 
 
-@operation("POST", "/v1/jobs/{job}/restart", role="submit", status=202, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/restart", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def restart(request: Request, body: RestartBody) -> RestartedJson:
     """Restart replicas of a service on their current nodes."""
     node = node_of(request)
@@ -377,7 +409,7 @@ async def restart(request: Request, body: RestartBody) -> RestartedJson:
     return document
 
 
-@operation("POST", "/v1/jobs/{job}/scale", role="submit", status=202, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/scale", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     """Change a service's number of replicas, without touching those that stay.
 
@@ -409,7 +441,7 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     }
 
 
-@operation("POST", "/v1/jobs/{job}/stop", role="submit", status=202, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/stop", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def stop(request: Request, body: StopBody) -> StoppedJson:
     """Stop one replica of a service, and replace it or shrink the service. Or cancel one task of an array."""
     node = node_of(request)

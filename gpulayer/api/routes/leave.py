@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.caller import ACTOR
 from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import node_of
@@ -199,7 +200,7 @@ def _others_stay(node: NodeFacade) -> bool:
 async def _ask(node: NodeFacade, stop_all: bool) -> Json:
     body = dump({"node": node.node_id, "stop_all": stop_all})
     headers = (("content-type", "application/json"),)
-    head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body)
+    head = RequestHead(method="POST", path=PATH, query="", headers=headers, role="node", body=body, user=ACTOR.get())
     step: Json = json.loads(await ask_leader(node, head))
     return step
 

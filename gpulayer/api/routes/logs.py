@@ -26,7 +26,8 @@ from gpulayer.api.http.ndjson import (
     resume_offset,
 )
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import node_of, views_of
+from gpulayer.api.http.request_context import caller_of_request, node_of, views_of
+from gpulayer.api.http.to_leader import NoLeader, why_no_leader
 from gpulayer.api.logs.fetch import LogFetcher
 from gpulayer.api.logs.interleave import (
     OFFSET_PATTERN,
@@ -107,6 +108,7 @@ class _Selection(Struct, frozen=True, kw_only=True):
     "GET",
     "/v1/jobs/{job}/logs",
     role="read",
+    users="own",
     served_by="leader_if_any",
     headers=resume_headers(OFFSET_PATTERN),
     responses={200: Content(stream=LogLineJson)},
@@ -115,6 +117,9 @@ class _Selection(Struct, frozen=True, kw_only=True):
 async def logs(request: Request, query: _Query) -> Response:
     """Stream the output of a job's replicas, merged by time."""
     node = node_of(request)
+    if not node.has_log and caller_of_request(request).user is not None:
+        message = f"cannot check who owns the job, because {why_no_leader(node.table())}"
+        raise NoLeader(message, hint="try again, or use --url with a node that is a voter")
     job, index = resolve_job_or_replica(_state(node), request.path_params["job"], also_past=True)
     asked = _asked(request, query, job, index)
     # Copy the statuses, because the trio thread changes them while other threads read.

@@ -18,6 +18,7 @@ from gpulayer.api.metrics.leader import write_leader
     "GET",
     "/metrics",
     role="read",
+    users="all",
     served_by="any_node",
     ignores_query=True,
     responses={200: Content(text="text/plain")},

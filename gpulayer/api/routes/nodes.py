@@ -140,7 +140,7 @@ async def drain(request: Request, body: DrainBody) -> NodeCareJson:
     return _document(view_of(request), named)
 
 
-@operation("GET", "/v1/nodes/{node}/drain", role="read", errors=(404,))
+@operation("GET", "/v1/nodes/{node}/drain", role="read", users="all", errors=(404,))
 async def drained(request: Request) -> NodeCareJson:
     """Show the replicas that remain on a node, and what they wait for."""
     _, named = _resolve(request)

@@ -80,6 +80,7 @@ _shared: WeakKeyDictionary[NodeFacade, _SharedOverview] = WeakKeyDictionary()
     "GET",
     "/v1/overview",
     role="read",
+    users="all",
     served_by="leader_if_any",
     responses={200: Content(stream=OverviewJson)},
     compresses=True,

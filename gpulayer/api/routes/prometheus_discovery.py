@@ -35,7 +35,7 @@ class _Group(TypedDict):
 TargetGroups: TypeAlias = Annotated[list[_Group], Meta(title="TargetGroups")]
 
 
-@operation("GET", "/v1/discovery/prometheus", role="read", served_by="any_node")
+@operation("GET", "/v1/discovery/prometheus", role="read", users="all", served_by="any_node")
 async def prometheus_targets(request: Request, query: _Query) -> TargetGroups:
     """List scrape targets in the format of Prometheus's http_sd."""
     views = views_of(request)

@@ -77,7 +77,7 @@ class NodeSeriesJson(_Steps):
     gpus: list[_GpuSeries]
 
 
-@operation("GET", "/v1/jobs/{job}/series", role="read", errors=(404,))
+@operation("GET", "/v1/jobs/{job}/series", role="read", users="all", errors=(404,))
 async def job_series(request: Request, query: _Query) -> JobSeriesJson:
     """Get the last hour of a job's requests, latency, replicas and GPU use."""
     node = node_of(request)
@@ -86,7 +86,7 @@ async def job_series(request: Request, query: _Query) -> JobSeriesJson:
     return cast(JobSeriesJson, {**_steps(found.end_utc, query), **document, "missing": list(found.missing)})
 
 
-@operation("GET", "/v1/nodes/{node}/series", role="read", served_by="any_node", errors=(404, 409))
+@operation("GET", "/v1/nodes/{node}/series", role="read", users="all", served_by="any_node", errors=(404, 409))
 async def node_series(request: Request, query: _Query) -> NodeSeriesJson:
     """Get the last hour of a node's CPU, memory and GPU use."""
     node = node_of(request)

@@ -18,8 +18,10 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
+from gpulayer.api.http.access import not_own
+from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import CALLER, PEER_REQUEST, ClusterView, body_of, node_of, views_of
+from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
 from gpulayer.api.routes.endpoints import ask_leader_about
 from gpulayer.api.routes.logs import ATTEMPTS_KEPT
 from gpulayer.api.sessions import work
@@ -48,6 +50,7 @@ _session = partial(
     operation,
     "POST",
     role="submit",
+    users="own",
     served_by="any_node",
     is_duplex=True,
     responses={200: Content(text=MEDIA_TYPE, description="The frames of a session.")},
@@ -97,7 +100,8 @@ class _Place(Struct, frozen=True, kw_only=True):
     name: str
     """Such as web.2."""
     node: NodeId
-    token: str | None
+    user: str | None = None
+    """The job's `Requirements.user`, if the leader or the log was at hand."""
     workdir: str | None = None
 
 
@@ -167,7 +171,7 @@ async def _on_its_node(
     if PEER_REQUEST in request.scope:
         return SessionResponse(await begin(msgspec.json.decode(request.headers[_PLACE_HEADER], type=_Place)))
     current = views_of(request).now()
-    place = await _locate(current, request.path_params["job"], replica, request.scope[CALLER], needs_workdir)
+    place = await _locate(current, request.path_params["job"], replica, caller_of_request(request), needs_workdir)
     if attempt is not None and attempt != place.attempt.attempt:
         place = await _other_attempt(current, place, attempt)
     if place.node == node.node_id:
@@ -183,12 +187,13 @@ async def _on_its_node(
         role="node",
         body=body_of(request) + b"\n",
         is_duplex=True,
+        user=caller_of_request(request).name,
     )
     return RelayResponse(node, place.node, head)
 
 
-async def _locate(current: ClusterView, text: str, index: int | None, token: str | None, needs_workdir: bool) -> _Place:
-    """Ask the leader, which also knows ended jobs. Without one, use the nodes' records."""
+async def _locate(current: ClusterView, text: str, index: int | None, caller: Caller, needs_workdir: bool) -> _Place:
+    """Ask the leader, which also knows ended jobs. Without one, use the nodes' records. Checks the owner."""
     workdir, is_array = None, False
     try:
         if current.node.leads:
@@ -207,13 +212,20 @@ async def _locate(current: ClusterView, text: str, index: int | None, token: str
                 workdir = None if spec.get("image") else spec["workdir"]
         ids = {node.name: node.id for node in current.table.nodes.values()}
         job_id, name = JobId(status["id"]), status["name"]
+        owner = status.get("owner")
+        user = owner if status.get("user_job") else None
         is_array = bool(status.get("tasks"))
         found = {each["index"]: (each["attempt"], ids.get(each["node"] or "")) for each in status["replicas"]}
     except Unreachable:
         if (known := resolve_known_job(known_jobs(current.table), text)) is None:
             raise
+        if (stored := current.state.jobs.get(known.id)) is None and caller.user is not None:
+            raise
         job_id, name = known.id, known.name
+        owner, user = (None, None) if stored is None else (stored.owner, stored.spec.requirements.user)
         found = {at: (each.attempt, each.node.id) for at, each in known.replicas.items()}
+    if caller.user not in (None, user):
+        raise not_own(caller, name, owner)
     hint = f"see gpulayer job status {name}"
     if index is None and is_array:
         raise InvalidRequest(f"{name} is an array, so a task must be named", hint=f"use {name}.N, as in {name}.0")
@@ -229,7 +241,7 @@ async def _locate(current: ClusterView, text: str, index: int | None, token: str
     if node is None or not attempt:
         raise Refused(f"{name}.{index} is not on any node of the cluster", hint=hint)
     attempt_id = AttemptId(ReplicaId(job_id, index), attempt)
-    return _Place(attempt=attempt_id, name=f"{name}.{index}", node=node, token=token, workdir=workdir)
+    return _Place(attempt=attempt_id, name=f"{name}.{index}", node=node, user=user, workdir=workdir)
 
 
 async def _other_attempt(current: ClusterView, place: _Place, number: int) -> _Place:
@@ -278,5 +290,4 @@ async def _copy(copy: Callable[[str, str, Duplex], Awaitable[Json]], root: str, 
 
 
 def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:
-    who = "a local user" if place.token is None else f"token {place.token}"
-    node_of(request).announce(place.attempt, kind, f"{who} {what}", is_frequent=is_frequent)
+    node_of(request).announce(place.attempt, kind, what, is_frequent=is_frequent)

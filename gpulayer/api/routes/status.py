@@ -60,7 +60,7 @@ class StatusJson(_Jobs):
     warnings: list[str]
 
 
-@operation("GET", PATH, role="read", served_by="any_node")
+@operation("GET", PATH, role="read", users="all", served_by="any_node")
 async def status(request: Request) -> StatusJson:
     """Summarize the nodes, GPUs, jobs and warnings of the cluster."""
     current = views_of(request).recent()
@@ -84,7 +84,7 @@ async def status(request: Request) -> StatusJson:
     }
 
 
-@operation("GET", "/v1/resources", role="read", served_by="any_node")
+@operation("GET", "/v1/resources", role="read", users="all", served_by="any_node")
 async def resources(request: Request) -> ResourcesJson:
     """Show the total and idle capacity, by GPU model and by node."""
     return resources_to_json(views_of(request).recent().usage)
@@ -160,13 +160,13 @@ def _jobs_of_records(current: ClusterView) -> dict[str, int]:
     return dict(sorted(counts.items()))
 
 
-@operation("GET", "/v1/nodes", role="read", served_by="any_node")
+@operation("GET", "/v1/nodes", role="read", users="all", served_by="any_node")
 async def nodes(request: Request) -> list[NodeJson]:
     """List the nodes by name, with their devices and free capacity."""
     return views_of(request).recent().node_documents
 
 
-@operation("GET", "/v1/nodes/{node}", role="read", served_by="any_node", errors=(404,))
+@operation("GET", "/v1/nodes/{node}", role="read", users="all", served_by="any_node", errors=(404,))
 async def node(request: Request) -> NodeStatusJson:
     """Show one node, with the replicas that it reports."""
     usage = {each.node.id: each for each in views_of(request).recent().usage}

@@ -1,5 +1,6 @@
 """Create, list and revoke API tokens and join tokens. A secret is returned once; the log stores only its digest."""
 
+import os
 import re
 from ipaddress import ip_address
 from typing import Annotated, ClassVar, TypedDict
@@ -9,30 +10,40 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.http.local_callers import admin_name
 from gpulayer.api.http.operations import Content, operation
-from gpulayer.api.http.request_context import CALLER, ROLE, json_response, node_of
+from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
+from gpulayer.api.routes.quotas import Gpus, quota_of
 from gpulayer.core.cluster.commands import CreateJoinToken, CreateToken, RevokeToken
 from gpulayer.core.views.resolve import resolve_node
 from gpulayer.model.cluster import ROLES, Role
 from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId, TokenId
 from gpulayer.model.node import Node
+from gpulayer.model.owners import USER_PATTERN, token_owner
 from gpulayer.model.trust import JOIN_SECONDS, JOIN_SECONDS_MAX, JOIN_USES_MAX
+from gpulayer.model.units import DURATION_MAX, MILLI
 from gpulayer.runtime.pki import x509
 from gpulayer.wire.api.fields import Json, invalid, shown
 from gpulayer.wire.api.request_structs import hint
-from gpulayer.wire.api.schema import Count, Utc, doc, one_of
+from gpulayer.wire.api.schema import Count, Share, Utc, doc, one_of
 from gpulayer.wire.peer.join_token import JoinTokenText
 
 # One line, without control characters or characters that change the text direction.
 _LABEL = r"^[^\u0000-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069]{0,200}$"
 # A name, an IPv4 address, or the shape of an IPv6 address. A single colon would introduce a port.
 _HOST = r"(?:[A-Za-z0-9._-]{1,253}|[0-9A-Fa-f]{0,4}(?::[0-9A-Fa-f]{0,4}){2,7})"
+_NULL = {"type": "null"}
+_NOT_FOR_KEYS = ("user", "lasts_seconds", "max_gpus")
 
 
 class TokenRequestBody(Struct, frozen=True):
     SCHEMA: ClassVar[Json] = {
-        "anyOf": [{"properties": {"job": {"type": "null"}}}, {"properties": {"role": {"const": "invoke"}}}]
+        "anyOf": [
+            {"properties": {"role": {"const": "invoke"}} | dict.fromkeys(_NOT_FOR_KEYS, _NULL)},
+            {"properties": {"role": {"const": "user"}, "job": _NULL, "user": {"type": "string"}}, "required": ["user"]},
+            {"properties": {"role": {"enum": ["admin", "submit", "read"]}, "job": _NULL}},
+        ]
     }
 
     role: Annotated[Role, hint("use one of " + ", ".join(ROLES))]
@@ -42,11 +53,23 @@ class TokenRequestBody(Struct, frozen=True):
         doc("With the role invoke: the name of the only service that it may call. The service need not exist yet."),
         hint("use the name of a service, such as llm"),
     ] = None
+    user: Annotated[
+        Annotated[str, Meta(pattern=f"^{USER_PATTERN.pattern}$")] | None,
+        doc("The person who holds it, and owns its jobs and secrets. Required for the role user."),
+        hint("use the name of a Unix account, such as alice"),
+    ] = None
+    lasts_seconds: Annotated[Annotated[float, Meta(ge=1, le=DURATION_MAX)] | None, doc("Default: for ever.")] = None
+    max_gpus: Annotated[Gpus | None, doc("Set the quota of its owner. Default: leave it as it is.")] = None
 
     def __post_init__(self) -> None:
         if self.job is not None and self.role != "invoke":
             problem = f"a token with the role {self.role} cannot be limited to one service"
             raise invalid("job", problem, "use the role invoke, or omit job")
+        if self.role == "user" and self.user is None:
+            raise invalid("user", "a token with the role user needs a name", "add one, as in --user alice")
+        for key in _NOT_FOR_KEYS if self.role == "invoke" else ():
+            if getattr(self, key) is not None:
+                raise invalid(key, "a token with the role invoke cannot have this", "use another role, or omit it")
 
 
 class JoinTokenRequestBody(Struct, frozen=True):
@@ -85,6 +108,8 @@ class _Token(TypedDict):
     role: Annotated[str, one_of((*ROLES, "join"))]
     label: str
     job: Annotated[str | None, doc("The only service that an invoke token may call; null for all.")]
+    user: str | None
+    max_gpus: Annotated[Share | None, doc("The quota of its owner.")]
     created_at_utc: Utc
     uses_left: Annotated[Count | None, doc("For a join token.")]
     expires_at_utc: Utc | None
@@ -100,6 +125,9 @@ class NewTokenJson(TypedDict):
     role: Role
     label: str
     job: str | None
+    user: str | None
+    max_gpus: Annotated[Share | None, doc("The quota of its owner.")]
+    expires_at_utc: Utc | None
     token: Annotated[str, doc("The secret. It is not shown again.")]
 
 
@@ -115,14 +143,23 @@ class NewJoinTokenJson(TypedDict):
 
 class CallerJson(TypedDict):
     role: Role
+    name: Annotated[str, doc("The owner of the caller's jobs and secrets.")]
+    expires_at_utc: Utc | None
     token: Annotated[str | None, doc("The token's id; null on the unix socket.")]
     node: Annotated[str, doc("The responding node.")]
 
 
-@operation("GET", "/v1/whoami", role="read", served_by="any_node")
+@operation("GET", "/v1/whoami", role="read", users="all", served_by="any_node")
 async def whoami(request: Request) -> CallerJson:
-    """Show the role of this request's token."""
-    return {"role": request.scope[ROLE], "token": request.scope[CALLER], "node": node_of(request).node_name}
+    """Show the caller's name and role."""
+    caller = caller_of_request(request)
+    return {
+        "role": caller.role,
+        "name": caller.name,
+        "expires_at_utc": caller.expires_at_utc,
+        "token": caller.token,
+        "node": node_of(request).node_name,
+    }
 
 
 @operation("GET", "/v1/tokens", role="read")
@@ -135,9 +172,11 @@ async def tokens(request: Request) -> TokensJson:
             "role": token.role,
             "label": token.label,
             "job": token.job or None,
+            "user": token.user or None,
+            "max_gpus": quota_of(state, token.owner),
             "created_at_utc": token.created_at_utc,
             "uses_left": None,
-            "expires_at_utc": None,
+            "expires_at_utc": token.expires_at_utc,
             "node": None,
         }
         for token in state.tokens.values()
@@ -148,6 +187,8 @@ async def tokens(request: Request) -> TokensJson:
             "role": "join",
             "label": "",
             "job": None,
+            "user": None,
+            "max_gpus": None,
             "created_at_utc": token.created_at_utc,
             "uses_left": token.uses_left,
             "expires_at_utc": token.expires_at_utc,
@@ -165,9 +206,31 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
     role, label = body.role, body.label
     if body.job and body.job in node.state.jobs and (name := node.state.jobs[JobId(body.job)].name) != body.job:
         raise invalid("job", f"{body.job} is a job id, but a key is bound to a name", f"use {name}")
+    if role == "user" and body.user in ("root", admin_name(os.geteuid())):
+        problem = f"{body.user} is the name of the unix socket's admin, whose secrets the token could use"
+        raise Refused(f"user: {problem}", hint="choose another name", field="user")
     token_id, secret, digest = node.new_token()
-    await node.propose(CreateToken(token=TokenId(token_id), role=role, digest=digest, label=label, job=body.job or ""))
-    document: NewTokenJson = {"id": token_id, "role": role, "label": label, "job": body.job, "token": secret}
+    command = CreateToken(
+        token=TokenId(token_id),
+        role=role,
+        digest=digest,
+        label=label,
+        job=body.job or "",
+        user=body.user or "",
+        expires_at_utc=None if body.lasts_seconds is None else node.now_utc() + body.lasts_seconds,
+        max_gpus_milli=None if body.max_gpus is None else round(body.max_gpus * MILLI),
+    )
+    await node.propose(command)
+    document: NewTokenJson = {
+        "id": token_id,
+        "role": role,
+        "label": label,
+        "job": body.job,
+        "user": body.user,
+        "max_gpus": quota_of(node.state, body.user or token_owner(token_id)),
+        "expires_at_utc": command.expires_at_utc,
+        "token": secret,
+    }
     return json_response(document, 201, {"Cache-Control": "no-store"})
 
 

@@ -14,6 +14,7 @@ from gpulayer.api.http.request_context import node_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.jobs import SpecificationInForce, warning_of
+from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
 from gpulayer.core.cluster.submission import BATCH_UPDATES
 from gpulayer.core.views.resolve import resolve_job
@@ -47,7 +48,7 @@ class _Revision(TypedDict):
 _History: TypeAlias = Annotated[list[_Revision], Meta(title="History")]
 
 
-@operation("POST", "/v1/jobs/{job}/update", role="submit", status=202, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/update", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def update(request: Request, body: UpdateBody) -> UpdatedJson:
     """Start a rolling update of a service. If nothing differs, no revision is created.
 
@@ -62,7 +63,9 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
         assert body.changes is not None
         document, scales = merged(spec_to_json(job.spec), body.changes), "replicas" in body.changes
     if job.spec.kind == "batch" and body.changes and body.changes.keys() <= set(BATCH_UPDATES) and not body.renew:
-        return await _updated_batch(node_of(request), job, spec_from_json(document))
+        return await _updated_batch(
+            node_of(request), job, for_user(spec_from_json(document), job.spec.requirements.user)
+        )
     if job.spec.kind == "batch" and job.stopping is None:
         hint = "for any other change, cancel it and submit it again"
         raise Refused(f"{job.name} is a batch job, so only {', '.join(BATCH_UPDATES)} can change", hint=hint)
@@ -86,7 +89,7 @@ async def _updated_batch(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJs
     return {"id": job.id, "name": job.name, "revision": revision, "was": revision, "changed": changed, "warning": None}
 
 
-@operation("POST", "/v1/jobs/{job}/rollback", role="submit", status=202, errors=(404, 409, 507))
+@operation("POST", "/v1/jobs/{job}/rollback", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
     """Update a service to an earlier revision."""
     job = resolve_job(node_of(request).state, request.path_params["job"])
@@ -129,6 +132,9 @@ async def _updated(
     back_to: int = 0,
 ) -> UpdatedJson:
     node = node_of(request)
+    spec = for_user(spec, job.spec.requirements.user)
+    check_options(request, spec, job.spec)
+    await check_bundle(request, spec)
     if spec.node != job.spec.node:
         require_pinned_node(node.state, spec)
     if spec.bundle is not None and spec.bundle != job.spec.bundle:
@@ -158,7 +164,7 @@ async def _updated(
     }
 
 
-@operation("GET", "/v1/jobs/{job}/history", role="submit", served_by="log_replica", errors=(404,))
+@operation("GET", "/v1/jobs/{job}/history", role="submit", users="own", served_by="log_replica", errors=(404,))
 async def history(request: Request) -> _History:
     """List a job's retained revisions, newest first. Their environments may contain secrets."""
     job = resolve_job(node_of(request).state, request.path_params["job"])

@@ -58,7 +58,7 @@ class _Service(Struct, frozen=True, kw_only=True):
         return {"node": node.name, "url": url, "tcp": tcp}
 
 
-@operation("GET", "/v1/jobs/{job}/url", role="read", served_by="any_node", errors=(404, 409))
+@operation("GET", "/v1/jobs/{job}/url", role="read", users="all", served_by="any_node", errors=(404, 409))
 async def job_url(request: Request, query: _Query) -> UrlJson:
     """Show the lasting addresses of an exposed service, or of one of its replicas."""
     current, text = views_of(request).now(), request.path_params["job"]

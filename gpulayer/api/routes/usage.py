@@ -70,7 +70,7 @@ class UsageJson(TypedDict):
     is_exact: Annotated[bool, doc("False if the window cuts merged records, which then count in proportion.")]
 
 
-@operation("GET", "/v1/usage", role="read", responses={200: Content(json=UsageJson)})
+@operation("GET", "/v1/usage", role="read", users="all", responses={200: Content(json=UsageJson)})
 async def usage(request: Request, query: _Query) -> Response:
     """Report the GPU-hours that jobs held in a window of time."""
     node = node_of(request)

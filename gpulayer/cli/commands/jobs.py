@@ -55,6 +55,8 @@ def job_list(
     *,
     state: Literal["live", "ended", "all"] = "live",
     all: bool = False,
+    mine: bool = False,
+    owner: str | None = None,
     stale: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
@@ -69,13 +71,20 @@ def job_list(
         Which jobs to list. Default: live.
     all
         The same as --state all.
+    mine
+        Only your own jobs.
+    owner
+        Only the jobs of this owner.
     stale
         Read the node's own log replica, which also works without a leader.
     """
-    found = connection.client().jobs("all" if all else state, stale)
+    found = connection.client().jobs("all" if all else state, stale, mine=mine, owner=owner)
     if json:
         say_json(found)
         return
+    # Scripts may split the table of a cluster with one owner by position.
+    is_shared = len({job.get("owner") for job in found} - {None}) > 1 or any(job.get("user_job") for job in found)
+    of_owner = ("OWNER",) if is_shared else ()
     rows = [
         Row(
             (
@@ -87,16 +96,17 @@ def job_list(
                 job["restarts"],
                 f"{job['gpus']:g}" if job["gpus"] else "-",
                 ago(job["submitted_at_utc"]),
+                *((job.get("owner") or "-",) if is_shared else ()),
                 location(job) or "-",
                 _list_reason(job),
             )
         )
         for job in found
     ]
-    headers = ("NAME", "ID", "KIND", "STATE", "READY", "RESTARTS", "GPUS", "AGE", "WHERE", "REASON")
+    headers = ("NAME", "ID", "KIND", "STATE", "READY", "RESTARTS", "GPUS", "AGE", *of_owner, "WHERE", "REASON")
     # The id is needed only to tell apart jobs of the same name.
     optional = ["ID"] if len({job["name"] for job in found}) == len(found) else []
-    optional += ["KIND", "AGE", "GPUS", "RESTARTS"]
+    optional += ["KIND", "AGE", "GPUS", "RESTARTS", *of_owner]
     names = ("NAME", "WHERE") if any(len(location(job)) > _ENDPOINT_WIDTH for job in found) else ("NAME",)
     fitted_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
 
@@ -149,7 +159,8 @@ def say_status(found: Mapping[str, Any], count: int, addresses: Sequence[str] = 
     if found["command"]:
         say(f"command: {clean(shlex.join(found['command']))}")
     ended_text = f", ended {ago(found['ended_at_utc'])} ago" if found["ended_at_utc"] else ""
-    say(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text})")
+    by = f" by {found['owner']}" if found.get("owner") else ""
+    say(f"submitted: {utc(found['submitted_at_utc'])} ({ago(found['submitted_at_utc'])} ago{ended_text}){by}")
     if gateway := found.get("gateway"):
         say(f"gateway: {_gateway_text(gateway)}")
     for line in addresses:

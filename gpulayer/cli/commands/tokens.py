@@ -1,8 +1,9 @@
-"""gpulayer token create, list and revoke."""
+"""gpulayer token create, list and revoke, and gpulayer whoami."""
 
 from __future__ import annotations
 
 import shlex
+import time
 from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
@@ -17,7 +18,9 @@ from gpulayer.model.units import format_duration, parse_duration
 
 def token_create(
     *,
-    role: Literal["admin", "submit", "read", "invoke"] | None = None,
+    role: Literal["admin", "submit", "read", "user", "invoke"] | None = None,
+    user: str | None = None,
+    max_gpus: float | None = None,
     job: str | None = None,
     label: str = "",
     join: bool = False,
@@ -35,8 +38,13 @@ def token_create(
     Parameters
     ----------
     role
-        Create an API token. read can view status and logs. submit can also submit, change and cancel any job, and read
-        its environment. admin can do everything. invoke can only call exposed services through the gateway.
+        Create an API token. user can view the cluster, and run and manage its own unprivileged jobs. read can view the
+        status and logs of all jobs. submit can also submit, change and enter any job. admin can do everything. invoke
+        can only call exposed services through the gateway.
+    user
+        The person who holds the token, and owns its jobs and secrets. Required with --role user.
+    max_gpus
+        Set the quota of that owner: the most GPUs that their jobs may hold together.
     job
         With --role invoke: the name of the only service that the token may call. Default: all.
     label
@@ -46,7 +54,7 @@ def token_create(
     uses
         How many hosts it admits. Default: 1.
     lasts
-        How long the join token is valid, such as 15m or 24h. Default: 1h.
+        How long the token is valid, such as 15m or 90d. Default: 1h for a join token, else until it is revoked.
     advertise
         The address to join through. Default: this node's. Use 127.0.0.1 for more nodes on this host.
     node
@@ -60,6 +68,8 @@ def token_create(
             raise InvalidRequest(
                 "--join cannot be combined with --role or --label", hint="create the two tokens separately"
             )
+        if user is not None or max_gpus is not None:
+            raise InvalidRequest("--user and --max-gpus require --role", hint="remove them, or remove --join")
         seconds = parse_duration(lasts if lasts is not None else "1h", "--for")
         made = client.create_join_token(
             uses=1 if uses is None else uses, lasts_seconds=seconds, advertise=advertise or "", node=node
@@ -82,16 +92,24 @@ def token_create(
     if role is None:
         raise InvalidRequest(
             "the kind of token was not given",
-            hint="use --role admin, submit or read for the API, invoke for the gateway, or --join for a new host",
+            hint="use --role admin, submit, read or user for the API, invoke for the gateway, or --join for a new host",
         )
-    if uses is not None or lasts is not None or advertise is not None or node is not None:
-        raise InvalidRequest("--uses, --for, --advertise and --node require --join", hint="add --join, or remove them")
-    made = client.create_token(role, label, job=job)
+    if uses is not None or advertise is not None or node is not None:
+        raise InvalidRequest("--uses, --advertise and --node require --join", hint="add --join, or remove them")
+    if role == "user" and user is None:
+        raise InvalidRequest("--role user requires --user", hint="name the person, as in --user alice")
+    if role == "invoke" and (user is not None or lasts is not None or max_gpus is not None):
+        raise InvalidRequest("--role invoke cannot be combined with --user, --for or --max-gpus", hint="remove them")
+    lasts_seconds = None if lasts is None else parse_duration(lasts, "--for")
+    made = client.create_token(role, label, job=job, user=user, lasts_seconds=lasts_seconds, max_gpus=max_gpus)
     if json:
         say_json(made)
         return
     say(made["token"])
     scope = f" for {'all services' if job is None else f'service {job}'}" if role == "invoke" else ""
+    scope += f" for {user}" if user else ""
+    scope += "" if made.get("max_gpus") is None else f", with a GPU quota of {made['max_gpus']:g}"
+    scope += "" if lasts is None else f", until {utc(made['expires_at_utc'])}"
     note(f"role {made['role']}{scope}; revoke it with: gpulayer token revoke {made['id']}")
 
 
@@ -117,14 +135,15 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
             (
                 token["id"],
                 token["role"],
+                token.get("user") or "-",
                 _job_of(token),
                 utc(token["created_at_utc"]),
-                token["label"] or _left_of(token),
+                "; ".join(filter(None, (token["label"], _left_of(token)))),
             )
         )
         for token in found
     ]
-    fitted_table(("ID", "ROLE", "JOB", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
+    fitted_table(("ID", "ROLE", "USER", "JOB", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
 
 
 def _job_of(token: dict[str, Any]) -> str:
@@ -133,10 +152,24 @@ def _job_of(token: dict[str, Any]) -> str:
 
 def _left_of(token: dict[str, Any]) -> str:
     if token["uses_left"] is None:
-        return ""
+        return _expiry(token["expires_at_utc"])
     uses = "1 use" if token["uses_left"] == 1 else f"{token['uses_left']} uses"
     whose = f"for node {token['node']}: " if token["node"] is not None else ""
     return f"{whose}{uses} left, until {utc(token['expires_at_utc'])}"
+
+
+def _expiry(at_utc: float | None) -> str:
+    return "" if at_utc is None else f"{'until' if at_utc > time.time() else 'expired'} {utc(at_utc)}"
+
+
+def whoami(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Show your role, and the name that owns your jobs and secrets."""
+    found = connection.client().whoami()
+    if json:
+        say_json(found)
+        return
+    how = "the local socket" if found["token"] is None else f"token {found['token']}"
+    say(f"{found['name']}, with the role {found['role']} through {how} {_expiry(found['expires_at_utc'])}".strip())
 
 
 def token_revoke(token_id: str, /, *, connection: Connection = LOCAL) -> None:

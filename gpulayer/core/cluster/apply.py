@@ -28,6 +28,7 @@ from gpulayer.core.cluster import (
     maintenance,
     node_blocks,
     plans,
+    quota_changes,
     registry,
     relocation,
     retries,
@@ -76,7 +77,8 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     at_utc = max(state.time_utc, entry.at_utc) if math.isfinite(entry.at_utc) else state.time_utc
     stamped = replace(state, index=entry.index, term=entry.term, time_utc=at_utc)
     applied = _applied(stamped, entry.command)
-    return replace(applied, events=_numbered(applied.events, entry.index))
+    events = _numbered(applied.events, entry.index)
+    return replace(applied, events=tuple(event.made_by(entry.by) for event in events) if entry.by else events)
 
 
 def _applied(state: ClusterState, command: cmd.Command) -> Applied:
@@ -179,6 +181,8 @@ def _applied(state: ClusterState, command: cmd.Command) -> Applied:
             return secrets.set_secret(state, command)
         case cmd.RemoveSecret():
             return secrets.remove_secret(state, command)
+        case cmd.SetQuota():
+            return quota_changes.set_quota(state, command)
         case _:
             assert_never(command)
 

@@ -154,12 +154,11 @@ class RestartReplicas(Struct, frozen=True, kw_only=True):
 
 
 class HoldReplica(Struct, frozen=True, kw_only=True):
-    """Hold a service's replica, or release it if `held` is false. `by` names the caller in the event."""
+    """Hold a service's replica, or release it if `held` is false."""
 
     job: JobId
     replica: int
     held: bool
-    by: str
 
 
 class ScaleJob(Struct, frozen=True, kw_only=True):
@@ -487,6 +486,17 @@ class CreateToken(Struct, frozen=True, kw_only=True):
     digest: str
     label: str = ""
     job: str = ""
+    user: str = ""
+    expires_at_utc: float | None = None
+    max_gpus_milli: int | None = None
+    """Also set the quota of the token's owner."""
+
+
+class SetQuota(Struct, frozen=True, kw_only=True):
+    """Limit the GPUs that an owner's jobs hold together. None removes the limit. Nothing that runs is stopped."""
+
+    owner: str
+    gpus_milli: int | None
 
 
 class RevokeToken(Struct, frozen=True, kw_only=True):
@@ -558,6 +568,7 @@ Command: TypeAlias = (
     | ForgetJobs
     | CreateToken
     | RevokeToken
+    | SetQuota
     | SetSecret
     | RemoveSecret
 )
@@ -570,3 +581,5 @@ class LogEntry(Struct, frozen=True, kw_only=True):
     term: int
     at_utc: float
     command: Command
+    by: str = ""
+    """Who asked for it; empty for the cluster's own decisions. It affects only the events."""

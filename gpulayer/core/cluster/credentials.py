@@ -10,7 +10,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
+from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.commands import (
     CreateJoinToken,
     CreateToken,
@@ -18,11 +18,14 @@ from gpulayer.core.cluster.commands import (
     InstallKey,
     RetireKey,
     RevokeToken,
+    SetQuota,
     UseKey,
 )
+from gpulayer.core.cluster.quota_changes import set_quota
 from gpulayer.model.cluster import ROLES, ClusterState, Token
 from gpulayer.model.gateway import KEYS_MAX
 from gpulayer.model.ids import NAME_PATTERN, TokenId
+from gpulayer.model.owners import USER_PATTERN
 from gpulayer.model.trust import JOIN_SECONDS_MAX, JOIN_USES_MAX, GossipKey, JoinToken, KeyRing, Rotation
 from gpulayer.model.units import counted, format_duration
 
@@ -140,6 +143,8 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
             "only an invoke token can be limited to a service",
             "use --role invoke and the name of a service",
         )
+    if not USER_PATTERN.fullmatch(command.user) if command.user else command.role == "user":
+        return rejected(state, "invalid_request", "the token needs a valid user name", "use --user NAME")
     if command.role == "invoke" and sum(token.role == "invoke" for token in state.tokens.values()) >= KEYS_MAX:
         return rejected(
             state,
@@ -156,13 +161,20 @@ def create_token(state: ClusterState, command: CreateToken) -> Applied:
         digest=command.digest,
         label=command.label,
         job=command.job,
+        user=command.user,
+        expires_at_utc=command.expires_at_utc,
         created_at_utc=state.time_utc,
     )
     created = replace(state, tokens={**state.tokens, token.id: token})
     label = f" ({token.label})" if token.label else ""
-    scope = f" for service {token.job}" if token.job else ""
+    scope = f" for service {token.job}" if token.job else f" for {token.user}" if token.user else ""
     event = event_of(created, "token.created", f"token {token.id}{label} with role {token.role} created{scope}")
-    return Applied(state=created, result=Accepted(), events=(event,))
+    if command.max_gpus_milli is None:
+        return Applied(state=created, result=Accepted(), events=(event,))
+    limited = set_quota(created, SetQuota(owner=token.owner, gpus_milli=command.max_gpus_milli))
+    if isinstance(limited.result, Rejected):
+        return Applied(state=state, result=limited.result)
+    return replace(limited, events=(event, *limited.events))
 
 
 def create_join_token(state: ClusterState, command: CreateJoinToken) -> Applied:

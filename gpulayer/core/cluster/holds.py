@@ -30,7 +30,7 @@ def hold_replica(state: ClusterState, command: HoldReplica) -> Applied:
     serial = replica.assignment.restart_serial + (1 if command.held else 0)
     replica = with_primary(replica, replace(replica.assignment, held=command.held, restart_serial=serial))
     kind, text = ("replica.held", "held") if command.held else ("replica.hold_released", "hold released")
-    event = event_of(state, kind, f"{job.name}.{index}: {text} by {command.by}", job=job.id, replica=index)
+    event = event_of(state, kind, f"{job.name}.{index}: {text}", job=job.id, replica=index)
     return Applied(state=with_job(state, with_replica(job, replica)), result=accepted, events=(event,))
 
 

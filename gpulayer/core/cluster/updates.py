@@ -56,6 +56,8 @@ def update_job(state: ClusterState, command: UpdateJob) -> Applied:
             f"check gpulayer job history {job.name} for the concurrent update, then retry",
         )
     fixed = {"kind": job.spec.kind, "name": job.name, "on_worker_loss": job.spec.on_worker_loss}
+    if spec.requirements.user != job.spec.requirements.user:
+        return rejected(state, "refused", f"an update cannot change the account of {job.name}")
     for what, value in fixed.items():
         if getattr(spec, what) != value:
             return rejected(

@@ -157,6 +157,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     rollout: Rollout | None = None
     rolled_back: RolledBack | None = None
     tasks: TasksView | None = None
+    owner: str = ""
 
     @property
     def ready(self) -> int:
@@ -217,6 +218,7 @@ def job_view(
     return JobView(
         id=job.id,
         name=job.name,
+        owner=job.owner,
         kind=job.spec.kind,
         revision=job.revision,
         state=state,

@@ -308,14 +308,14 @@ class RaftServer:
         """Return cluster time. It keeps advancing if the wall clock is set back, so that timeouts expire."""
         return max(self.callbacks.now_utc(), self._stamped_utc + now() - self._stamped_at)
 
-    async def propose(self, command: Command) -> Accepted:
+    async def propose(self, command: Command, *, by: str = "") -> Accepted:
         """Commit a command, and return once it is durable on a quorum and applied locally.
 
         Raise the command's rejection, NotLeader or StorageFailed (not committed), or OutcomeUnknown (outcome unknown).
         """
-        return await self.propose_nowait(command).wait()
+        return await self.propose_nowait(command, by=by).wait()
 
-    def propose_nowait(self, command: Command) -> Proposal:
+    def propose_nowait(self, command: Command, *, by: str = "") -> Proposal:
         """Propose a command without waiting. Commands enter the log in call order."""
         proposal = Proposal(command, proposed_at=now())
         ends_something = isinstance(command, ENDING)
@@ -327,7 +327,7 @@ class RaftServer:
             proposal.resolve(refused)
         else:
             id = self._pending.add(proposal)
-            self._wanted.append(CommandWanted(id=id, command=command, at_utc=self.now_utc()))
+            self._wanted.append(CommandWanted(id=id, command=command, at_utc=self.now_utc(), by=by))
             if len(self._wanted) == 1:
                 # Commands that arrive before the next step join this batch.
                 self._inbox.put_nowait(CommandsWanted())

@@ -38,14 +38,15 @@ class NodeEvents:
             data = (*said.data, ("attempt", str(attempt.attempt)))
             self._add(said.kind, said.text, self._name, data, job=replica.job, replica=replica.index)
 
-    def report_access(self, attempt: AttemptId, kind: str, text: str, *, is_frequent: bool) -> None:
+    def report_access(self, attempt: AttemptId, kind: str, text: str, *, by: str, is_frequent: bool) -> None:
         """Record that a user has reached into a replica. A frequent access is recorded once a minute."""
+        text = f"{by} {text}"
         if is_frequent:
             now = time.monotonic()
             self._accessed_at = {key: at for key, at in self._accessed_at.items() if now - at < ACCESS_SECONDS}
             if self._accessed_at.setdefault((attempt, text), now) != now:
                 return
-        self.announce(attempt, Announce(kind=kind, text=text), to_feed=True)
+        self.announce(attempt, Announce(kind=kind, text=text, data=(("by", by),)), to_feed=True)
 
     def keep_member_change(self, change: MemberChanged) -> None:
         """Keep a membership change, in case this node becomes the next leader."""

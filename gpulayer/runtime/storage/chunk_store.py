@@ -101,7 +101,7 @@ class ChunkStore:
         Marks the bundle's chunks as used. With `needs_space`, raises OSError unless all the missing data would fit.
         """
         try:
-            sizes = self._chunks_of(digest)
+            sizes = self.chunks_of(digest)
         except ChunksMissing as error:
             return error.digests
         absent = [each for each in sizes if not self._touch(each)]
@@ -118,7 +118,7 @@ class ChunkStore:
     def verify(self, digest: str) -> int:
         """Read all of a bundle, which deletes its corrupt chunks. Returns the number of chunks known to be missing."""
         try:
-            chunks = self._chunks_of(digest)
+            chunks = self.chunks_of(digest)
         except ChunksMissing as error:
             return len(error.digests)
         missing = 0
@@ -129,7 +129,7 @@ class ChunkStore:
                 missing += 1
         return missing
 
-    def _chunks_of(self, digest: str) -> dict[str, int]:
+    def chunks_of(self, digest: str) -> dict[str, int]:
         """Return a bundle's chunks with their sizes. The manifest's chunks count as 0."""
         pages, groups = self.manifest(digest)
         sizes = dict.fromkeys((digest, *pages), 0)
@@ -155,7 +155,7 @@ class ChunkStore:
         kept: set[str] = set()
         for digest in needed:
             with suppress(ChunksMissing, InvalidRequest):  # this node is not one of the bundle's holders
-                kept.update(self._chunks_of(digest))
+                kept.update(self.chunks_of(digest))
         cached = []
         for name in set(os.listdir(self.root)) - kept:
             with suppress(FileNotFoundError):

@@ -133,6 +133,8 @@ class TaskIndicesJson(TypedDict):
 
 
 class _JobFields(Named):
+    owner: Annotated[str | None, doc("Who submitted it; null if that was not recorded.")]
+    user_job: Annotated[bool, doc("It was submitted with the role user, and runs under an unprivileged account.")]
     kind: Kind
     state: JobState
     reason: ReasonJson | None
@@ -216,7 +218,7 @@ class _Image(TypedDict):
 class JobStatusJson(_JobFields):
     gateway: Annotated[_Gateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
-    command: list[str]
+    command: Annotated[list[str], doc("Empty for a user who does not own the job, like all of its output.")]
     image: Annotated[_Image | None, doc("null for a job that runs without a container.")]
     on_replica_end: Literal["stop", "keep"]
     rollout: Annotated[_Rollout | None, doc("Set while an update is in progress.")]
@@ -276,6 +278,8 @@ def _job_fields(view: JobView, spec: JobSpec) -> _JobFields:
     return {
         "id": view.id,
         "name": view.name,
+        "owner": view.owner or None,
+        "user_job": spec.requirements.user is not None,
         "kind": view.kind,
         "state": view.state,
         "reason": reason_to_json(view.reason),
@@ -376,6 +380,18 @@ def full_status(
             for replica in view.replicas
         ],
     }
+
+
+def without_private(status: JobStatusJson) -> JobStatusJson:
+    """Remove the command and everything that the job has written."""
+    return {**status, "command": [], "replicas": [_without_output(each) for each in status["replicas"]]}
+
+
+def _without_output(replica: ReplicaJson) -> ReplicaJson:
+    check = replica["check"]
+    if check is not None and check["last"] is not None:
+        check = {**check, "last": {**check["last"], "output": ""}}
+    return {**replica, "check": check, "sandbox": None, "last_lines": []}
 
 
 def image_digest(spec: JobSpec) -> str | None:

@@ -223,8 +223,8 @@ class ActivityReported(Struct, frozen=True, kw_only=True):
 class RequestHead(WithSecrets, frozen=True, kw_only=True):
     """An API request forwarded to another node.
 
-    `role` is `admin` for a request from the unix socket, `node` for the node's own request, and `token` for one that
-    the receiver authorizes by `token_digest`. The token itself is never forwarded.
+    `role` is `admin` or `user` for a request from the unix socket, `node` for the node's own request, and `token` for
+    one that the receiver authorizes by `token_digest`. The token itself is never forwarded.
     """
 
     secrets: ClassVar = ("body",)
@@ -239,6 +239,8 @@ class RequestHead(WithSecrets, frozen=True, kw_only=True):
     body: bytes = b""
     is_duplex: bool = False
     """After status 200, the body continues in RequestParts. The stream then serves no other request."""
+    user: str = ""
+    """The account at the unix socket, or the person for whom the node acts."""
 
 
 class RequestPart(Struct, frozen=True, kw_only=True):

@@ -1,0 +1,65 @@
+"""Decide what a caller may do: by its role, and for the role `user` also by the job's owner."""
+
+from __future__ import annotations
+
+from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.operations import Operation
+from gpulayer.api.http.problems import no_such_path
+from gpulayer.core.views.resolve import resolve_job
+from gpulayer.model.cluster import ROLES, ClusterState, Job
+from gpulayer.model.errors import GpulayerError, PermissionDenied
+
+
+def check_role(caller: Caller | None, operation: Operation) -> None:
+    """Raise unless the caller's role may use the operation."""
+    needed = operation.role
+    if needed == "public":
+        return
+    assert caller is not None
+    if needed == "peer":
+        if not caller.is_node:
+            raise no_such_path(operation.path)
+    elif caller.role == "invoke":
+        raise PermissionDenied(
+            "this token has the role invoke, which can only call services through a gateway",
+            hint=f"send it to the service's URL; for the API, use gpulayer token create --role {needed}",
+            parameters={"role": caller.role, "needed": needed},
+        )
+    elif operation.users == "none" if caller.role == "user" else ROLES.index(caller.role) > ROLES.index(needed):
+        holder = "this token" if caller.token else f"the account {caller.name}"
+        raise PermissionDenied(
+            f"{operation.method} {operation.path} needs the role {needed}, but {holder} has {caller.role}",
+            hint=f"ask an admin for a token: gpulayer token create --role {needed}",
+            parameters={"role": caller.role, "needed": needed},
+        )
+
+
+def job_for_user(state: ClusterState, caller: Caller, operation: Operation, text: str) -> str:
+    """Return the `{job}` of a user's request, for a handler that resolves it in `state` before its first await.
+
+    Among ended jobs of one name, the user's own comes first. Raises PermissionDenied for somebody else's job, if the
+    operation is only for their own.
+    """
+    name, dot, replica = text.partition(".")
+    try:
+        job = resolve_job(state, name)
+    except GpulayerError:
+        return text  # the handler reports it
+    if caller.may_enter(job):
+        return text
+    namesakes = [each for each in state.jobs.values() if each.name == name and caller.may_enter(each)]
+    own = max(namesakes, key=lambda each: each.submitted_at_index, default=None)
+    if own is not None and not job.is_live and state.live_job_named(own.id) is None:
+        return f"{own.id}{dot}{replica}"
+    if operation.users == "own":
+        raise not_own(caller, job.name, job.owner, own)
+    return text
+
+
+def not_own(caller: Caller, name: str, owner: str | None, instead: Job | None = None) -> PermissionDenied:
+    if owner == caller.name:
+        problem = f"job {name} was submitted with a role other than user, so it may run with more rights than a user"
+    else:
+        problem = f"job {name} belongs to {owner or 'nobody'}, and the role user is limited to its own jobs"
+    hint = "see gpulayer job list --mine" if instead is None else f"your own job {name} has the id {instead.id}"
+    return PermissionDenied(problem, hint=hint, parameters={"role": caller.role, "needed": "submit"})

@@ -1,0 +1,38 @@
+"""The authenticated sender of a request."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+
+from msgspec import Struct
+
+from gpulayer.model.cluster import Job, Role
+from gpulayer.model.ids import TokenId
+
+ACTOR: ContextVar[str] = ContextVar("actor", default="")
+"""The name of the current request's caller. Every command and event that the request causes carries it."""
+
+
+class Caller(Struct, frozen=True, kw_only=True):
+    role: Role
+    name: str = ""
+    """The owner of what it creates (model/owners.py). Empty if an older node has forwarded the request."""
+    token: TokenId | None = None
+    """None if the caller needed no token."""
+    digest: str = ""
+    """The digest of the token's secret."""
+    expires_at_utc: float | None = None
+    is_node: bool = False
+    """Another daemon of the cluster."""
+
+    @property
+    def user(self) -> str | None:
+        """Its name if it has the role `user`, as in `Requirements.user`."""
+        return self.name if self.role == "user" else None
+
+    def may_enter(self, job: Job) -> bool:
+        """Return whether the job's owner keeps this caller from nothing that its role allows.
+
+        The owner's name is not enough for a user: a job that they submitted with another role may run as the daemon.
+        """
+        return self.user in (None, job.spec.requirements.user)

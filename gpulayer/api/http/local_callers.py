@@ -1,0 +1,57 @@
+"""Identify the callers of the unix socket by their peer credentials."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import socket
+import struct
+from functools import cache
+
+import trio
+
+from gpulayer.api.http.caller import Caller
+from gpulayer.model.errors import PermissionDenied, Unreachable
+from gpulayer.model.owners import USER_PATTERN
+
+# struct ucred: pid, uid and gid (unix(7)).
+_CREDENTIALS = struct.Struct("iII")
+# The user database may be a directory service.
+LOOKUP_SECONDS_MAX = 5.0
+_lookups = trio.CapacityLimiter(4)
+
+
+def peer_uid(connection: trio.socket.SocketType) -> int:
+    raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(raw)[1])
+
+
+def is_admin(uid: int) -> bool:
+    return uid in (0, os.geteuid())
+
+
+@cache
+def admin_name(uid: int) -> str:
+    """Return the owner name of root or of the daemon's own account."""
+    return _name_of(uid) or f"uid-{uid}"
+
+
+async def local_caller(uid: int, *, admits_users: bool) -> Caller:
+    """Return the caller with this uid. The socket's mode has already limited who can connect."""
+    if is_admin(uid) or not admits_users:
+        return Caller(role="admin", name=admin_name(uid))
+    with trio.move_on_after(LOOKUP_SECONDS_MAX):
+        if name := await trio.to_thread.run_sync(_name_of, uid, limiter=_lookups, abandon_on_cancel=True):
+            return Caller(role="user", name=name)
+        raise PermissionDenied(f"uid {uid} has no valid account name on this host", hint="ask an admin for a token")
+    raise Unreachable(
+        f"the user database did not respond within {LOOKUP_SECONDS_MAX:g}s", hint="try again, or use a token"
+    )
+
+
+def _name_of(uid: int) -> str | None:
+    try:
+        name = pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return None
+    return name if USER_PATTERN.fullmatch(name) else None

@@ -1,0 +1,82 @@
+"""List, set and remove the owners' GPU quotas."""
+
+from collections import Counter
+from typing import Annotated, TypeAlias, TypedDict
+
+from msgspec import Meta, Struct
+from starlette.requests import Request
+from starlette.responses import Response
+
+from gpulayer.api.http.operations import Content, operation
+from gpulayer.api.http.request_context import node_of
+from gpulayer.core.cluster.commands import SetQuota
+from gpulayer.model.cluster import ClusterState
+from gpulayer.model.errors import NotFound
+from gpulayer.model.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
+from gpulayer.model.units import MILLI
+from gpulayer.wire.api.fields import shown
+from gpulayer.wire.api.job_spec import share
+from gpulayer.wire.api.request_structs import hint
+from gpulayer.wire.api.schema import Share, doc
+
+Gpus: TypeAlias = Annotated[float, Meta(ge=0, le=QUOTA_GPUS_MAX)]
+
+
+class QuotaBody(Struct, frozen=True):
+    max_gpus: Annotated[Gpus, hint("use a number of GPUs, such as 4 or 0.5")]
+
+
+class QuotaJson(TypedDict):
+    owner: str
+    max_gpus: Annotated[Share | None, doc("Null if the owner has no quota.")]
+    held_gpus: Share
+
+
+class QuotasJson(TypedDict):
+    quotas: list[QuotaJson]
+
+
+def quota_of(state: ClusterState, owner: str) -> float | None:
+    return share(state.quotas[owner]) if owner in state.quotas else None
+
+
+@operation("GET", "/v1/quotas", role="read", users="all")
+async def quotas(request: Request) -> QuotasJson:
+    """List the owners who have a quota or hold GPUs."""
+    state = node_of(request).state
+    held = _held(state)
+    return {"quotas": [_document(state, owner, held) for owner in sorted({*state.quotas, *held} - {""})]}
+
+
+@operation("POST", "/v1/quotas/{owner}", role="admin", errors=(404, 409, 507))
+async def set_quota(request: Request, body: QuotaBody) -> QuotaJson:
+    """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped."""
+    node, owner = node_of(request), _owner(request)
+    await node.propose(SetQuota(owner=owner, gpus_milli=round(body.max_gpus * MILLI)))
+    return _document(node.state, owner, _held(node.state))
+
+
+@operation("DELETE", "/v1/quotas/{owner}", role="admin", responses={204: Content()}, errors=(404, 409, 507))
+async def remove_quota(request: Request) -> Response:
+    """Remove an owner's quota."""
+    await node_of(request).propose(SetQuota(owner=_owner(request), gpus_milli=None))
+    return Response(status_code=204)
+
+
+def _owner(request: Request) -> str:
+    owner: str = request.path_params["owner"]
+    if not OWNER_PATTERN.fullmatch(owner):
+        raise NotFound(f"{shown(owner)} cannot be an owner", hint="use the name of a user, such as alice")
+    return owner
+
+
+def _held(state: ClusterState) -> Counter[str]:
+    held = Counter[str]()
+    for copy in state.instances():
+        for device in copy.devices:
+            held[state.jobs[copy.replica.job].owner] += device.milli
+    return held
+
+
+def _document(state: ClusterState, owner: str, held: Counter[str]) -> QuotaJson:
+    return {"owner": owner, "max_gpus": quota_of(state, owner), "held_gpus": share(held[owner])}

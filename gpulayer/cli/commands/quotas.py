@@ -1,0 +1,49 @@
+"""gpulayer quota list, set and remove."""
+
+from __future__ import annotations
+
+from gpulayer.cli.connection import LOCAL, Connection
+from gpulayer.cli.options import Json
+from gpulayer.cli.render import Row, fitted_table, note, say_json
+
+
+def quota_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
+    """List the owners who have a quota or hold GPUs."""
+    found = connection.client().quotas()
+    if json:
+        say_json(found)
+        return
+    rows = [
+        Row((each["owner"], f"{each['held_gpus']:g}", "-" if each["max_gpus"] is None else f"{each['max_gpus']:g}"))
+        for each in found
+    ]
+    fitted_table(("OWNER", "HELD GPUS", "MAX GPUS"), rows, is_whole_elsewhere=True)
+
+
+def quota_set(owner: str, /, *, max_gpus: float, json: Json = False, connection: Connection = LOCAL) -> None:
+    """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped.
+
+    Parameters
+    ----------
+    owner
+        The name of a user.
+    max_gpus
+        A number of GPUs, such as 4 or 0.5.
+    """
+    made = connection.client().set_quota(owner, max_gpus)
+    if json:
+        say_json(made)
+        return
+    note(f"the GPU quota of {owner} is {made['max_gpus']:g}, of which {made['held_gpus']:g} in use")
+
+
+def quota_remove(owner: str, /, *, connection: Connection = LOCAL) -> None:
+    """Remove an owner's quota.
+
+    Parameters
+    ----------
+    owner
+        A name from `gpulayer quota list`.
+    """
+    connection.client().remove_quota(owner)
+    note(f"removed the quota of {owner}")
