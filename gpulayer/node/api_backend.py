@@ -39,6 +39,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.member import DISK_LOW
 from gpulayer.model.node_view import Table
 from gpulayer.model.replica import ReplicaStatus, SandboxState
+from gpulayer.model.secret import Sealed
 from gpulayer.model.traffic import Traffic
 from gpulayer.node.activity.collector import SeriesCollector
 from gpulayer.node.activity.monitor import ActivityMonitor
@@ -57,6 +58,7 @@ from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.observe.lag import LagMonitor
+from gpulayer.runtime.pki.secret_keys import seal_value
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.chunk_store import ChunkStore
@@ -385,6 +387,9 @@ class Facade:
     def new_token(self) -> tuple[str, str, str]:
         secret = "gpl_" + secrets.token_urlsafe(32)
         return "t-" + secrets.token_hex(4), secret, sha256(secret.encode()).hexdigest()
+
+    def seal(self, value: str) -> Sealed:
+        return seal_value(value, self.state, self._config.secrets_keys, self.node_name)
 
     def new_secret(self) -> bytes:
         return secrets.token_bytes(32)

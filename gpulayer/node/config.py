@@ -31,6 +31,7 @@ from gpulayer.runtime.accelerators.declared import declared_accelerators, declar
 from gpulayer.runtime.accelerators.exclude import checked_exclusions
 from gpulayer.runtime.containers.settings import KEYS as CONTAINER_KEYS
 from gpulayer.runtime.containers.settings import EngineSettings, engine_settings
+from gpulayer.runtime.pki.secret_keys import SecretKey
 from gpulayer.wire.peer.join_secret import JoinSecret
 from gpulayer.wire.peer.join_token import JoinTokenText, parse_join_token
 
@@ -104,6 +105,9 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     join_secret_file: str = ""
     join_secret: JoinSecret | None = None
     """Read by startup.py, because other commands load the configuration too and may not read the file."""
+    secrets_key_file: str = ""
+    secrets_keys: tuple[SecretKey, ...] = ()
+    """Also read by startup.py."""
     bootstrap: tuple[str, ...] = ()
     """The names of the nodes that create the cluster together (node/membership/roll_call.py)."""
     name: str
@@ -162,6 +166,7 @@ _KNOWN: Mapping[str, Any] = {
     "join": list,
     "join_token_file": str,
     "join_secret_file": str,
+    "secrets_key_file": str,
     "bootstrap": list,
     "name": str,
     "log_format": str,
@@ -188,6 +193,7 @@ _ENVIRONMENT = (
     "gateway_port",
     "join_token_file",
     "join_secret_file",
+    "secrets_key_file",
     "name",
     "log_format",
     "voter",
@@ -268,6 +274,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         join_token=_join_token(options, environ, merged.get("join_token_file")),
         join_token_file=str(merged.get("join_token_file") or ""),
         join_secret_file=secret_file,
+        secrets_key_file=str(merged.get("secrets_key_file") or ""),
         bootstrap=_checked_bootstrap(options.bootstrap or table.get("bootstrap", ()), seeds, secret_file),
         name=_node_name(str(merged.get("name") or "")),
         name_is_derived=not merged.get("name"),

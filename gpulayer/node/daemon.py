@@ -72,6 +72,7 @@ from gpulayer.runtime.host.detect import detect_host
 from gpulayer.runtime.net.peer_sockets import PeerSockets
 from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.data_dir import DataDir, Membership, atomic_write, membership
 from gpulayer.runtime.storage.event_store import EventStore
@@ -150,6 +151,7 @@ class Daemon:
             cards=cards,
             attempts_found=self._attempts_found,
         )
+        self._secret_keys = SecretKeys(config.name, config.secrets_keys)
         self._supervisor = Supervisor(
             data_dir=data.path,
             node_id=self._node,
@@ -161,6 +163,7 @@ class Daemon:
             cgroups=config.cgroups,
             base_env=os.environ,
             node_env=dict(config.env),
+            secret_keys=self._secret_keys,
             volumes=dict(config.volumes),
             devices=self._devices,
             gpu_ids=config.gpu_ids,
@@ -341,6 +344,8 @@ class Daemon:
         for text in recovered.warnings:
             log.warning("orders.recovered", text=text)
         heard = recovered.heard
+        if peers is not None:
+            self._secret_keys.node_key = self._trust.secrets_key()
         self._context.leader_session = LeaderSession(
             store,
             heard,
@@ -356,6 +361,7 @@ class Daemon:
             on_registry=self._leadership.registry_learned,
             found=self._agent.found_here,
             on_lease=self._supervisor.renew_leases,
+            secrets_key=self._secret_keys.node_key,
         )
         if peers is not None:
             assert member is not None, "the node has bootstrapped or joined a cluster"

@@ -43,6 +43,7 @@ from gpulayer.runtime.net.handshake import ask_to_join
 from gpulayer.runtime.net.peer_sockets import PeerSockets, bind_peer_sockets
 from gpulayer.runtime.observe.logging_setup import configure_logs
 from gpulayer.runtime.pki.keystore import TrustFiles
+from gpulayer.runtime.pki.secret_keys import parse_key_file
 from gpulayer.runtime.storage.data_dir import (
     ABANDONED,
     DataDir,
@@ -69,6 +70,8 @@ def run(options: UpOptions) -> int:
     config = load_config(options, os.environ, uid=os.getuid())
     if path := config.join_secret_file:
         config = replace(config, join_secret=parse_join_secret(read_text(path, "join_secret_file"), path))
+    if path := config.secrets_key_file:
+        config = replace(config, secrets_keys=parse_key_file(read_text(path, "secrets_key_file"), path))
     # Override the parent's umask: the owner must have full access, and other users none.
     os.umask(0o077)
     configure_logs(config.log_format)

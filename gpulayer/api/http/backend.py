@@ -30,6 +30,7 @@ from gpulayer.model.gateway import Catalog
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.model.replica import ReplicaStatus, SandboxState
+from gpulayer.model.secret import Sealed
 from gpulayer.model.traffic import Traffic
 from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.process.session_command import Surroundings
@@ -243,6 +244,10 @@ class NodeFacade(Protocol):
     def new_job_id(self) -> JobId: ...
     def new_token(self) -> tuple[str, str, str]:
         """Return a token id, its secret, and the secret's SHA-256 digest in hex."""
+        ...
+
+    def seal(self, value: str) -> Sealed:
+        """Encrypt a secret's value for the log. Raises Refused."""
         ...
 
     def new_secret(self) -> bytes:

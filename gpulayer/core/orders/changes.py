@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.secrets import assigned_secrets
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, NodeId
@@ -20,6 +21,8 @@ from gpulayer.model.shared_map import differences
 ORDER_BYTES = 600
 # A reference and its pin, at their longest.
 IMAGE_BYTES = 1200
+# A secret's reference, pin, name and nonce.
+SECRET_BYTES = 400
 
 
 @dataclass(slots=True)
@@ -35,12 +38,12 @@ def all_orders(state: ClusterState) -> dict[NodeId, dict[AttemptId, Order]]:
     found: dict[NodeId, dict[AttemptId, Order]] = {}
     for job in state.job_table.active.values():
         for replica in job.replicas:
-            for order in _orders(job, replica):
+            for order in _orders(state, job, replica):
                 found.setdefault(order.assignment.node, {})[order.assignment.id] = order
     return found
 
 
-def _orders(job: Job, replica: Replica) -> list[Order]:
+def _orders(state: ClusterState, job: Job, replica: Replica) -> list[Order]:
     """Return one order for each of the replica's instances."""
     if not job.is_live:
         return []
@@ -52,6 +55,7 @@ def _orders(job: Job, replica: Replica) -> list[Order]:
             job_name=job.name,
             outcome_known=known,
             next_image=job.next_image(copy),
+            secrets=assigned_secrets(state, job, job.spec_of(copy.revision)),
         )
         for copy in replica.copies
     ]
@@ -72,6 +76,7 @@ def bytes_of(order: Order) -> int:
     variables = sum(len(key.encode()) + len(value.encode()) for key, value in spec.env)
     peers = sum(len(peer) + 2 for peer in order.assignment.gang.peers) if order.assignment.gang is not None else 0
     images = IMAGE_BYTES * ((spec.image is not None) + (order.next_image is not None))
+    variables += sum(SECRET_BYTES + len(each.value.ciphertext) for each in order.secrets)
     return ORDER_BYTES + images + words + variables + peers + (0 if spec.check is None else spec.check.size)
 
 
@@ -79,11 +84,13 @@ def order_changes(before: ClusterState, after: ClusterState) -> dict[NodeId, Ord
     """Return the changes by node, omitting unchanged nodes. The states need not be consecutive."""
     found: dict[NodeId, OrderChanges] = {}
     for old, new in differences(before.job_table.active, after.job_table.active):
-        _compare(old, new, found)
+        _compare(old, new, (before, after), found)
     return found
 
 
-def _compare(old: Job | None, new: Job | None, found: dict[NodeId, OrderChanges]) -> None:
+def _compare(
+    old: Job | None, new: Job | None, states: tuple[ClusterState, ClusterState], found: dict[NodeId, OrderChanges]
+) -> None:
     is_same_job = (
         old is not None
         and new is not None
@@ -99,8 +106,12 @@ def _compare(old: Job | None, new: Job | None, found: dict[NodeId, OrderChanges]
         was, now = old_replicas.get(index), new_replicas.get(index)
         if was is now and is_same_job:
             continue
-        before = {o.assignment.id: o for o in _orders(old, was)} if old is not None and was is not None else {}
-        after = {o.assignment.id: o for o in _orders(new, now)} if new is not None and now is not None else {}
+        before = (
+            {o.assignment.id: o for o in _orders(states[0], old, was)} if old is not None and was is not None else {}
+        )
+        after = (
+            {o.assignment.id: o for o in _orders(states[1], new, now)} if new is not None and now is not None else {}
+        )
         for attempt, order in before.items():
             if attempt not in after:
                 found.setdefault(order.assignment.node, OrderChanges()).gone.append(attempt)

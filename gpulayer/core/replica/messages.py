@@ -17,6 +17,7 @@ from gpulayer.model.image import WantedImage
 from gpulayer.model.job import JobSpec
 from gpulayer.model.node import Accelerator
 from gpulayer.model.replica import Assignment, Exit, Outcome, Reason
+from gpulayer.model.secret import AssignedSecret
 
 # --- events -----------------------------------------------------------------------------------------------------
 
@@ -319,6 +320,8 @@ class Order(Struct, frozen=True, kw_only=True):
     """The outcome is already committed. The attempt must never start, and only its release remains to be reported."""
     next_image: WantedImage | None = None
     """The image of the revision that will replace this instance, which the node pulls ahead."""
+    secrets: tuple[AssignedSecret, ...] = ()
+    """The encrypted values for `spec.secrets`."""
 
 
 class OrdersChanged(Struct, frozen=True, kw_only=True):

@@ -39,6 +39,7 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.replica import DeviceShare
 from gpulayer.runtime.drive import Inbox, drive, uptime
 from gpulayer.runtime.drive import now as clock
+from gpulayer.runtime.pki.secret_keys import sealed_for_node
 from gpulayer.runtime.storage.order_store import OrderStore
 from gpulayer.runtime.ticks import next_tick
 
@@ -311,6 +312,7 @@ class AssignmentPublisher:
         self._inbox: Inbox[PublisherEvent] = Inbox()
         self._is_leading = False
         self._waiting: Counter[NodeId] = Counter()
+        self._secrets_keys: dict[NodeId, bytes] = {}
         self._nursery: trio.Nursery | None = None
 
     def led(self, term: int) -> None:
@@ -337,6 +339,7 @@ class AssignmentPublisher:
         """Handle a message from an authenticated node."""
         match message:
             case msg.OrdersAsked():
+                self._secrets_keys[node] = message.secrets_key
                 # The response must not be older than the request.
                 self._inbox.put_nowait(StateAdvanced(state=self._state()))
                 self._inbox.put_nowait(OrdersRequested(node=node, message=message))
@@ -356,7 +359,22 @@ class AssignmentPublisher:
             await drive(self._book, self._inbox, self._perform)
 
     def _perform(self, effect: ToNode) -> None:
-        self._send(effect.node, effect.message)
+        node, message = effect.node, effect.message
+        if isinstance(message, msg.Orders):
+            message = replace(message, orders=self._sealed_for(node, message.orders))
+        elif isinstance(message, msg.OrdersDelta):
+            message = replace(message, changed=self._sealed_for(node, message.changed))
+        self._send(node, message)
+
+    def _sealed_for(self, node: NodeId, orders: tuple[Order, ...]) -> tuple[Order, ...]:
+        """Encrypt the secrets in a node's orders with the key that came with its request."""
+        authority, key = self._state().authority, self._secrets_keys.get(node, b"")
+        return tuple(
+            replace(order, secrets=tuple(sealed_for_node(each, authority, key) for each in order.secrets))
+            if order.secrets
+            else order
+            for order in orders
+        )
 
     def _reported(self, node: NodeId, message: msg.Reported) -> None:
         if not self._is_leading or self._nursery is None:

@@ -112,7 +112,7 @@ class AttemptShell:
                 endpoint=endpoint,
                 env=self._starter.environment(run, order),
                 cwd=self._starter.workdir(order),
-                secrets=tuple(self._services.node_env.values()),
+                secrets=(*self._services.node_env.values(), *self._starter.secrets(order).values()),
                 container=None if order.spec.image is None else self._surroundings(run, order),
             ),
             publish=lambda status: emit(messages.CheckReported(run=effect.run, check=check, status=status)),

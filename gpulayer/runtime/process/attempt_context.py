@@ -20,6 +20,7 @@ from gpulayer.model.replica import DeviceShare, Reason
 from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.containers.images import Images
+from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.cgroups import CgroupBase
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.sandboxes import Sandboxes
@@ -63,6 +64,7 @@ class Services:
     order: Callable[[AttemptId], Order | None]  # the latest one
     report: Callable[[ImagePulled], None]
     count_check: Callable[[AttemptId, CheckOutcome], None]
+    secret_keys: SecretKeys = field(default_factory=SecretKeys)
     cgroup_base: CgroupBase | None = None
     leased_since: float = 0.0  # when the last granted lease renewal was requested (CLOCK_BOOTTIME)
     # Limits concurrent scans of /proc when many shims die together.

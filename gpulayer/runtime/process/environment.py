@@ -49,6 +49,7 @@ def run_environment(
     run_id: str,
     sandbox: str,
     node_env: Mapping[str, str] = MappingProxyType({}),
+    secrets: Mapping[str, str] = MappingProxyType({}),
     volumes: Mapping[str, str] = MappingProxyType({}),
     gpus: GpuNames = _UUIDS_ONLY,
     interface: str | None = None,
@@ -122,8 +123,8 @@ def run_environment(
         account = {name: value for name, value in inherited.items() if name in ("USER", "LOGNAME")}
         of_node = {name: value for name, value in node_env.items() if name not in _OF_THE_IMAGE}
         defaults = {} if has_own_user else {**account, "HOME": f"{sandbox}/work"}
-        return {**defaults, **convenient, **of_node, **dict(spec.env), **fixed}
-    return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **fixed}
+        return {**defaults, **convenient, **of_node, **dict(spec.env), **secrets, **fixed}
+    return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **secrets, **fixed}
 
 
 def _rendezvous(gang: Gang, rank: int, *, processes: int) -> dict[str, str]:

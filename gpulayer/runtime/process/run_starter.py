@@ -61,6 +61,8 @@ class RunStarter:
 
     async def _start(self, effect: StartRun, order: Order) -> Reason | None:
         context, devices, node = self._context, self._services.devices, self._services.node_name
+        if failure := self._services.secret_keys.open(order.spec.secrets, order.secrets).failure:
+            return failure
         if failure := await self.bundle.fetch(order.spec.bundle, effect.run):
             return failure
         if order.spec.image is not None and (failure := await self._prepare_image(effect.run, order)):
@@ -300,6 +302,9 @@ class RunStarter:
         own = order.spec.workdir if order.spec.image is None else None
         return own or str(self._services.sandboxes.work(self._context.id))
 
+    def secrets(self, order: Order) -> dict[str, str]:
+        return self._services.secret_keys.open(order.spec.secrets, order.secrets).variables
+
     def environment(self, run: Run, order: Order) -> dict[str, str]:
         engine = self._services.images.engine
         return run_environment(
@@ -312,6 +317,7 @@ class RunStarter:
             port=run.port,
             run_id=run.run_id,
             sandbox=str(self._context.directory),
+            secrets=self.secrets(order),
             volumes=self._services.volumes,
             gpus=run.gpus or self._gpu_names(order),
             interface=None if order.assignment.gang is None else interface_with(self._services.advertise),

@@ -45,6 +45,7 @@ from gpulayer.runtime.accelerators.devices import Devices
 from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.containers.images import Images
 from gpulayer.runtime.containers.settings import EngineSettings
+from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process import cgroups, orphans
 from gpulayer.runtime.process.abandoned_shims import abandoned_shims
 from gpulayer.runtime.process.adoption import OnDisk, found_dead_run, found_run
@@ -103,6 +104,7 @@ class Supervisor:
         cgroups: cgroups.CgroupMode = "auto",
         base_env: Mapping[str, str],
         node_env: Mapping[str, str] = MappingProxyType({}),
+        secret_keys: SecretKeys | None = None,
         volumes: Mapping[str, str] = MappingProxyType({}),
         devices: Devices,
         gpu_ids: GpuIds = "auto",
@@ -152,6 +154,7 @@ class Supervisor:
             advertise=advertise,
             base_env=with_user(base_env),
             node_env=node_env,
+            secret_keys=secret_keys or SecretKeys(),
             volumes=volumes,
             devices=devices,
             gpu_ids=gpu_ids,
