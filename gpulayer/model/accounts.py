@@ -14,3 +14,8 @@ class Accounts(Struct, frozen=True, kw_only=True):
     """The users for whom it has found no usable account, sorted, each with the reason."""
     image_error: str = ""
     """Why it cannot run such a job in a container; empty if it can."""
+
+
+def reuse_key(reuse: str | None, user: str | None) -> str | None:
+    """Return the key under which a node keeps and reports a job's --reuse directories. `reuse` never has an @."""
+    return reuse if reuse is None or user is None else f"{reuse}@{user}"

@@ -23,6 +23,7 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import NodeId, checked_name, name_from_host
 from gpulayer.model.job import GPU_IDS, GpuIds, checked_node_env, sorted_pairs
 from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, default_data_dir, user_config_path
+from gpulayer.model.owners import USER_PATTERN
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.units import MILLI, parse_count, parse_cpus, parse_size
 from gpulayer.node.gateway.config import KEYS as GATEWAY_KEYS
@@ -32,6 +33,7 @@ from gpulayer.runtime.accelerators.exclude import checked_exclusions
 from gpulayer.runtime.containers.settings import KEYS as CONTAINER_KEYS
 from gpulayer.runtime.containers.settings import EngineSettings, engine_settings
 from gpulayer.runtime.pki.secret_keys import SecretKey
+from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.wire.peer.join_secret import JoinSecret
 from gpulayer.wire.peer.join_token import JoinTokenText, parse_join_token
 
@@ -65,6 +67,7 @@ class UpOptions(WithSecrets, frozen=True, kw_only=True):
     labels: tuple[tuple[str, str], ...] = ()
     log_format: str | None = None
     voter: str | None = None
+    run_as: str | None = None
     abandon_state: bool = False
     stop_replicas: bool = False
 
@@ -137,6 +140,7 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     log_keep: int = 3
     cgroups: Literal["auto", "off"] = "auto"
     service_ports: tuple[int, int] = SERVICE_PORTS
+    accounts: AccountSettings = AccountSettings()
     containers: EngineSettings = EngineSettings()
     snapshot_every: int = 1000
     """Log entries between two snapshots."""
@@ -178,7 +182,7 @@ _KNOWN: Mapping[str, Any] = {
     "devices": {"exclude": list, "foreign_processes": str, "gpu_ids": str, "missing": str},
     "resources": {"cpus": (int, float, str), "memory": str, "disk": str},
     "logs": {"max_bytes": (int, str), "keep": int},
-    "supervision": {"cgroups": str, "service_ports": str},
+    "supervision": {"cgroups": str, "service_ports": str, "run_as": str, "fallback_account": str},
     "storage": {"snapshot_every": int, "free_min": str},
     "gateway": GATEWAY_KEYS,
     "containers": CONTAINER_KEYS,
@@ -294,6 +298,7 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         log_keep=parse_count(logs.get("keep", 3), "logs.keep", least=2, most=1000),
         cgroups=cgroups,
         service_ports=_checked_ports(supervision.get("service_ports", "20000-29999")),
+        accounts=_checked_accounts(supervision, options.run_as),
         containers=engine_settings(table.get("containers", {}), environ),
         snapshot_every=parse_count(storage.get("snapshot_every", 1000), "storage.snapshot_every", least=1),
         disk_free_min_mib=parse_size(storage.get("free_min", "64MiB"), "storage.free_min"),
@@ -546,6 +551,23 @@ def _checked_bytes(value: int | str) -> int:
             f"logs.max_bytes: {value} is not between 64 KiB and 1 TiB", hint='use a size such as "10MiB"'
         )
     return number
+
+
+def _checked_accounts(supervision: Mapping[str, Any], run_as: str | None) -> AccountSettings:
+    """Check only the names. The accounts are looked up later, because a directory server may be down at boot."""
+    names = {key: supervision[key] for key in AccountSettings.__struct_fields__ if key in supervision}
+    names |= {} if run_as is None else {"run_as": run_as}
+    for key, name in names.items():
+        if not USER_PATTERN.fullmatch(name):
+            raise InvalidRequest(
+                f"supervision.{key}: {name!r:.80} is not an account name", hint="use a name such as gpulayer-jobs"
+            )
+    if len(set(names.values())) < len(names):
+        raise InvalidRequest(
+            "supervision.fallback_account is the same as run_as, so users could read the secrets of other jobs",
+            hint="use two accounts",
+        )
+    return AccountSettings(**names)
 
 
 def _checked_ports(text: str) -> tuple[int, int]:

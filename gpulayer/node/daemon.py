@@ -73,6 +73,7 @@ from gpulayer.runtime.net.peer_sockets import PeerSockets
 from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.pki.keystore import TrustFiles
 from gpulayer.runtime.pki.secret_keys import SecretKeys
+from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.runtime.process.supervisor import Supervisor
 from gpulayer.runtime.storage.data_dir import DataDir, Membership, atomic_write, membership
 from gpulayer.runtime.storage.event_store import EventStore
@@ -175,6 +176,9 @@ class Daemon:
             provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
             engine=config.containers,
             engine_changed=lambda: self._own_record.say(),
+            # A local run is its user's own process.
+            accounts=AccountSettings() if config.tethered else config.accounts,
+            accounts_changed=lambda: self._own_record.say(),
             report=self._report,
             count_check=lambda attempt, outcome: self.facade.service_counts.checked(attempt, outcome),
         )
@@ -189,6 +193,7 @@ class Daemon:
             statuses=self._agent.statuses,
             reuse_keys=self._supervisor.reuse_keys,
             containers=lambda: self._supervisor.images.state,
+            accounts=self._supervisor.accounts,
             context=self._context,
             on_said=self._bump,
         )

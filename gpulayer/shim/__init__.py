@@ -5,11 +5,12 @@
     requests    validation of attempt.json and of requests
     channel     the unix socket, carrying JSON lines
     launch      fork and exec, and the explanation of exec failures
+    account     switching to a job's Unix account
     containers  finding and signalling the processes of a container
     notes       runs/NNNNNN: a run's start marker and exit note
     log_format, log_writer    logs/NNNNNNNN.log
     linux       constants and system calls that some Python builds lack
     tree        finding and killing process trees
 
-The daemon also imports tree, containers, linux, notes and the log modules.
+The daemon also imports tree, account, containers, linux, notes and the log modules.
 """

@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Any
 
 from gpulayer.shim import containers, launch, tree
+from gpulayer.shim.account import parse_account
 
 _PR_SET_CHILD_SUBREAPER = 36
 HANGUP_GRACE_SECONDS = 1.0
@@ -44,6 +45,7 @@ def serve(fd: int) -> None:
 
 def _run(daemon: socket.socket, request: dict[str, Any]) -> dict[str, object]:
     command = launch.Command(request["argv"], request["env"], request["cwd"], request.get("env_file"))
+    command = command._replace(account=parse_account(request.get("account")), sandbox=request.get("sandbox", ""))
     woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)

@@ -20,6 +20,7 @@ import struct
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
 from gpulayer.shim import linux, tree
+from gpulayer.shim.account import Account, enter
 
 Json: TypeAlias = dict[str, Any]
 
@@ -31,6 +32,8 @@ _ALL_SIGNALS = sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP})
 HANDLED = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGURG)
 
 
+# Keeps the report within the capacity of its pipe.
+EXEC_ERROR_CHARACTERS_MAX = 4000
 _TIOCSCTTY = 0x540E  # the termios module would enlarge every shim
 
 
@@ -40,6 +43,10 @@ class Command(NamedTuple):
     cwd: str
     env_file: str | None = None
     """Text that the command can read at ENV_FILE, so that a container's variables are on neither argv nor a disk."""
+    account: Account | None = None
+    """None: the shim's own."""
+    sandbox: str = ""
+    """The sandbox that `account` may see."""
 
 
 class Launched(NamedTuple):
@@ -53,9 +60,10 @@ class Report(NamedTuple):
 
     cgroup_errno: int
     failed_step: str
-    """Empty if the command was executed, else "chdir", "exec" or "prepare"."""
+    """Empty if the command was executed, else "account", "chdir", "exec" or "prepare"."""
     failed_errno: int
-    failed_path: str
+    exec_error: str
+    """Why exec failed. The child finds that out, because it takes reading the job's files."""
 
 
 def launch(
@@ -120,18 +128,21 @@ def parse_report(raw: bytes) -> Report:
         cgroup_errno=report.get("cgroup_errno", 0),
         failed_step=report.get("step", ""),
         failed_errno=report.get("errno", 0),
-        failed_path=report.get("path", ""),
+        exec_error=report.get("exec_error", ""),
     )
 
 
 def explain(command: Command, report: Report) -> tuple[str, str]:
     """Return the error code and message for a command that was not executed."""
     name, why = command.argv[0], os.strerror(report.failed_errno)
+    if report.failed_step == "account" and command.account is not None:
+        return "spawn_failed", f"cannot switch to the account {command.account.name}: {why}"
     if report.failed_step == "chdir":
-        return "bad_workdir", f"cannot enter the working directory {command.cwd}: {why}"
+        who = "" if command.account is None else f" as {command.account.name}"
+        return "bad_workdir", f"cannot enter the working directory {command.cwd}{who}: {why}"
     if report.failed_step != "exec" or report.failed_errno in (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE):
         return "spawn_failed", f"cannot start {name!r}: {why}"
-    return "bad_command", _explain_exec(command, report.failed_path, report.failed_errno)
+    return "bad_command", report.exec_error
 
 
 def _explain_exec(command: Command, path: str, error: int) -> str:
@@ -195,7 +206,7 @@ def _advice(name: str) -> str:
 
 def _first_line(path: str) -> bytes:
     try:
-        with open(path, "rb") as file:
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # it may be a FIFO
             return file.readline(256)
     except OSError:
         return b""
@@ -224,7 +235,7 @@ def _run_child(
     not_default: list[int],
 ) -> NoReturn:
     """Prepare the child and exec. Never returns or raises, which would leave two shims on one socket."""
-    step, path = "prepare", ""
+    step = "prepare"
     try:
         os.setsid()
         # In a shim, 0 is /dev/null, and the pipes are above 2. Only a keeper has a terminal.
@@ -245,17 +256,21 @@ def _run_child(
         if nofile is not None:
             _restore_nofile(nofile)
         os.umask(0o022)
+        if command.account is not None:
+            step = "account"
+            enter(command.account, command.sandbox)
         step = "chdir"
         os.chdir(command.cwd)
         step = "exec"
         _execute(command, paths)
     except _NotExecuted as failure:
-        path = failure.path
-        _report(report_fd, {"step": step, "errno": failure.errno, "path": path})
+        _report(report_fd, {"step": step, "errno": failure.errno})
+        text = _explain_exec(command, failure.path, failure.errno)
+        _report(report_fd, {"exec_error": text[:EXEC_ERROR_CHARACTERS_MAX]})
     except OSError as error:
-        _report(report_fd, {"step": step, "errno": error.errno or 0, "path": path})
+        _report(report_fd, {"step": step, "errno": error.errno or 0})
     except BaseException:  # noqa: BLE001
-        _report(report_fd, {"step": step, "errno": 0, "path": path})
+        _report(report_fd, {"step": step, "errno": 0})
     finally:
         os._exit(127)
 

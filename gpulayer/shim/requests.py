@@ -11,6 +11,7 @@ import signal
 from typing import Any, NamedTuple, TypeAlias
 
 from gpulayer.shim import launch
+from gpulayer.shim.account import parse_account
 from gpulayer.shim.containers import Container
 from gpulayer.shim.pre_stop import PreStop
 
@@ -82,7 +83,12 @@ def command(request: Json) -> launch.Command:
             raise BadRequest(f"env: {key!r} must be a valid variable name with a string value without NUL")
     if not cwd.startswith("/") or "\0" in cwd:
         raise BadRequest("cwd must be an absolute path")
-    return launch.Command(argv, env, cwd, field(request, "env_file", str) if "env_file" in request else None)
+    try:
+        account = parse_account(request.get("account"))
+    except ValueError as error:
+        raise BadRequest(str(error)) from None
+    env_file = field(request, "env_file", str) if "env_file" in request else None
+    return launch.Command(argv, env, cwd, env_file, account, field(request, "sandbox", str) if account else "")
 
 
 def container(request: Json) -> Container | None:

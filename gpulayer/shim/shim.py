@@ -303,7 +303,7 @@ class Shim:
             match request.get("op"):
                 case "hello":
                     return self._hello()
-                case "start":
+                case "start" | "start_as":  # an older shim refuses the second, but would ignore the key `account`
                     return self._start(connection, request)
                 case "stop":
                     return self._stop_on_request(request)

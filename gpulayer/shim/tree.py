@@ -42,6 +42,11 @@ def is_of_session(pid: int) -> bool:
     return f"\0{SESSION_VARIABLE}=".encode() in b"\0" + read(f"/proc/{pid}/environ")
 
 
+def is_own(pid: int) -> bool:
+    """Return whether a process runs under this process's account. Any account can imitate a name or an environment."""
+    return read(f"/proc/{pid}/status").partition(b"\nUid:")[2].split()[:1] == [b"%d" % os.getuid()]
+
+
 def parse_stat(raw: bytes) -> ProcessStat:
     """Parse /proc/<pid>/stat. The name is in parentheses and may contain any byte, including parentheses."""
     name_start, name_end = raw.index(b"("), raw.rindex(b")")

@@ -34,6 +34,7 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import STRING_BYTES_MAX
 from gpulayer.model.session import MEDIA_TYPE
 from gpulayer.runtime.process.reused_directories import kept_in_place
+from gpulayer.runtime.process.sandbox_account import account_in
 from gpulayer.runtime.process.session_command import Surroundings
 from gpulayer.wire.api.fields import Json, invalid
 from gpulayer.wire.api.jobs import full_status
@@ -130,9 +131,9 @@ async def download_files(request: Request, body: DownloadBody) -> Response:
     """Copy a file or directory from a replica, also after it has ended."""
 
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
-        root = await _directory(request, place)
+        copy = await _prepare_copy(request, place, body.path, body.exclude)
         _announce(request, place, "replica.copied_from", f"copied {body.path[:200]!r} from the replica")
-        return partial(_copy, partial(work.download, body.exclude), root, body.path)
+        return copy
 
     return await _on_its_node(request, body.replica, begin, needs_workdir=True, attempt=body.attempt)
 
@@ -142,9 +143,9 @@ async def upload_files(request: Request, body: CopyBody) -> Response:
     """Copy a file or directory to a replica."""
 
     async def begin(place: _Place) -> Callable[[Duplex], Awaitable[Json]]:
-        root = await _directory(request, place)
+        copy = await _prepare_copy(request, place, body.path, None)
         _announce(request, place, "replica.copied_to", f"copied files to {body.path[:200]!r} in the replica")
-        return partial(_copy, work.upload, root, body.path)
+        return copy
 
     return await _on_its_node(request, body.replica, begin, needs_workdir=True)
 
@@ -268,17 +269,29 @@ def _surroundings(request: Request, place: _Place) -> Surroundings:
     return where
 
 
-async def _directory(request: Request, place: _Place) -> str:
+async def _prepare_copy(
+    request: Request, place: _Place, path: str, exclude: tuple[str, ...] | None
+) -> Callable[[Duplex], Awaitable[Json]]:
+    """Return a download, or with `exclude` None an upload. Without a sandbox, the job's account is unknown."""
     node = node_of(request)
-    where = node.surroundings(place.attempt)
-    root = where.cwd if where is not None else place.workdir or str(node.sandbox(place.attempt) / "work")
-    if not await trio.to_thread.run_sync(os.path.isdir, root, abandon_on_cancel=True):
+    where, sandbox = node.surroundings(place.attempt), node.sandbox(place.attempt)
+    root = where.cwd if where is not None else place.workdir or str(sandbox / "work")
+    try:
+        account = await trio.to_thread.run_sync(account_in, sandbox, abandon_on_cancel=True)
+        kept = root if account is None else str(sandbox / "work")  # the daemon stays out of an account's --workdir
+        exists = await trio.to_thread.run_sync(os.path.isdir, kept, abandon_on_cancel=True)
+    except ValueError:
+        exists = False
+    if not exists:
         hint = "it has not started yet, its sandbox has expired, or a later replica with --reuse has taken it over"
         raise NotFound(f"the directory of {place.name} does not exist on {node.node_name}", hint=hint)
-    return root
+    if account is not None:
+        return partial(_copy, partial(work.copy_as, str(sandbox), exclude, root, path), kept)
+    copy = work.upload if exclude is None else partial(work.download, exclude)
+    return partial(_copy, partial(copy, root, path), kept)
 
 
-async def _copy(copy: Callable[[str, str, Duplex], Awaitable[Json]], root: str, path: str, duplex: Duplex) -> Json:
+async def _copy(copy: Callable[[Duplex], Awaitable[Json]], root: str, duplex: Duplex) -> Json:
     """Copy files while no other replica can take over the directory."""
     with ExitStack() as stack:
         try:
@@ -286,7 +299,7 @@ async def _copy(copy: Callable[[str, str, Duplex], Awaitable[Json]], root: str, 
         except OSError as error:
             message = f"cannot open the replica's directory: {error.strerror}"
             raise NotFound(message, hint="a later replica with --reuse may have taken it over") from error
-        return await copy(root, path, duplex)
+        return await copy(duplex)
 
 
 def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:

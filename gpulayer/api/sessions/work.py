@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import os
+import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
@@ -11,13 +15,16 @@ from trio.abc import ReceiveStream, SendStream
 
 from gpulayer.api.sessions.duplex import Duplex
 from gpulayer.files.tree_copy import TreeReceiver, frames_of, inside, name_of
-from gpulayer.model.errors import Refused, Unreachable
-from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, Kind
+from gpulayer.model.errors import BY_CODE, Refused, Unreachable
+from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind
+from gpulayer.runtime.process.child_env import without_users_modules
 from gpulayer.runtime.process.session_command import Surroundings, run_command, run_has_ended
 from gpulayer.wire.api.fields import Json
 
 POLL_SECONDS = 0.25
 CONNECT_SECONDS_MAX = 5.0
+# The time for an interrupted upload to remove its staged files.
+CLEANUP_SECONDS_MAX = 5.0
 _BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError)
 # A slow disk must not take the threads that the rest of the daemon needs.
 _threads = trio.CapacityLimiter(4)
@@ -95,6 +102,59 @@ async def upload(root: str, path: str, duplex: Duplex) -> Json:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(receiver.close, limiter=_threads)
     return dict(receiver.result)
+
+
+async def copy_as(sandbox: str, exclude: Sequence[str] | None, root: str, path: str, duplex: Duplex) -> Json:
+    """Download, or with `exclude` None upload, in a process of the job's account (account_copy.py)."""
+    request = {"sandbox": sandbox, "root": root, "path": path, "exclude": exclude}
+    needed = ("LD_LIBRARY_PATH", "PYTHONPATH", "PYTHONHOME", "LANG", "LC_ALL", "LC_CTYPE")
+    try:
+        process = await trio.lowlevel.open_process(
+            [sys.executable, "-P", "-m", "gpulayer.api.sessions.account_copy", json.dumps(request)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            cwd="/",
+            env=without_users_modules({name: os.environ[name] for name in needed if name in os.environ}),
+            start_new_session=True,
+        )
+    except OSError as error:
+        raise Refused(f"cannot start the copy: {error.strerror}", hint="check the node's limits") from error
+    stdin, stdout = process.stdin, process.stdout
+    assert stdin is not None
+    assert stdout is not None
+
+    async def pass_input() -> None:
+        with suppress(*_BROKEN):
+            while (frame := await duplex.receive()).kind != Kind.EOF:
+                await stdin.send_all(frame.encoded())
+            await stdin.send_all(frame.encoded())
+
+    reader, result = FrameReader(), None
+    try:
+        async with trio.open_nursery() as nursery:
+            if exclude is None:
+                nursery.start_soon(pass_input)
+            while result is None and (data := await stdout.receive_some(PAYLOAD_BYTES_MAX)):
+                frames = reader.feed(bytes(data))
+                if frames and frames[-1].kind == Kind.END:
+                    result = json.loads(frames.pop().payload)
+                if frames:
+                    await duplex.send(*frames)
+            nursery.cancel_scope.cancel()
+    finally:
+        with trio.move_on_after(CLEANUP_SECONDS_MAX, shield=True):
+            await stdin.aclose()
+            await stdout.aclose()
+            await process.wait()
+        process.kill()
+        with trio.move_on_after(CLEANUP_SECONDS_MAX, shield=True):
+            await process.wait()
+    if result is None:
+        raise Refused("the process that copied the files was killed", hint="copy them again")
+    if failure := result.get("error"):
+        raise BY_CODE[failure["kind"]](failure["text"], hint=failure["hint"], code=failure["code"])
+    return dict(result)
 
 
 def _next_batch(frames: Iterator[Frame]) -> list[Frame]:

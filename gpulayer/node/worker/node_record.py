@@ -35,6 +35,7 @@ from gpulayer.runtime.accelerators.nvml import PciGpu
 from gpulayer.runtime.accelerators.survey import cards_of_other_vendors
 from gpulayer.runtime.host.detect import Host
 from gpulayer.runtime.host.load import DiskBudget, LoadMeter, disk_free_mib
+from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.storage.data_dir import pin_level, pinned_level
 from gpulayer.runtime.ticks import Pace, next_tick
 from gpulayer.runtime.watch import Watch
@@ -72,6 +73,7 @@ class OwnRecord:
         statuses: Callable[[], Mapping[AttemptId, ReplicaStatus]],
         reuse_keys: Callable[[], tuple[tuple[str, int], ...]],
         containers: Callable[[], Containers | None],
+        accounts: NodeAccounts,
         context: NodeContext,
         on_said: Callable[[], None],
     ) -> None:
@@ -82,7 +84,7 @@ class OwnRecord:
         self._node, self._config, self._data_dir = node, config, data_dir
         self._host, self._cards, self._devices = host, cards, devices
         self._statuses, self._context, self._on_said = statuses, context, on_said
-        self._reuse_keys, self._containers = reuse_keys, containers
+        self._reuse_keys, self._containers, self._accounts = reuse_keys, containers, accounts
         self._load: Load | None = None
         self._gpu_load = GpuLoadMeter()
         self._room = DiskBudget(host.disk_free_mib)
@@ -141,6 +143,7 @@ class OwnRecord:
             numa=host.numa,
             reuse_keys=self._reuse_keys(),
             containers=self._containers(),
+            accounts=self._accounts.state,
         )
 
     def facts(self) -> NodeFacts:
@@ -153,7 +156,7 @@ class OwnRecord:
             gpulayer_version=__version__,
             is_voter=self._context.raft.is_elector,
             voter=self._config.voter,
-            warnings=(*self._config.warnings, *self._devices.warnings),
+            warnings=(*self._config.warnings, *self._devices.warnings, *self._accounts.warnings),
             marked=self._marked(),
             hosts_up=tuple(sorted(hosts.up)),
             hosts_silent=tuple(sorted(hosts.silent)),

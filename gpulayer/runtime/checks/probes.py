@@ -65,8 +65,8 @@ class Target(Struct, frozen=True, kw_only=True):
     cwd: str
     secrets: tuple[str, ...] = ()
     """Further values to redact from the check's output: those of the node's [env] table."""
-    container: Surroundings | None = None
-    """Set if a check command must run in the run's container."""
+    beside: Surroundings | None = None
+    """Set if a check command must run in the run's container or under its account."""
 
 
 class _Failed(Exception):
@@ -107,10 +107,10 @@ async def probe(check: HealthCheck, target: Target) -> CheckResult | None:
                 status = await _request(check, target, output)
                 passed, summary = check.accepts(status), f"HTTP {status}"
             else:
-                if target.container is None:
+                if target.beside is None:
                     status = await _run(check.command, target, output)
                 else:
-                    status = await _run_in_container(check.command, target.container, output)
+                    status = await _run_beside(check.command, target.beside, output)
                 passed, summary = status == 0, f"exit code {status}" if status >= 0 else f"killed by signal {-status}"
         if timeout.cancelled_caught and await _is_streaming(target, began):
             log.info("check.timeout_excused", endpoint=str(target.endpoint))
@@ -239,7 +239,7 @@ async def _run(command: str, target: Target, output: _Output) -> int:
             await process.wait()
 
 
-async def _run_in_container(command: str, where: Surroundings, output: _Output) -> int:
+async def _run_beside(command: str, where: Surroundings, output: _Output) -> int:
     try:
         async with run_command(["/bin/sh", "-c", command], where, terminal=None, env={CHECK_VARIABLE: "1"}) as running:
             running.stdin.close()

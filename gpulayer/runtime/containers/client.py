@@ -31,6 +31,8 @@ KILL_SECONDS_MAX = 2.0
 CONTACT_FACTOR = 4
 STALL_FACTOR = 20
 _INIT_PATHS = ("/usr/libexec/podman/catatonit", "/usr/local/libexec/podman/catatonit", "catatonit", "tini-static")
+# podman takes a name with such a prefix for a path on this host, and reads it with the daemon's rights.
+_TRANSPORTS = ("dir:", "oci:", "oci-archive:", "docker-archive:", "docker-daemon:", "tarball:", "sif:", "ostree:")
 # gpulayer's own settings may be secret. With systemd's, podman would report to systemd in the daemon's name.
 _WITHHELD = ("GPULAYER_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_")
 
@@ -134,6 +136,8 @@ class EngineClient:
 
     async def pull(self, reference: str, progress: PullProgress) -> None:
         """Pull an image. The output goes to a terminal, because engines report bytes only there."""
+        if self.engine.kind == "podman" and reference.startswith(_TRANSPORTS):
+            raise EngineFailed(f"podman would read {reference} from a file; put a registry before the name")
         rest, limit = b"", self._timeout_seconds * CONTACT_FACTOR
         try:
             master, slave = os.openpty()

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.image import has_program
+from gpulayer.shim.account import Account
 from gpulayer.shim.containers import Mark
 from gpulayer.shim.launch import ENV_FILE
 
@@ -67,6 +68,8 @@ class Engine(Struct, frozen=True, kw_only=True):
     uid: int = 0
     gid: int = 0
     groups: tuple[int, ...] = ()
+    account: Account | None = None
+    """The job's account, if it is not the daemon's. The client still runs as root."""
 
     @property
     def has_init(self) -> bool:
@@ -86,13 +89,14 @@ class Engine(Struct, frozen=True, kw_only=True):
             *(["--init"] if self.has_init else []),
             *([f"--init-path={self.init_path}"] if self.init_path else []),
             *(["--http-proxy=false"] if self.kind == "podman" else []),
-            *self._account(spec),
+            *(self._account(spec) if self.account is None else ()),
             *self._devices(spec),
             *map(_mount, spec.mounts),
             *([] if spec.workdir is None else [f"--workdir={spec.workdir}"]),
             *variables,
             *streams,
             *self.run_args,
+            *(() if self.account is None else self._confinement(self.account)),
         ]
         if has_program(tuple(argv)):
             options, argv = [*options, f"--entrypoint={argv[0]}"], argv[1:]
@@ -110,6 +114,12 @@ class Engine(Struct, frozen=True, kw_only=True):
         lines = {name: f"{name}={value}\n" for name, value in env.items()}
         named = [name for name, line in lines.items() if re.search("[\r\n]", env[name]) or _is_long(line)]
         for name in named:
+            if self.account is not None:  # no list of names could be complete enough for a process of root
+                raise InvalidRequest(
+                    f"env: in a container that runs under an account, the value of {name} must be one line of at most "
+                    f"{_LINE_BYTES_MAX // 1024} KiB",
+                    hint="encode the value with base64, or put it into a file",
+                )
             if name in self.env or re.fullmatch(_OF_THE_ENGINE, name):
                 raise InvalidRequest(
                     f"env: {name} also configures the container engine, so its value must be one line of at most "
@@ -129,6 +139,12 @@ class Engine(Struct, frozen=True, kw_only=True):
         yield from [f"--user={self.uid}:{self.gid}"] if self.uid else []
         groups = {*spec.device_groups, *(self.groups if self.uid else ())} - {0}
         yield from (f"--group-add={group}" for group in sorted(groups))
+
+    def _confinement(self, account: Account) -> Iterator[str]:
+        """These options follow `run_args`, so that they prevail."""
+        yield from (f"--user={account.uid}:{account.gid}", "--cap-drop=all", "--security-opt=no-new-privileges")
+        # Docker resolves each group in the image's /etc/group, where a number can be the name of any other group.
+        yield from (f"--group-add={group}" for group in account.groups if self.kind == "podman")
 
     def _devices(self, spec: ContainerSpec) -> Iterator[str]:
         yield from (f"--device={path}" for path in spec.device_files)

@@ -105,6 +105,7 @@ class AttemptShell:
         if check is None or order is None or run is None or run.number != effect.run:
             return
         endpoint = None if run.port is None else Endpoint(address=self._services.advertise, port=run.port)
+        is_plain = self._context.runs_as.is_decided(order.spec.requirements.user) and not self._starter.switch()
         self._checker = Checker(
             check,
             effect.stage,
@@ -113,7 +114,7 @@ class AttemptShell:
                 env=self._starter.environment(run, order),
                 cwd=self._starter.workdir(order),
                 secrets=(*self._services.node_env.values(), *self._starter.secrets(order).values()),
-                container=None if order.spec.image is None else self._surroundings(run, order),
+                beside=None if is_plain and order.spec.image is None else self._surroundings(run, order),
             ),
             publish=lambda status: emit(messages.CheckReported(run=effect.run, check=check, status=status)),
             save=partial(self._services.sandboxes.save_check_stage, self.id, effect.run),
@@ -150,6 +151,8 @@ class AttemptShell:
 
     def _surroundings(self, run: Run, order: Order) -> Surroundings:
         was_alive, shim, end = not (run.has_exited or run.is_gone), self._connection.shim, self._sessions_end
+        # If attempt.json was lost, nothing runs beside an adopted run, whose account is then unknown.
+        is_known = self._context.runs_as.is_decided(order.spec.requirements.user)
         container = self._starter.container(run, order, 0 if shim is None else shim.pid)
         return Surroundings(
             env=self._starter.environment(run, order),
@@ -157,9 +160,10 @@ class AttemptShell:
             cgroup=self._context.cgroup,
             nofile=self._services.nofile,
             port=run.port,
-            is_over=lambda: end.is_set() or (was_alive and (run.has_exited or run.is_gone)),
+            is_over=lambda: not is_known or end.is_set() or (was_alive and (run.has_exited or run.is_gone)),
             shim_pid=None if shim is None else shim.pid,
             sessions=self._sessions,
+            switch=self._starter.switch(),
             in_container=None if container is None else partial(container.session_request, was_alive),
         )
 
@@ -224,6 +228,7 @@ class AttemptShell:
         await self._running.wait()
         context, connection, devices = self._context, self._connection, self._services.devices
         context.content, context.cgroup = disk.content, disk.cgroup
+        context.runs_as.restore(disk.content)
         context.shares = disk.devices or devices.assigned(self.id)  # older versions did not record the devices
         if connection.link is not None and connection.first_hello is not None:
             recover = partial(connection.locks.recover, connection.link, connection.first_hello)

@@ -22,7 +22,9 @@ from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.containers.images import Images
 from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.cgroups import CgroupBase
+from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.ports import Ports
+from gpulayer.runtime.process.run_account import RunAccount
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.shim_link import Json, Spawner
 
@@ -61,6 +63,7 @@ class Services:
     boot_id: str
     provide_bundle: ProvideBundle
     images: Images
+    accounts: NodeAccounts
     order: Callable[[AttemptId], Order | None]  # the latest one
     report: Callable[[ImagePulled], None]
     count_check: Callable[[AttemptId, CheckOutcome], None]
@@ -78,6 +81,7 @@ class AttemptContext:
         self.id, self.services = attempt, services
         self.log = structlog.get_logger().bind(attempt=str(attempt))
         self.directory = services.sandboxes.path(attempt)
+        self.runs_as = RunAccount(services.accounts)
         self.cgroup: str | None = None
         self.content: Json = {}  # of attempt.json
         self.shares: tuple[DeviceShare, ...] = ()  # from the assignment or, until that is known, from the sandbox

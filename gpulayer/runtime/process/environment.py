@@ -15,6 +15,7 @@ from gpulayer.core.replica.gpu_ids import GpuNames, cuda_uuid
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.replica import Gang
 from gpulayer.model.units import MILLI
+from gpulayer.shim.account import Account, temporary_directory
 
 # What a login shell would provide. The daemon's other variables (sockets, tokens, watchdog) must not leak into runs.
 INHERITED = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "TZ", "TMPDIR", "LD_LIBRARY_PATH")
@@ -54,6 +55,7 @@ def run_environment(
     gpus: GpuNames = _UUIDS_ONLY,
     interface: str | None = None,
     has_own_user: bool = False,
+    account: Account | None = None,
 ) -> dict[str, str]:
     """Return the run's environment. The job's variables override inherited ones and defaults, but not the run's
     identity.
@@ -62,6 +64,7 @@ def run_environment(
     `volumes` maps the node's volume names to directories; only the requested volumes are exported.
     `interface` is the network interface that has the address `host`. Only a gang needs it.
     `has_own_user` means that a container runs as an account that its image knows.
+    `account` is the job's Unix account, whose variables replace the daemon's and the node's.
     """
     assignment, spec = order.assignment, order.spec
     inherited = {key: value for key, value in base.items() if key in INHERITED or key.startswith(INHERITED_PREFIX)}
@@ -119,10 +122,17 @@ def run_environment(
         # Activation scripts overwrite generic names: conda's compiler packages set HOST to a target triplet.
         fixed["GPULAYER_HOST"], fixed["GPULAYER_PORT"] = host, str(port)
         fixed["GPULAYER_PORTS"] = ",".join(map(str, range(port, port + spec.ports)))
+    if account is not None:
+        own = {"USER": account.name, "LOGNAME": account.name}
+        inherited |= own
+        if spec.image is None:
+            home = account.home or f"{sandbox}/work"
+            own |= {"HOME": home, "SHELL": account.shell, "TMPDIR": temporary_directory(sandbox)}
+        node_env, has_own_user = {**node_env, **own}, False
     if spec.image is not None:  # the host's paths mean nothing in a container
-        account = {name: value for name, value in inherited.items() if name in ("USER", "LOGNAME")}
+        logins = {name: value for name, value in inherited.items() if name in ("USER", "LOGNAME")}
         of_node = {name: value for name, value in node_env.items() if name not in _OF_THE_IMAGE}
-        defaults = {} if has_own_user else {**account, "HOME": f"{sandbox}/work"}
+        defaults = {} if has_own_user else {**logins, "HOME": f"{sandbox}/work"}
         return {**defaults, **convenient, **of_node, **dict(spec.env), **secrets, **fixed}
     return {"PATH": PATH_DEFAULT, **inherited, **convenient, **node_env, **dict(spec.env), **secrets, **fixed}
 

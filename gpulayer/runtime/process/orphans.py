@@ -14,11 +14,13 @@ from pathlib import Path
 from msgspec import Struct
 
 from gpulayer.model.ids import AttemptId
+from gpulayer.runtime.process.cgroups import CgroupBase
 from gpulayer.runtime.process.sandboxes import attempt_id
 from gpulayer.shim import containers, tree
 
 RUN_ID = "GPULAYER_RUN_ID"
 KILL_SECONDS_MAX = 5.0
+RUN_DIGITS_MAX = 9
 _ENVIRON_PREFIX = RUN_ID.encode() + b"="
 
 
@@ -85,13 +87,18 @@ def end(left: Leftovers, *, signal_number: int, grace_seconds: float) -> list[tr
     return tree.kill_all(lambda: find(left), cgroup=left.cgroup, timeout_seconds=KILL_SECONDS_MAX)
 
 
-def runs_below(sandboxes: Path) -> dict[AttemptId, int]:
-    """Return the newest run number of each attempt that has live processes, according to their environments."""
+def runs_below(sandboxes: Path, cgroups: CgroupBase | None = None) -> dict[AttemptId, int]:
+    """Return the newest run number of each attempt that has live processes, according to their environments.
+
+    Anyone can set these variables, so with `cgroups`, another account's process counts only in the attempt's cgroup.
+    """
     found: dict[AttemptId, int] = {}
     for stat in tree.all_processes():
         attempt = attempt_of(stat.pid, sandboxes) if not stat.is_zombie else None
-        if attempt is not None:
-            run = _run_id(stat.pid).removeprefix(f"{attempt}.").partition("-")[0]
+        if attempt is not None and (
+            cgroups is None or tree.is_own(stat.pid) or stat.pid in tree.cgroup_pids(cgroups.attempt(str(attempt)))
+        ):
+            run = _run_id(stat.pid).removeprefix(f"{attempt}.").partition("-")[0][:RUN_DIGITS_MAX]
             found[attempt] = max(found.get(attempt, 1), int(run) if run.isascii() and run.isdigit() else 1)
     return found
 

@@ -27,7 +27,8 @@ from gpulayer.runtime.storage.removal import remove_tree
 # The keys are part of the node's record and of the replicated state. Other keys are still reused, but not preferred.
 KEYS_REPORTED_MAX = 32
 
-_TARGET = re.compile(rf"\.\./reused/(?P<key>{NAME_PATTERN.pattern})/(?P<name>j-[a-z0-9]+\.[0-9]+\.[0-9]+)/work")
+_KEY = rf"{NAME_PATTERN.pattern}(?:@[^/]+)?"  # see model/accounts.py
+_TARGET = re.compile(rf"\.\./reused/(?P<key>{_KEY})/(?P<name>j-[a-z0-9]+\.[0-9]+\.[0-9]+)/work")
 
 
 class Link(NamedTuple):

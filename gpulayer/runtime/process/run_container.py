@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from gpulayer.core.replica.gpu_ids import cuda_uuid
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import InvalidRequest, Refused
@@ -16,25 +18,38 @@ from gpulayer.model.image import READ_ONLY, has_program
 from gpulayer.runtime.containers.commands import ContainerSpec, Engine, Invocation, Mount, streams_of_session
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.shim_link import Json
+from gpulayer.shim.account import Account
 from gpulayer.shim.containers import EXEC_VARIABLE, Mark, name_of_run
 from gpulayer.shim.linux import O_PATH
 from gpulayer.shim.tree import SESSION_VARIABLE
 
 
 class RunContainer:
-    """`env` is the environment inside the container. The methods raise GpulayerError."""
+    """`env` is the environment inside the container. The methods raise GpulayerError.
+
+    `volume_problems` is the result of `check_volumes`, which a job with an account needs.
+    """
 
     def __init__(
-        self, context: AttemptContext, order: Order, *, image: str, run_id: str, shim_pid: int, env: Mapping[str, str]
+        self,
+        context: AttemptContext,
+        order: Order,
+        *,
+        image: str,
+        run_id: str,
+        shim_pid: int,
+        env: Mapping[str, str],
+        volume_problems: Mapping[str, str],
     ) -> None:
         self._context, self._order, self._image, self._env = context, order, image, env
+        self._volume_problems = volume_problems
         self._mark = Mark(shim_pid, name_of_run(run_id))
 
     @property
     def _engine(self) -> Engine:
         if (engine := self._context.services.images.engine) is None:
             raise Refused("the node has no container engine any more", hint="see [containers] in its configuration")
-        return engine
+        return replace(engine, account=self._context.runs_as.account)
 
     def start_request(self, argv: Sequence[str]) -> Json:
         engine, name = self._engine, self._mark.name
@@ -67,8 +82,12 @@ class RunContainer:
         work = services.sandboxes.work(context.id)
         real = os.path.realpath(work)
         mounts = {target: Mount(real, target) for target in (real, str(work))}
+        account, has_volumes = context.runs_as.account, bool(spec.requirements.volumes)
         for volume, name in zip(spec.requirements.volumes, spec.requirements.volume_names, strict=True):
             if (path := services.volumes.get(name)) is not None:
+                if account is not None and (problem := self._volume_problems.get(name, "it has not been checked")):
+                    hint = "run the job without --image, or move the volume below directories that only root can write"
+                    raise Refused(f"cannot mount the volume {name} for {account.name}: {problem}", hint=hint)
                 mounts[path] = Mount(path, path, is_read_only=volume.endswith(READ_ONLY))
         nvidia, files = [], dict[str, None]()
         for share in context.shares:
@@ -79,6 +98,15 @@ class RunContainer:
             files |= dict.fromkeys(inventory.device_files(share.uuid))
         # An image's own program may depend on the image's working directory.
         uses_sandbox = has_program(tuple(argv)) or spec.bundle is not None or spec.reuse is not None
+        if account is not None and has_volumes:
+            # The runtime enters the directory as root, which could take it past a volume's permissions.
+            if spec.workdir:
+                text = "a container that runs under an account cannot have both --workdir and --volume"
+                raise Refused(text, hint="omit --workdir, and use sh -c 'cd DIR && …'")
+            uses_sandbox = True
+        if account is not None and self._engine.kind == "podman":
+            # The engine would look up a numeric group by name first, in a file that the image controls.
+            mounts["/etc/group"] = Mount(str(context.directory / "group"), "/etc/group", is_read_only=True)
         return ContainerSpec(
             mark=mark,
             image=self._image,
@@ -97,6 +125,34 @@ class RunContainer:
 
 def _fields(invocation: Invocation) -> Json:
     return {"argv": invocation.argv, "env": invocation.env, "env_file": invocation.env_file, "cwd": "/"}
+
+
+def check_volumes(volumes: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
+    """Return for each volume why an account could redirect its path with a symlink, or "". Blocks."""
+    return {name: _replaceable_part(Path(volumes[name])) for name in names if name in volumes}
+
+
+def _replaceable_part(path: Path, links_left: int = 16) -> str:
+    try:
+        for part in (*reversed(path.parents[:-1]), path):
+            parent, own = part.parent.stat(), part.lstat()
+            is_protected = not parent.st_mode & 0o022 or (parent.st_mode & stat.S_ISVTX and not own.st_uid)
+            if parent.st_uid or not is_protected or not links_left:
+                return f"an account other than root can replace {part}"
+            if stat.S_ISLNK(own.st_mode) and (
+                found := _replaceable_part(part.parent / part.readlink(), links_left - 1)
+            ):
+                return found
+    except OSError as error:
+        return f"{path}: {error.strerror}"
+    return ""
+
+
+def write_group_file(sandbox: Path, account: Account) -> None:
+    """Write the /etc/group of the account's containers. Blocks."""
+    names = {0: "root", **{gid: f"g{gid}" for gid in account.groups}, account.gid: account.name}
+    (sandbox / "group").write_text("".join(f"{name}:x:{gid}:\n" for gid, name in names.items()))
+    (sandbox / "group").chmod(0o644)
 
 
 def open_to_any_user(work: Path) -> None:

@@ -15,6 +15,7 @@ from gpulayer.core.orders.lease import lease_until
 from gpulayer.core.replica.engine_output import start_failure
 from gpulayer.core.replica.gpu_ids import GpuNames, gpu_names, gpu_names_in_container
 from gpulayer.core.replica.messages import Order, StartRefused, StartRun
+from gpulayer.model.accounts import reuse_key
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import AttemptId
 from gpulayer.model.image import IMAGE_FAILURES
@@ -25,11 +26,13 @@ from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.environment import run_environment
 from gpulayer.runtime.process.ports import NoPort, choose_port
 from gpulayer.runtime.process.reused_directories import link_in
+from gpulayer.runtime.process.run_account import NO_ACCOUNT
 from gpulayer.runtime.process.run_bundle import RunBundle
-from gpulayer.runtime.process.run_container import RunContainer, open_to_any_user
+from gpulayer.runtime.process.run_container import RunContainer, check_volumes, open_to_any_user, write_group_file
 from gpulayer.runtime.process.run_image import RunImage
 from gpulayer.runtime.process.run_notes import RunNotes
 from gpulayer.runtime.process.run_tracker import Run, RunTracker
+from gpulayer.runtime.process.sandbox_account import hand_over
 from gpulayer.runtime.process.shim_link import REPLY_SECONDS_MAX, Json, ShimGone, ShimLink, ShimSilent, SpawnFailed
 
 # The shim syncs the run marker before exec, and the disk may be slow. A slower start is aborted, not retried.
@@ -46,6 +49,7 @@ class RunStarter:
         self.bundle, self.image = RunBundle(context), RunImage(context, notes)
         self._verified: tuple[int, int] | None = None  # inode and mtime of shim.json when it last named this shim
         self._first_start_at: float | None = None
+        self._volume_problems: dict[str, str] = {}
 
     async def start(self, effect: StartRun, order: Order | None) -> None:
         """Return once the start has been sent to the shim or has failed, so that a stop cannot overtake it."""
@@ -61,6 +65,11 @@ class RunStarter:
 
     async def _start(self, effect: StartRun, order: Order) -> Reason | None:
         context, devices, node = self._context, self._services.devices, self._services.node_name
+        if failure := await self._choose_account(effect.run, order):
+            if failure.code != NO_ACCOUNT:
+                return failure
+            context.emit(StartRefused(run=effect.run, reason=failure))
+            return None
         if failure := self._services.secret_keys.open(order.spec.secrets, order.secrets).failure:
             return failure
         if failure := await self.bundle.fetch(order.spec.bundle, effect.run):
@@ -88,7 +97,8 @@ class RunStarter:
             link = await self._ensure_shim(order)
             if failure := await self.bundle.unpack(order.spec.bundle, effect.run):
                 return failure
-            if self.image.local is not None and not self.image.local.runs_as_root and not os.geteuid():
+            has_image_user = self.image.local is not None and not self.image.local.runs_as_root
+            if has_image_user and not os.geteuid() and context.runs_as.account is None:
                 await trio.to_thread.run_sync(open_to_any_user, self._services.sandboxes.work(context.id))
             await self._connection.locks.share(link)
             if order.spec.stop_after_seconds is not None:
@@ -118,6 +128,23 @@ class RunStarter:
         await context.nursery.start(self._launch, link, run, effect, order, command)
         return None
 
+    async def _choose_account(self, run: int, order: Order) -> Reason | None:
+        """Return why the attempt has no account, or None. An attempt with a sandbox keeps the account that it had."""
+        context, services, user = self._context, self._services, order.spec.requirements.user
+        context.runs_as.restore(context.content or services.sandboxes.read_attempt(context.id))
+
+        async def choose() -> Reason | None:
+            if failure := await context.runs_as.decide(user, services.node_name):
+                return failure
+            if context.runs_as.account is not None and order.spec.image is not None:
+                check = partial(check_volumes, services.volumes, order.spec.requirements.volume_names)
+                self._volume_problems = await trio.to_thread.run_sync(check, abandon_on_cancel=True)
+            return None
+
+        if context.runs_as.is_decided(user) and (context.runs_as.account is None or order.spec.image is None):
+            return None
+        return await context.until_stopped(run, choose, "its account was being looked up")
+
     async def _prepare_image(self, run: int, order: Order) -> Reason | None:
         """Return why the replica must leave this node, which includes an engine that failed to start the last run."""
         previous = self._tracker.run
@@ -130,7 +157,12 @@ class RunStarter:
         argv = ["/bin/sh", "-c", order.spec.setup or ""] if is_setup else list(order.spec.argv)
         if (container := self.container(run, order, shim_pid)) is not None:
             return container.start_request(argv)
-        return {"argv": argv, "env": self.environment(run, order), "cwd": self.workdir(order)}
+        return {"argv": argv, "env": self.environment(run, order), "cwd": self.workdir(order), **self.switch()}
+
+    def switch(self) -> Json:
+        """Return the fields that make the shim or a keeper switch to the attempt's account."""
+        account = self._context.runs_as.account
+        return {} if account is None else {"account": account._asdict(), "sandbox": str(self._context.directory)}
 
     def container(self, run: Run, order: Order, shim_pid: int) -> RunContainer | None:
         if (image := order.spec.image) is None:
@@ -138,7 +170,13 @@ class RunStarter:
         known = self.image.local or order.spec.image_pin
         env = self.environment(run, order)
         return RunContainer(
-            self._context, order, image=known.id if known else image, run_id=run.run_id, shim_pid=shim_pid, env=env
+            self._context,
+            order,
+            image=known.id if known else image,
+            run_id=run.run_id,
+            shim_pid=shim_pid,
+            env=env,
+            volume_problems=self._volume_problems,
         )
 
     async def hold(self, number: int, order: Order) -> None:
@@ -147,6 +185,9 @@ class RunStarter:
         if self._tracker.run is None:
             run_id = run_id_of(context.id, number, self._services.boot_id)
             self._tracker.run = Run(number=number, run_id=run_id, is_gone=True)
+        if failure := await self._choose_account(number + 1, order):  # run `number` has been stopped
+            await self._notes.write(self._connection.link, f"warning: the hold cannot be entered: {failure.text}")
+            return
         if await self._connection.living_link() is not None:
             return
         context.shares = order.assignment.devices
@@ -154,7 +195,7 @@ class RunStarter:
             await self._notes.write(None, f"warning: the hold could not lock its GPUs: {refused.reason.text}")
         try:
             await self._connection.locks.share(await self._ensure_shim(order))
-            if failure := await self.bundle.unpack(order.spec.bundle, number + 1):  # run `number` has been stopped
+            if failure := await self.bundle.unpack(order.spec.bundle, number + 1):
                 await self._notes.write(self._connection.link, f"warning: the hold has no bundle: {failure.text}")
         except (SpawnFailed, ShimGone, ShimSilent, OSError) as error:
             self._log.warning("hold.no_shim", error=str(error))
@@ -205,8 +246,12 @@ class RunStarter:
             "nofile": list(services.nofile) if services.nofile is not None else None,
             # Lets the next daemon relock the devices if both this daemon and the shim die.
             "devices": [{"uuid": share.uuid, "milli": share.milli} for share in context.shares],
+            **context.runs_as.recorded,
         }
-        services.sandboxes.make(context.id, context.content, reuse=spec.reuse, live=live)
+        key = reuse_key(spec.reuse, spec.requirements.user)
+        services.sandboxes.make(context.id, context.content, reuse=key, live=live)
+        if context.runs_as.account is not None and spec.image is not None:
+            write_group_file(context.directory, context.runs_as.account)
 
     def _is_sandbox_intact(self, link: ShimLink) -> bool:
         """Return whether shim.sock and shim.json still lead to this shim. Recreates a deleted `work` directory.
@@ -224,6 +269,8 @@ class RunStarter:
         with suppress(FileExistsError):
             work = self._context.directory / "work"
             os.makedirs(work.resolve() if link_in(work.parent) else work, 0o700)
+        if (account := self._context.runs_as.account) is not None:
+            hand_over(self._context.directory, account)
         return True
 
     async def _launch(
@@ -247,7 +294,7 @@ class RunStarter:
 
         try:
             await link.request(
-                "start",
+                "start_as" if "account" in command else "start",
                 timeout_seconds=float("inf"),
                 on_sent=sent,
                 on_reply=partial(self._tracker.on_start_reply, run),
@@ -311,6 +358,7 @@ class RunStarter:
             order,
             base=self._services.base_env,
             has_own_user=order.spec.image is not None and not (engine and engine.uid and engine.kind == "docker"),
+            account=self._context.runs_as.account,
             node_env=self._services.node_env,
             node_name=self._services.node_name,
             host=self._services.advertise,

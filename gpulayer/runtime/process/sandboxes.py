@@ -5,6 +5,7 @@
     check.json     the stage of the newest run's health check; written by the daemon
     shim.json, shim.sock, runs/, logs/   written by the shim
     work/          the default working directory; with --reuse, a link (reused_directories.py)
+    tmp/           the temporary directory of a job with an account, which owns this and work/
 
 All functions block, so the supervisor calls them in threads. Directories with other names are left alone.
 """
@@ -29,8 +30,10 @@ from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
+from gpulayer.runtime.process.sandbox_account import account_in, hand_over
 from gpulayer.runtime.storage.removal import remove_tree
 from gpulayer.shim import linux, notes
+from gpulayer.shim.account import Account, parse_account
 
 Json: TypeAlias = dict[str, Any]
 
@@ -88,9 +91,10 @@ class Sandboxes:
     ) -> Path:
         """Durably create the sandbox and its attempt.json. Idempotent.
 
-        With the key `reuse`, it takes over the working directory of a sandbox that is not in `live`, if there is one.
+        With the key `reuse`, it takes over the working directory of a sandbox that is not in `live`, if there is one
+        with the same account.
         """
-        path = self.path(attempt)
+        path, account = self.path(attempt), parse_account(content.get("account"))
         with suppress(FileExistsError):
             try:
                 path.mkdir(mode=0o700)
@@ -102,15 +106,23 @@ class Sandboxes:
         if reuse is None:
             (path / "work").mkdir(mode=0o700, exist_ok=True)
         else:
-            self.states[attempt] = self.reused.attach(path, reuse, partial(self._stopped_at_utc, live))
+            self.states[attempt] = self.reused.attach(path, reuse, partial(self._stopped_at_utc, live, account))
             content = {**content, "sandbox_state": self.states[attempt]}
+        if account is not None:
+            hand_over(path, account)
         _write_durably(path, "attempt.json", json.dumps({"format": FORMAT, **content}).encode() + b"\n")
         return path
 
-    def _stopped_at_utc(self, live: Container[AttemptId], sandbox: Path) -> float | None:
-        """Return when a sandbox stopped; None if it is live or has expired."""
+    def _stopped_at_utc(self, live: Container[AttemptId], account: Account | None, sandbox: Path) -> float | None:
+        """Return when a sandbox stopped; None if it is live, has expired or ran under another account."""
         attempt = attempt_id(sandbox.name)
         if attempt is None or attempt in live:
+            return None
+        try:
+            before = account_in(sandbox)
+        except ValueError:
+            return None
+        if (before and before.uid) != (account and account.uid):
             return None
         ended_at_utc = self._ended_at_utc(attempt)
         return ended_at_utc if time.time() - ended_at_utc <= KEPT_SECONDS else None
@@ -293,20 +305,14 @@ def _sync(directory: Path) -> None:
         os.close(fd)
 
 
-def _usage_below(unvisited: list[str]) -> tuple[int, int]:
+def _usage_below(roots: list[str]) -> tuple[int, int]:
     """Return the bytes and inodes that directory trees occupy, without following symlinks."""
-    total, files = 0, len(unvisited)
-    while unvisited:
-        try:
-            with os.scandir(unvisited.pop()) as entries:
-                for entry in entries:
+    total, files = 0, len(roots)
+    for root in roots:
+        with suppress(OSError, RecursionError):  # older versions of fwalk recurse
+            for _, directories, others, directory_fd in os.fwalk(root):
+                for name in (*directories, *others):
                     files += 1
-                    try:
-                        total += entry.stat(follow_symlinks=False).st_blocks * 512
-                        if entry.is_dir(follow_symlinks=False):
-                            unvisited.append(entry.path)
-                    except OSError:
-                        continue
-        except OSError:
-            continue
+                    with suppress(OSError):
+                        total += os.lstat(name, dir_fd=directory_fd).st_blocks * 512
     return total, files

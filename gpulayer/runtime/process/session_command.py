@@ -41,6 +41,8 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     shim_pid: int | None
     sessions: Watch[int]
     """The number of commands that are running beside the replica."""
+    switch: Mapping[str, Any] = {}
+    """The fields of the keeper's request that select the replica's account."""
     in_container: Callable[[Sequence[str], Mapping[str, str], bool], dict[str, Any]] | None = None
     """Returns the keeper's request for a command, its extra variables, and whether it has a terminal."""
 
@@ -88,7 +90,7 @@ async def run_command(
     extra = {**env, SESSION_VARIABLE: "1", **({"TERM": terminal[0]} if terminal else {})}
     if where.is_over():
         raise run_has_ended()
-    request: dict[str, Any] = {"argv": argv, "env": {**where.env, **extra}, "cwd": where.cwd}
+    request: dict[str, Any] = {"argv": argv, "env": {**where.env, **extra}, "cwd": where.cwd, **where.switch}
     if where.in_container is not None:
         request = where.in_container(argv, extra, terminal is not None)
     request |= {"cgroup": where.cgroup, "nofile": where.nofile, "shim": where.shim_pid}

@@ -110,14 +110,14 @@ def lock_holders(sandboxes: Path) -> list[LockHolder]:
 
 
 def all_lock_holders() -> list[LockHolder]:
-    """Return every shim on this host whose open files this process may list.
+    """Return every shim on this host that runs under this process's account.
 
     The process name only narrows the search. The lock is the proof, because no run inherits it.
     """
     found: dict[int, LockHolder] = {}
     parents: dict[int, int] = {}
     for stat in tree.all_processes():
-        if stat.comm != "gpulayer-shim" or stat.is_zombie:
+        if stat.comm != "gpulayer-shim" or stat.is_zombie or not tree.is_own(stat.pid):
             continue
         for target in open_files(stat.pid):
             sandbox, file = os.path.split(target)

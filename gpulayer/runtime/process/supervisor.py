@@ -48,10 +48,12 @@ from gpulayer.runtime.containers.settings import EngineSettings
 from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process import cgroups, orphans
 from gpulayer.runtime.process.abandoned_shims import abandoned_shims
+from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.runtime.process.adoption import OnDisk, found_dead_run, found_run
 from gpulayer.runtime.process.attempt import AttemptShell
 from gpulayer.runtime.process.attempt_context import ProvideBundle, Services, no_bundles
 from gpulayer.runtime.process.environment import with_user
+from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.sandboxes import Sandboxes
 from gpulayer.runtime.process.session_command import Surroundings
@@ -82,6 +84,7 @@ PRUNED_LOGGED_MAX = 20
 # How long a replica with --reuse waits for the shims of released attempts to exit, which normally takes milliseconds.
 RELEASED_SECONDS_MAX = 5.0
 NO_ENGINE = EngineSettings(engine="off")
+NO_ACCOUNT_SETTINGS = AccountSettings()
 
 
 class Supervisor:
@@ -117,6 +120,8 @@ class Supervisor:
         provide_bundle: ProvideBundle = no_bundles,
         engine: EngineSettings = NO_ENGINE,
         engine_changed: Callable[[], None] = lambda: None,
+        accounts: AccountSettings = NO_ACCOUNT_SETTINGS,
+        accounts_changed: Callable[[], None] = lambda: None,
         report: Callable[[ImagePulled], None] = lambda _: None,
         count_check: Callable[[AttemptId, CheckOutcome], None] = lambda *_: None,
     ) -> None:
@@ -141,6 +146,7 @@ class Supervisor:
         self.images = Images(
             engine, with_user(base_env), owner=self._place, node_name=node_name, changed=engine_changed
         )
+        self.accounts = NodeAccounts(accounts, accounts_changed)
         checks = ListenerChecks(advertise=advertise, emit=self._publish)
         self.ports = Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1))
         self._services = Services(
@@ -166,6 +172,7 @@ class Supervisor:
             boot_id=linux.boot_id(),
             provide_bundle=provide_bundle,
             images=self.images,
+            accounts=self.accounts,
             order=lambda attempt: wanted().get(attempt),
             report=report,
             count_check=count_check,
@@ -189,6 +196,7 @@ class Supervisor:
                 self._nursery = nursery
                 nursery.start_soon(self._services.checks.run)
                 nursery.start_soon(self._prune_sandboxes)
+                nursery.start_soon(self.accounts.run)
                 task_status.started()
         finally:
             self._nursery = None
@@ -290,7 +298,7 @@ class Supervisor:
         sandboxes, this_boot = self._services.sandboxes, self._services.boot_id
         holders = lock_holders(sandboxes.root)
         certain = {holder.attempt: holder.shim for holder in holders if holder.is_in_place}
-        runs = orphans.runs_below(sandboxes.root)
+        runs = orphans.runs_below(sandboxes.root, self._services.cgroup_base)
         active = {attempt.replica for attempt in (*certain, *runs)}
         attempts = sandboxes.attempts() if replicas is None else sandboxes.unfinished({*replicas, *active})
         found = {

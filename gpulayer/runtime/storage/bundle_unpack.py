@@ -1,12 +1,14 @@
 """Write a bundle's files into a sandbox's working directory. Blocks.
 
-The tree is built beside the working directory and then moved in, so a failure leaves none of it in use.
+The tree is built beside the working directory and then moved in, so a failure leaves none of it in use. A job
+with an account cannot reach the tree until then, and gets its files because it owns the working directory.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -26,6 +28,9 @@ def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable
         for group in groups:
             _write(group, _contents(store, group, check_cancelled), staged)
         work.mkdir(mode=0o700, exist_ok=True)
+        if (owner := work.stat()).st_uid != os.geteuid():
+            for group in groups:
+                _give_to(owner, group, staged)
         _move_into(staged, work)
     finally:
         shutil.rmtree(staged, ignore_errors=True)
@@ -63,23 +68,46 @@ def _write(group: Group, contents: Iterator[memoryview], root: Path) -> None:
                 os.close(fd)
 
 
-def _move_into(source: Path, target: Path) -> None:
-    """Merge one tree into another. A link in the target is replaced, never followed."""
-    unvisited = [(source, target)]
-    while unvisited:
-        source, target = unvisited.pop()
-        make_writable(target.resolve())  # the working directory may be a link
-        for name in os.listdir(source):
-            new, old = source / name, target / name
+def _give_to(owner: os.stat_result, group: Group, root: Path) -> None:
+    for entry in group.entries:
+        os.lchown(f"{root}/{entry.path}", owner.st_uid, owner.st_gid)
+
+
+def _move_into(source: Path, work: Path) -> None:
+    """Merge a tree into the working directory. A link there is replaced, never followed, even if it has just appeared.
+
+    Each directory of the target is therefore held open, and reached through its descriptor.
+    """
+    levels: list[tuple[Path, int, list[str]]] = []
+
+    def descend(new: Path, old: Path) -> None:
+        make_writable(old)
+        levels.append((new, os.open(old, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW), []))
+        levels[-1][2].extend(os.listdir(new))
+
+    try:
+        descend(source, work.resolve())  # with --reuse, it is a link of the daemon's
+        while levels:
+            directory, fd, names = levels[-1]
+            if not names:
+                os.close(levels.pop()[1])
+                continue
+            new, old = directory / names[-1], Path(f"/proc/self/fd/{fd}", names.pop())
             if _is_directory(new) and _is_directory(old):
-                unvisited.append((new, old))
+                descend(new, old)
                 continue
             if _is_directory(old):
                 remove_tree(old)
             else:
                 old.unlink(missing_ok=True)
             new.rename(old)
+    finally:
+        for _, fd, _ in levels:
+            os.close(fd)
 
 
 def _is_directory(path: Path) -> bool:
-    return not path.is_symlink() and path.is_dir()
+    try:
+        return stat.S_ISDIR(path.lstat().st_mode)
+    except FileNotFoundError:
+        return False

@@ -22,8 +22,12 @@ def remove_tree(root: Path) -> None:
 
 
 def make_writable(path: Path) -> bool:
-    """Give the owner full access to `path` if it is a directory that denies it. Return whether it is a directory."""
-    mode = path.lstat().st_mode
-    if stat.S_ISDIR(mode) and not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
-        path.chmod(stat.S_IMODE(mode) | stat.S_IRWXU)
-    return stat.S_ISDIR(mode)
+    """Return whether `path` is a directory of this process's account, and if so, make sure that it has full access.
+
+    Another account's directory is left alone: that account could replace it with a link at any moment.
+    """
+    found = path.lstat()
+    is_own = stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
+    if is_own and not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
+        path.chmod(stat.S_IMODE(found.st_mode) | stat.S_IRWXU)
+    return is_own

@@ -1,0 +1,58 @@
+"""The process that reads or writes the files of one `job cp` as the job's account.
+
+The first argument is the request in JSON. Standard input and output carry the session's frames, and the last frame of
+the output is END, with the result or an error. A thread of the daemon would not do: a job's symlink to /proc/self would
+lead it to the daemon's memory and descriptors.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from gpulayer.files.tree_copy import TreeReceiver, frames_of, inside, name_of
+from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.session import PAYLOAD_BYTES_MAX, Frame, FrameReader, Kind, malformed
+from gpulayer.runtime.process.sandbox_account import enter_sandbox
+
+
+def main(request: dict[str, Any]) -> None:
+    try:
+        _become(request)
+        path = inside(request["root"], request["path"])
+        result = _receive(path, request) if request["exclude"] is None else _send(path, request)
+    except GpulayerError as error:
+        result = {"error": {"kind": error.default_code, "code": error.code, "text": error.message, "hint": error.hint}}
+    sys.stdout.buffer.write(Frame.of(Kind.END, result).encoded())
+    sys.stdout.buffer.flush()
+
+
+def _become(request: dict[str, Any]) -> None:
+    try:
+        enter_sandbox(Path(request["sandbox"]))
+    except (OSError, ValueError) as error:
+        text = f"cannot switch to the replica's account: {error}"
+        raise Refused(text, hint="run gpulayer doctor on the replica's node") from error
+
+
+def _send(source: str, request: dict[str, Any]) -> dict[str, Any]:
+    for frame in frames_of(source, name_of(request["path"]), may_grow=True, exclude=request["exclude"]):
+        sys.stdout.buffer.write(frame.encoded())
+    return {}
+
+
+def _receive(destination: str, request: dict[str, Any]) -> dict[str, Any]:
+    reader = FrameReader()
+    with closing(TreeReceiver(destination, must_be_directory=request["path"].endswith("/"))) as receiver:
+        while data := os.read(0, PAYLOAD_BYTES_MAX):
+            if any(receiver.take(frame) for frame in reader.feed(data)):
+                return dict(receiver.result)
+    raise malformed("the copy is incomplete")
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

@@ -1,0 +1,31 @@
+"""Give a sandbox to its job's account, and later find and enter that account. Blocks."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+from gpulayer.shim.account import Account, enter, parse_account
+
+
+def hand_over(sandbox: Path, account: Account) -> None:
+    """Give the account the sandbox's work/ and tmp/. It cannot replace either, because it never sees the sandbox."""
+    (sandbox / "tmp").mkdir(mode=0o700, exist_ok=True)
+    for name in ("work", "tmp"):
+        os.chown(sandbox / name, account.uid, account.gid)
+
+
+def account_in(sandbox: Path) -> Account | None:
+    """Return the account that the sandbox's job ran as, or None for the daemon's. Raises ValueError if unknown."""
+    try:
+        return parse_account(json.loads((sandbox / "attempt.json").read_bytes()).get("account"))
+    except (OSError, AttributeError, RecursionError):
+        raise ValueError("attempt.json is missing or damaged") from None
+
+
+def enter_sandbox(sandbox: Path) -> None:
+    """Make this process see and own what the sandbox's job does. After an OSError or a ValueError, it must exit."""
+    if (account := account_in(sandbox)) is None:
+        raise ValueError("attempt.json names no account")
+    enter(account, str(sandbox))

@@ -1,0 +1,86 @@
+"""Real Unix accounts for a daemon under test, in a mount namespace with its own /etc/passwd and /etc/group.
+
+    accounts = Accounts(directory)
+    alice = accounts.add("alice")
+    daemon = Daemon(home, command=accounts.command())
+
+The host's user database does not change. An account that is added later is visible to a running daemon.
+"""
+
+import os
+import shutil
+import subprocess
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.integration.daemon import GPULAYER
+
+# Unassigned on Debian and by systemd.
+FIRST_ID = 60600
+_BIND = 'mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/group" /etc/group && exec "$@"'
+
+
+class User(NamedTuple):
+    name: str
+    uid: int
+    gid: int
+    home: Path
+
+
+def require_root():
+    if os.geteuid() or not shutil.which("unshare") or subprocess.run(["unshare", "--mount", "true"]).returncode:
+        pytest.skip("needs root and mount namespaces to switch accounts")
+
+
+@contextmanager
+def open_directory():
+    """Provide a short temporary path that every account can search, unlike pytest's."""
+    require_root()
+    path = Path(tempfile.mkdtemp(prefix="gl"))
+    path.chmod(0o755)
+    try:
+        yield path
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
+
+
+class Accounts:
+    def __init__(self, directory):
+        require_root()
+        self.directory, self._next_id = directory, FIRST_ID
+        directory.mkdir(parents=True, exist_ok=True)
+        directory.chmod(0o755)
+        self._append("passwd", "root:x:0:0::/root:/bin/sh", "nobody:x:65534:65534::/nonexistent:/usr/sbin/nologin")
+        self._append("group", "root:x:0:", "nogroup:x:65534:")
+
+    def command(self, command=GPULAYER):
+        """Return the command line that runs `command` with these accounts."""
+        return ("unshare", "--mount", "sh", "-c", _BIND, str(self.directory), *command)
+
+    def add(self, name, *, uid=None, gid=None, has_home=True):
+        """Create an account, and without `gid` a group of the same name."""
+        uid = self._new_id() if uid is None else uid
+        user = User(name, uid, self.add_group(name) if gid is None else gid, self.directory / name)
+        if has_home:
+            user.home.mkdir(mode=0o700)
+            os.chown(user.home, user.uid, user.gid)
+        self._append("passwd", f"{name}:x:{user.uid}:{user.gid}::{user.home}:/bin/sh")
+        return user
+
+    def add_group(self, name, *members, gid=None):
+        gid = self._new_id() if gid is None else gid
+        self._append("group", f"{name}:x:{gid}:{','.join(members)}")
+        return gid
+
+    def _new_id(self):
+        self._next_id += 1
+        return self._next_id
+
+    def _append(self, name, *lines):
+        with open(self.directory / name, "a") as file:
+            file.writelines(f"{line}\n" for line in lines)
+        (self.directory / name).chmod(0o644)
