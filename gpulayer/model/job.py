@@ -4,6 +4,7 @@ Each field that a user sets declares its option here (options.py), and every sur
 """
 
 # No `from __future__ import annotations`: every submit reads the annotations, and evaluating them as text is slow.
+import math
 import re
 from collections.abc import Iterable, Mapping
 from copy import copy
@@ -59,6 +60,8 @@ VOLUMES_MAX = 32
 PORTS_MAX = 64
 # PID_MAX_LIMIT, the highest value that the kernel accepts in pids.max.
 PIDS_MAX = 4 * 2**20
+# The kernel's least quota is 1 ms, and the period is 100 ms.
+CPU_LIMIT_MILLI_MIN = 10
 
 # gpulayer controls these variables. Setting one is an error, because overriding it silently would hide a mistake.
 RESERVED_PREFIX = "GPULAYER_"
@@ -182,6 +185,7 @@ class Requirements(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         _validate_declared(self, _OF_REQUIREMENTS)
+        self._validate_limits()
         if self.image is not None and not is_reference(self.image):
             hint = "use [REGISTRY/]NAME[:TAG][@DIGEST], with the name in lower case"
             raise InvalidOption(
@@ -207,6 +211,16 @@ class Requirements(Struct, frozen=True, kw_only=True):
             raise InvalidOption(
                 OPTIONS["cpus_milli"], problem, hint="use a number such as 4 or 0.5", value=self.cpus_milli / MILLI
             )
+
+    def _validate_limits(self) -> None:
+        cpus = self.cpu_limit_milli
+        if cpus is not None and not CPU_LIMIT_MILLI_MIN <= cpus <= 100_000 * MILLI:
+            problem, hint = ": {value:g} is not between 0.01 and 100000", "use a number such as 4 or 0.5"
+            raise InvalidOption(OPTIONS["cpu_limit_milli"], problem, hint=hint, value=cpus / MILLI)
+        for limit, reserved in (("memory_limit_mib", "memory_mib"), ("cpu_limit_milli", "cpus_milli")):
+            if (getattr(self, limit) or math.inf) < getattr(self, reserved):
+                problem, hint = " is below the reservation {other}", "raise {field}, or lower {other}"
+                raise InvalidOption(OPTIONS[limit], problem, hint=hint, other=OPTIONS[reserved])
 
     @property
     def limits(self) -> list[str]:

@@ -12,6 +12,7 @@ const RESULT_SECONDS = 8;
 export const scale = (job, count) => ({
   label: job.state === "parked" ? "Resume" : "Scale",
   role: "submit",
+  job,
   title: `Scale ${job.name}`,
   text:
     (job.autoscaling
@@ -31,6 +32,7 @@ export const restart = (job, index) => {
   return {
     label: "Restart",
     role: "submit",
+    job,
     title: `Restart ${name}?`,
     text:
       index === undefined
@@ -47,6 +49,7 @@ export const restart = (job, index) => {
 export const rollBack = (job, to) => ({
   label: "Roll back",
   role: "submit",
+  job,
   title: `Roll ${job.name} back${to ? ` to revision ${to}` : ""}?`,
   text: `The replicas are replaced one at a time with ${to ? `revision ${to}` : "the last revision that worked"}.`,
   isDestructive: () => true,
@@ -59,6 +62,7 @@ export const rollBack = (job, to) => ({
 export const cancel = (job) => ({
   label: "Cancel job",
   role: "submit",
+  job,
   title: `Cancel ${job.name}?`,
   text: "All of its replicas stop permanently. This cannot be undone.",
   isDestructive: () => true,
@@ -70,6 +74,7 @@ export const cancel = (job) => ({
 export const rerun = (job, failed = false) => ({
   label: failed ? "Rerun unfinished tasks" : "Rerun",
   role: "submit",
+  job,
   title: `Run ${job.name} again`,
   text: `This submits a new job with the same specification${failed ? ", for the tasks that did not succeed" : ""}.`,
   command: () => ["job", "rerun", job.id, ...(failed ? ["--failed"] : [])],
@@ -119,10 +124,10 @@ let dialogCount = 0;
 let result = null;
 
 export function actionButton(action) {
-  const isAllowed = hasRole(action.role);
+  const isAllowed = hasRole(action.role, action.job);
   const onclick = () =>
     (pending = { key: ++dialogCount, action, value: action.field?.value, error: null, isSent: false });
-  const title = !isAllowed && `Needs the role ${action.role}`;
+  const title = !isAllowed && `Needs the role ${action.role}${action.job ? ", or a user's own job" : ""}`;
   return h("button", { key: action.label, type: "button", disabled: !isAllowed, title, onclick }, action.label);
 }
 

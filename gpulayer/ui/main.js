@@ -100,7 +100,12 @@ function topBar(isStale) {
     tabs("Sections", sections),
     h(
       "span.liveness",
-      { class: tone, title: session.caller && `Connected to ${session.caller.node} as ${session.caller.role}` },
+      {
+        class: tone,
+        title:
+          session.caller &&
+          `Connected to ${session.caller.node} as ${session.caller.name}, with the role ${session.caller.role}`,
+      },
       state,
     ),
     hasRole("submit") && h("a.button.primary", { href: pageUrl("submit") }, "Submit"),

@@ -3,7 +3,6 @@
 import { redraw } from "./dom.js";
 
 const KEY = "gpulayer.token";
-const ROLES = ["read", "submit", "admin"];
 
 export const session = {
   token: sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY),
@@ -28,8 +27,11 @@ export function signOut(error = null) {
   redraw();
 }
 
-export function hasRole(role) {
-  return ROLES.indexOf(session.caller?.role) >= ROLES.indexOf(role);
+/** Return whether the caller has the rights of `role`. A user has those of `submit` for new jobs and their own. */
+export function hasRole(role, job) {
+  const { role: own, name } = session.caller ?? {};
+  if (own === "user") return role === "submit" && (!job || (job.user_job && job.owner === name));
+  return own === role || own === "admin";
 }
 
 // A tab that is signed out follows a sign-in in another tab.

@@ -99,13 +99,17 @@ def prepare(
     return prepared
 
 
-def find_mount(mountinfo: str) -> tuple[str, str] | None:
-    """Return the cgroup v2 mount point and the cgroup mounted there. Supports the hybrid layout; see proc(5)."""
+def find_mount(mountinfo: str, v1_controller: str | None = None) -> tuple[str, str] | None:
+    """Return the mount point of cgroup v2 or of a v1 controller, and the cgroup mounted there; see proc(5)."""
     found = None
     for line in mountinfo.splitlines():
         before, _, after = line.partition(" - ")
         fields, kinds = before.split(), after.split()
-        if len(fields) >= 5 and kinds[:1] == ["cgroup2"]:
+        if v1_controller is None:
+            is_wanted = kinds[:1] == ["cgroup2"]
+        else:
+            is_wanted = kinds[:1] == ["cgroup"] and v1_controller in kinds[-1].split(",")
+        if len(fields) >= 5 and is_wanted:
             found = (unescaped(fields[4]), unescaped(fields[3]))  # a later mount hides an earlier one
     return found
 

@@ -12,9 +12,10 @@ const POLL_SECONDS = 30;
 export function revisionsTab({ id }, signal) {
   let history = null;
   return (job) => {
-    if (!hasRole("submit"))
+    if (!hasRole("submit", job))
       return (
-        session.caller && h("p.notice", "Revisions need the role submit, because they contain the job's environment.")
+        session.caller &&
+        h("p.notice", "Revisions contain the job's environment, so they need the role submit, or a user's own job.")
       );
     history ??= poll(signal, jobPath(id, "/history"), POLL_SECONDS);
     history.refreshOn(`${job.revision} ${job.state}`);

@@ -50,6 +50,7 @@ function summary(job, address) {
       GPUs: job.gpus ? `${job.gpus} per ${job.tasks ? "task" : "replica"}` : "none",
       Priority: `${job.priority}${job.preemptible ? ", preemptible" : ""}`,
       Restarts: job.kind === "service" && job.restarts,
+      Owner: job.owner,
       Submitted: ago(job.submitted_at_utc),
       Ended: job.ended_at_utc && ago(job.ended_at_utc),
       Autoscaling:

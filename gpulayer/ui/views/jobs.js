@@ -4,10 +4,12 @@ import { h } from "../dom.js";
 import { NONE, number } from "../format.js";
 import { knowsJobs, live } from "../live.js";
 import { pageUrl, param } from "../router.js";
+import { session } from "../session.js";
 import { ago, jobBadge, jobLink, muted, nodeLink, pager, searchField, searchMatcher, table, tabs } from "../widgets.js";
 
 const FILTERS = {
   "": ["Live", (job) => job.ended_at_utc === null],
+  mine: ["Mine", (job) => job.owner === session.caller?.name],
   waiting: ["Waiting", (job) => job.state === "waiting"],
   ended: ["Ended", (job) => job.ended_at_utc !== null],
 };
@@ -27,6 +29,7 @@ export function progressOf(job) {
 
 const COLUMNS = [
   ["Job", (job) => jobLink(job.id, job.name)],
+  ["Owner", (job) => job.owner ?? NONE],
   ["Kind", (job) => (job.tasks ? "array" : job.kind)],
   ["State", jobBadge],
   ["Ready", progressOf, "number"],
@@ -44,7 +47,9 @@ export function jobsView() {
     if (!knowsJobs()) return h("p.empty", "The list of jobs needs a leader.");
     const chosen = Object.hasOwn(FILTERS, param("state")) ? param("state") : "";
     const matches = searchMatcher();
-    const found = live.jobs.filter((job) => matches(job.name, job.id, job.state, job.kind, ...job.node_names));
+    const found = live.jobs.filter((job) =>
+      matches(job.name, job.id, job.state, job.kind, job.owner ?? "", ...job.node_names),
+    );
     const tab = ([state, [label, isListed]]) => {
       const query = new URLSearchParams(Object.entries({ state, q: param("q") }).filter(([, value]) => value));
       return [`${label} ${number(found.filter(isListed).length)}`, `${pageUrl("jobs")}?${query}`, state === chosen];
@@ -55,7 +60,7 @@ export function jobsView() {
         ? "Only the jobs that ended last are listed."
         : omitted > 0 && `The last ${number(omitted)} jobs of the queue are not listed.`;
     return [
-      h("div.heading", h("h1", "Jobs"), searchField("Filter by name, state or node")),
+      h("div.heading", h("h1", "Jobs"), searchField("Filter by name, owner, state or node")),
       tabs("States", Object.entries(FILTERS).map(tab)),
       h(
         "section.card",

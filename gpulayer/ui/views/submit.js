@@ -172,7 +172,7 @@ export function submitView() {
     );
 
   return () => {
-    if (!hasRole("submit")) return session.caller && h("p.notice", "Submitting a job needs the role submit.");
+    if (!hasRole("submit")) return session.caller && h("p.notice", "Submitting a job needs the role submit or user.");
     const fields = FIELDS.filter((field) => !field.kind || field.kind === values.kind);
     const example = values.kind === "service" ? "vllm serve MODEL --port $PORT" : "python train.py --epochs 3";
     return [
