@@ -61,6 +61,7 @@ class UpOptions(WithSecrets, frozen=True, kw_only=True):
     join_token: str | None = None
     join_token_file: str | None = None
     join_secret_file: str | None = None
+    secrets_key_file: str | None = None
     bootstrap: tuple[str, ...] = ()
     name: str | None = None
     config: str | None = None
