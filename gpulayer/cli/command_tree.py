@@ -90,6 +90,14 @@ GROUPS = {
             "remove": ("quotas:quota_remove", "Remove an owner's quota."),
         },
     ),
+    "secret": (
+        "Store tokens and passwords for jobs.",
+        {
+            "set": ("secrets:secret_set", "Create or change a secret, from standard input or a file."),
+            "list": ("secrets:secret_list", "List secrets, without their values."),
+            "remove": ("secrets:secret_remove", "Remove a secret."),
+        },
+    ),
     "token": (
         "Manage API tokens and join tokens.",
         {

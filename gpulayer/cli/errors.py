@@ -161,6 +161,8 @@ def _as_invalid(error: CycloptsError, words: Sequence[str]) -> InvalidRequest:
 
     name = " ".join(error.command_chain or ())
     see_help = f"see {f'gpulayer {name}'.strip()} --help"
+    if name == "secret set" and not isinstance(error, cyclopts.MissingArgumentError):
+        return value_as_argument()  # the parser's errors quote arguments
     if name == "submit" and any(word.partition("=")[0] == "--port" for word in words):
         return InvalidRequest(
             "submit has no option --port", hint="gpulayer chooses the port and sets $PORT; drop --port"
@@ -196,6 +198,13 @@ def _as_invalid(error: CycloptsError, words: Sequence[str]) -> InvalidRequest:
                 hint = f"did you mean {meant}? The choices are {', '.join(choices)}"
             return InvalidRequest(f"{option}: {value!r} is unknown", hint=hint, field=option.lstrip("-"))
     return InvalidRequest(" ".join(str(error).split()).rstrip("."), hint=see_help)
+
+
+def value_as_argument() -> InvalidRequest:
+    return InvalidRequest(
+        "secret set takes a name, --file and --json, but never the value, because ps and shell history show arguments",
+        hint="run gpulayer secret set NAME and enter the value, or pipe it in",
+    )
 
 
 def _closest(word: str, known: Sequence[str]) -> str:

@@ -23,6 +23,7 @@ from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, InvalidRequest
 from gpulayer.model.exposure import GROUPS
 from gpulayer.model.job import OPTIONS, REPLICAS_MAX, JobSpec
+from gpulayer.model.secret import variable_of
 from gpulayer.model.units import counted, format_bytes, parse_duration
 
 
@@ -130,6 +131,12 @@ def _submit_locally(
 ) -> int:
     from gpulayer.cli.local_run import local_client, run_locally
 
+    if request.spec.secrets:
+        variable = variable_of(request.spec.secrets[0])
+        raise InvalidRequest(
+            "--secret needs a daemon, because a local run has no stored secrets",
+            hint=f"start one with `gpulayer up`, or export {variable} and use --env {variable}",
+        )
     _check_workdir(request, is_local=True)
     if request.spec.is_exposed:
         note("note: a local run has no gateway, so the service is neither exposed nor autoscaled")

@@ -10,7 +10,7 @@ import os
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
 from msgspec import Struct
@@ -18,6 +18,7 @@ from msgspec import Struct
 from gpulayer.client.exchange import NoAnswer
 from gpulayer.client.waits import JobWaits
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
+from gpulayer.model.redaction import WithSecrets
 
 if TYPE_CHECKING:
     # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
@@ -33,8 +34,10 @@ _SUBMIT_RETRY_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
 _RAW_BYTES = "surrogateescape"
 
 
-class Call(Struct, Generic[T], frozen=True, kw_only=True):
+class Call(WithSecrets, Generic[T], frozen=True, kw_only=True):
     """A request with one response."""
+
+    secrets: ClassVar = ("body",)
 
     method: str = "GET"
     path: str

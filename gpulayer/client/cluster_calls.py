@@ -21,6 +21,7 @@ from gpulayer.client.calls import (
     post,
     segment,
 )
+from gpulayer.model.secret import checked_secret_name, checked_value
 
 if TYPE_CHECKING:
     from gpulayer.client.requests import JobName, JobRequest
@@ -301,6 +302,35 @@ def set_quota(self: object, owner: str, max_gpus: float) -> Call[Document]:
 def remove_quota(self: object, owner: str) -> Call[None]:
     """Remove an owner's quota. Raises NotFound."""
     return Call(method="DELETE", path=f"/v1/quotas/{segment(owner, 'owner')}", read=lambda response: None)
+
+
+# --- secrets ----------------------------------------------------------------------------------------------------------
+
+
+def _secret_path(name: str) -> str:
+    return f"/v1/secrets/{checked_secret_name(name)}"
+
+
+def secrets(self: object, *, all: bool = False, owner: str | None = None) -> Call[list[Document]]:
+    """Return the caller's secrets: `name`, `owner`, `version`, times and the live `jobs` that use each, but no value.
+
+    An admin can list those of `all` owners, or of one `owner`.
+    """
+    path = path_of("/v1/secrets", all=1 if all else None, owner=owner)
+    return Call(path=path, read=lambda response: array(response["secrets"]))
+
+
+def set_secret(self: object, name: str, value: str) -> Call[Document]:
+    """Create a secret of the caller or change its value, and return it as `secrets()` does.
+
+    Existing jobs keep their value until `job.update(renew=True)`.
+    """
+    return post(_secret_path(name), {"value": checked_value(value)})
+
+
+def remove_secret(self: object, name: str, *, owner: str | None = None) -> Call[None]:
+    """Remove a secret; for an admin, also another `owner`'s. Raises NotFound, or Refused while a live job uses it."""
+    return Call(method="DELETE", path=path_of(_secret_path(name), owner=owner), read=lambda response: None)
 
 
 # --- consensus --------------------------------------------------------------------------------------------------------

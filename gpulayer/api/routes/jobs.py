@@ -29,6 +29,7 @@ from gpulayer.api.http.request_context import (
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
 from gpulayer.api.routes.explain import DryRunJson, dry_run, resolved
+from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.applied import name_in_use
 from gpulayer.core.cluster.apply import obstacle_to_restart
@@ -183,6 +184,7 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
         if in_use is not None:
             raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
         require_level(node, spec, node.state.feature_level)
+        require_secrets(node, caller.name, spec)
         return dry_run(node, spec, caller.name)
     await check_bundle(request, spec)
     command = SubmitJob(
@@ -201,6 +203,8 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     """Commit a new job, once its bundle is stored safely."""
     if node.state.feature_level < level_of("SubmitJob.owner"):
         command = replace(command, owner="")
+    if command.idempotency_key not in node.state.answers:
+        require_secrets(node, command.owner, command.spec)
     if command.spec.bundle is not None:
         require_level(node, command.spec, node.state.feature_level)
         await require_stored(node, command.spec.bundle)

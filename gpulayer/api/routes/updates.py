@@ -14,6 +14,7 @@ from gpulayer.api.http.request_context import node_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.routes.explain import require_pinned_node
 from gpulayer.api.routes.jobs import SpecificationInForce, warning_of
+from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
 from gpulayer.core.cluster.submission import BATCH_UPDATES
@@ -134,6 +135,7 @@ async def _updated(
     node = node_of(request)
     spec = for_user(spec, job.spec.requirements.user)
     check_options(request, spec, job.spec)
+    require_secrets(node, job.owner, spec)
     await check_bundle(request, spec)
     if spec.node != job.spec.node:
         require_pinned_node(node.state, spec)

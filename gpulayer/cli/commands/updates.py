@@ -11,6 +11,7 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.job_file import with_file
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, python_arguments, request_from_keys
 from gpulayer.cli.options import Detach, JobName, Json, Wait, whole_job
+from gpulayer.cli.preflight import secret_notes
 from gpulayer.cli.render import Row, ago, clean, fitted_table, note, reason_sentence, say_json
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
@@ -19,9 +20,11 @@ from gpulayer.client.requests import changes_of
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.options import InvalidOption
+from gpulayer.model.secret import merged_references
 from gpulayer.model.units import parse_duration
 
 _OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable and key != "env_file")
+_ONE_SECRET = "secret."
 _MaxUnavailable = Annotated[int, Parameter(help="Replace this many replicas at a time. Default: 1.", metavar="N")]
 _MinHealthy = Annotated[
     str,
@@ -61,23 +64,24 @@ def job_update(
     file
         Replace the specification with this job file. Options that it omits get their defaults.
     unset
-        Reset an option, such as timeout or public, or remove a variable or label, such as env.DEBUG. Repeatable.
+        Reset an option, such as timeout or public, or remove one variable, secret or label, such as env.DEBUG or
+        secret.HF_TOKEN. Repeatable.
     renew
-        Replace the replicas even if nothing differs, for example after a file in --workdir has changed or the tag of
-        --image has moved.
+        Replace the replicas even if nothing differs, for example after a secret or a file in --workdir has changed, or
+        the tag of --image has moved.
     """
     whole_job(job, "update")
     wait_seconds, healthy = wait_limit(wait, detach), parse_duration(min_healthy, "min-healthy")
     asked = given_keys({**options, "command": command})
     request, changes = None, dict[str, Any]()
     if file is None:
-        changes = _changes(asked, unset)
+        changes = _changes(asked, tuple(word for word in unset if not word.startswith(_ONE_SECRET)))
         changes_of(changes, "cli")
     else:
         keys = with_file(file, asked) | {"service": True}
         request = request_from_keys(keys)
         changes = {"replicas": request.spec.replicas} if "replicas" in keys else {}
-    if not changes and request is None and not renew:
+    if not (changes or unset) and request is None and not renew:
         raise InvalidRequest(
             "the update names no change",
             hint=(
@@ -93,6 +97,15 @@ def job_update(
     before = handle.status()
     if changes.get("check"):
         validate_change(changes["check"], handle.spec().get("check"))
+    dropped = [word.removeprefix(_ONE_SECRET) for word in unset if word.startswith(_ONE_SECRET)]
+    if dropped or changes.get("secrets"):
+        changes["secrets"] = _secrets_after(handle, dropped, changes.get("secrets", []))
+    env = changes.get("env") or {} if request is None else dict(request.spec.env)
+    in_container = bool(
+        request.spec.secrets and request.spec.image if request else "secret" in asked and handle.spec().get("image")
+    )
+    for text in secret_notes(env, in_container=in_container):
+        note(f"note: {clean(text)}")
     try:
         answer = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)
     except InvalidRequest as error:
@@ -102,6 +115,17 @@ def job_update(
         say_json(answer) if json else note(f"{answer['name']} is {what}")
         return
     _followed(handle, before, answer, wait_seconds, detach=detach, json=json)
+
+
+def _secrets_after(job: Job, dropped: list[str], added: list[str] | None) -> list[str] | None:
+    """Return the job's references without those that have a `dropped` name or variable, and with the `added` ones."""
+    old: list[str] = job.spec().get("secrets", [])
+    for word in dropped:
+        if not any(word in each.split("=") for each in old):
+            hint = f"it uses {', '.join(old) or 'none'}"
+            raise InvalidRequest(f"unset: {job.name} does not use a secret {word!r}", hint=hint)
+    kept = (each for each in old if set(dropped).isdisjoint(each.split("=")))
+    return None if added is None else merged_references(kept, added)
 
 
 def _as_typed(job: Job, changes: dict[str, Any]) -> InvalidOption | None:
@@ -141,7 +165,9 @@ def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
         elif name and key in ("env", "label"):
             changes.setdefault(python, {})[name] = None
         elif name:
-            raise InvalidRequest(f"unset: {word!r} is not a service option", hint="only env and label take a name")
+            raise InvalidRequest(
+                f"unset: {word!r} is not a service option", hint="only env, secret and label take a name"
+            )
         elif python in changes or key in asked:
             raise InvalidRequest(f"--{kind} and --unset {kind} cannot be combined", hint="remove one of them")
         else:
