@@ -58,7 +58,7 @@ def secret_notes(env: Mapping[str, str | None], *, in_container: bool) -> Iterat
             f"instead, run gpulayer secret set {names[0]} and use --secret {names[0]}"
         )
     if in_container:
-        yield "podman and Docker write a container's variables, secrets included, to the node's disk while it exists"
+        yield "podman and Docker write a container's variables, secrets included, to the node's disk in clear"
 
 
 def _ineffective_options(spec: JobSpec) -> Iterator[str]:

@@ -4,7 +4,6 @@ import os
 
 import pytest
 
-from tests.integration.daemon import wait_for
 from tests.integration.leaks import command_lines, files_below, holding
 
 pytestmark = pytest.mark.full
@@ -19,7 +18,4 @@ def test_only_the_engine_writes_the_secret_of_a_container_to_disk(node, image):
     node.wait_replica(job, lambda replica: replica["pid"])
     assert node.cli("job", "exec", job, "--", "sh", "-c", "echo $TOKEN").stdout.strip() == value
     assert holding(value, files_below(node.home) | command_lines()) == []
-    print(holding(value, files_below(node.engine.home)))
-    node.cancel(job)
-    wait_for(lambda: not node.engine.containers())
-    print("AFTER", holding(value, files_below(node.engine.home)))
+    assert holding(value, files_below(node.engine.home)), "if this is no longer so, update the docs and the note"

@@ -90,7 +90,7 @@ def test_an_invalid_body_is_not_quoted(daemon, body):
 def test_an_unknown_secret_is_refused_before_it_is_logged(daemon):
     for more in (["--detach"], ["--dry-run"]):
         done = daemon.cli("submit", *more, "--secret", f"{MISTAKE}=A", "--", "true")
-        assert (done.returncode, "has no secret" in done.stderr) == (3, True), done.stderr
+        assert (done.returncode, "has no secret" in done.stderr) == (4, True), done.stderr
     assert holding(MISTAKE, files_below(daemon.data_dir)) == []
 
 
@@ -108,13 +108,13 @@ def test_an_update_adds_and_removes_single_secrets(daemon):
     for name in "AB":
         client.set_secret(name, "value")
     job = client.submit(gl.service(["sleep", "1000"], name="moving", port=False, env={"A": "clear"}, secrets="B"))
-    job.wait_ready()
+    daemon.wait_ready(job.id)
 
     def update(*words):
         return daemon.cli("job", "update", "moving", "--min-healthy", "0s", *words)
 
     assert "--env" in update("--secret", "A").stderr
-    assert update("--secret", "unknown").returncode == 3
+    assert update("--secret", "unknown").returncode == 4
     assert update("--unset", "secret.unknown").returncode == 2
     assert update("--secret", "A", "--unset", "env.A").returncode == 0
     assert job.spec()["secrets"] == ["A", "B"]
