@@ -193,7 +193,10 @@ def _revision(job: Job, each: PastRevision, before: JobSpec | None) -> _Revision
 
 
 def _changed(before: JobSpec, after: JobSpec) -> list[str]:
-    """Return the keys that differ. Variables and labels are listed individually, like env.MODEL."""
+    """Return the keys that differ. Variables and labels are listed individually, like env.MODEL.
+
+    So is a secret whose version differs.
+    """
     old: Mapping[str, object] = spec_to_json(before)
     found: list[str] = []
     for key, value in spec_to_json(after).items():
@@ -202,7 +205,8 @@ def _changed(before: JobSpec, after: JobSpec) -> list[str]:
             found += [f"{key}.{name}" for name in sorted({*was, *value}) if was.get(name) != value.get(name)]
         elif was != value:
             found.append(key)
-    return found
+    pins = dict(before.secret_pins)
+    return found + [f"secrets.{name}" for name, index in after.secret_pins if pins.get(name, index) != index]
 
 
 def _changes_kind(before: Json, after: Json) -> bool:

@@ -99,6 +99,7 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "labels": {},
         "volumes": ["data", "models"],
         "env": {"K": "V"},
+        "secrets": [],
         "workdir": "/tmp",
         "port": False,
         "ports": 1,

@@ -113,7 +113,7 @@ def test_an_update_adds_and_removes_single_secrets(daemon):
     def update(*words):
         return daemon.cli("job", "update", "moving", "--min-healthy", "0s", *words)
 
-    assert "--env" in update("--secret", "A").stderr
+    assert "unset env.A" in update("--secret", "A").stderr
     assert update("--secret", "unknown").returncode == 4
     assert update("--unset", "secret.unknown").returncode == 2
     assert update("--secret", "A", "--unset", "env.A").returncode == 0
@@ -125,6 +125,9 @@ def test_an_update_adds_and_removes_single_secrets(daemon):
     wait_for(lambda: daemon.cli("secret", "remove", "B", "--json").returncode == 0)
     assert "--renew" in daemon.cli("secret", "set", "A", stdin="next").stderr
     assert "moving (version 1)" in daemon.cli("secret", "list").stdout
+    assert "changed: secrets.A" in update("--renew").stderr
+    assert job.history()[0]["changed"] == ["secrets.A"]
+    assert "changed: secrets.A" in daemon.cli("job", "rollback", "moving", "--min-healthy", "0s").stderr
 
 
 def test_a_failing_check_does_not_show_a_secret(daemon):

@@ -261,7 +261,7 @@ def test_a_state_costs_what_changed_in_it(monkeypatch: pytest.MonkeyPatch) -> No
     led = Led_(submit(service("a", replicas=50)), submit(service("b", replicas=50)))
     looked: list[JobId] = []
     real = changes._orders
-    monkeypatch.setattr(changes, "_orders", lambda job, replica: looked.append(job.id) or real(job, replica))
+    monkeypatch.setattr(changes, "_orders", lambda state, job, own: looked.append(job.id) or real(state, job, own))
     monkeypatch.setattr(book_module, "all_orders", None)
     led.book.step(StateAdvanced(state=led.cluster.do(submit(service("c", gpus=1))).state), Instant(led.now))
     assert not looked, "a queued job has no assignments"
