@@ -1,6 +1,6 @@
 """Run Raft clusters under random faults, and check that responses are linearizable and no write is lost.
 
-    python -m tests.sim.consensus_run --seed N [--seeds K] [--batches | --images]
+    python -m tests.sim.consensus_run --seed N [--seeds K] [--batches | --images | --owners]
 
 A seed chooses the cluster, its clocks and its faults. After the faults the cluster must recover within seconds.
 consensus_invariants.py has the per-step invariants, and raft_cluster.py the simulated Raft shell.
@@ -36,7 +36,7 @@ from tests.sim.images import ImageUsers
 from tests.sim.linearizability import JobOfAKey, Linearizable, check
 from tests.sim.log_disks import SYNC_SECONDS
 from tests.sim.raft_cluster import PROFILE, Together, read_entry
-from tests.sim.users import BatchUsers, People
+from tests.sim.users import BatchUsers, Owners, People
 from tests.sim.workload_run import Working
 
 Made = TypeVar("Made", bound=Together)
@@ -251,7 +251,7 @@ def life(
 ) -> Life:
     """Play one seed, raising AssertionError on a violation. `begun` gets the cluster before the first fault."""
     size, faults = draw(seed)
-    if users is BatchUsers:
+    if issubclass(users, BatchUsers):
         faults.append(_long_outage(seed, size))
     # The run's garbage is freed all at once at the end.
     gc.disable()
@@ -388,8 +388,9 @@ def main() -> int:
     parser.add_argument("--story", action="store_true")
     parser.add_argument("--batches", action="store_true", help="submit arrays, gangs and preemptible jobs")
     parser.add_argument("--images", action="store_true", help="submit jobs with images, move tags and fail pulls")
+    parser.add_argument("--owners", action="store_true", help="submit jobs of several owners, and change their quotas")
     given = parser.parse_args()
-    users = BatchUsers if given.batches else ImageUsers if given.images else People
+    users = Owners if given.owners else BatchUsers if given.batches else ImageUsers if given.images else People
     only = None if given.only is None else [int(word) for word in given.only.split(",") if word]
     began, failed, node_seconds, operations, elections = time.process_time(), [], 0.0, 0, 0
     counts = Counter[str]()

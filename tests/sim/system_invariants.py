@@ -112,11 +112,26 @@ class Across:
                 applied = apply(replace(state, index=entry.index - 1), replace(logged, index=entry.index))
                 check(applied.state)
                 invariants.check(state, logged.command, applied)
+                if isinstance(logged.command, CommitPlan) and state.quotas:
+                    self._check_quotas(state, applied.state)
                 state = applied.state
                 if isinstance(said := logged.command, ReplicaRefused):
                     refused = AttemptId(ReplicaId(said.job, said.replica), said.attempt)
                     assert all(copy.id != refused for copy in state.instances()), f"{refused} holds resources"
         self.counts.update(invariants.counts)
+
+    def _check_quotas(self, before: ClusterState, after: ClusterState) -> None:
+        old, held, added = {copy.id for copy in before.instances()}, Counter[str](), set[str]()
+        for copy in after.instances():
+            job = after.jobs[copy.replica.job]
+            own = job.replica(copy.replica.index).assignment
+            is_update = own is not None and own.revision != copy.revision and not own.device_fault
+            if copy.id in old or own is copy or (is_update and not before.nodes[own.node].closed):
+                held[job.owner] += sum(share.milli for share in copy.devices)
+                added |= {job.owner} if copy.id not in old and copy.devices else set()
+        for owner in added & before.quotas.keys():
+            assert held[owner] <= before.quotas[owner], f"{owner} holds {held[owner]} of {before.quotas[owner]}"
+            self.counts["plans that filled a quota"] += held[owner] == before.quotas[owner]
 
     # --- assignments ----------------------------------------------------------------------------------------------
 

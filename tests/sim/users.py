@@ -15,8 +15,10 @@ from gpulayer.core.cluster.commands import (
     DrainNode,
     RestartReplicas,
     ScaleJob,
+    SetQuota,
     StopJob,
     StopReplica,
+    SubmitJob,
     UnblockNode,
     UncordonNode,
     UpdateBatch,
@@ -38,6 +40,7 @@ JOBS_MAX = 10
 PAUSE_SECONDS = 4.0
 DRAIN_SECONDS = 10.0
 BLOCK_SECONDS = (2.0, 30.0)
+OWNERS = ("ann", "bob", "eve")
 ACTS = (
     *("submit",) * 4,
     "cancel",
@@ -169,6 +172,28 @@ class BatchUsers(People):
             if job.spec.kind == "service" and job.stopping is None:
                 self._ask(StopJob(job=job.id, reason=GONE))
         return [job.name for job in live]
+
+
+class Owners(BatchUsers):
+    """Three owners who submit both batch jobs and services, and an administrator who changes their quotas."""
+
+    def __init__(self, working: Working) -> None:
+        super().__init__(working)
+        for at in range(3, 70, 5):
+            working.timeline.after(at, self._set_quota)
+            working.timeline.after(at + 1, People._submit, self)
+
+    def end(self) -> None:
+        super().end()
+        for owner in OWNERS:
+            self._ask(SetQuota(owner=owner, gpus_milli=None))
+
+    def _set_quota(self) -> None:
+        milli = self._chance.choice((None, 0, 500, 1000, 1000, 2000, 3000))
+        self._ask(SetQuota(owner=self._chance.choice(OWNERS), gpus_milli=milli))
+
+    def _ask(self, wanted: Command) -> None:
+        super()._ask(replace(wanted, owner=self._chance.choice(OWNERS)) if isinstance(wanted, SubmitJob) else wanted)
 
 
 def draw_job(chance: random.Random, name: str) -> JobSpec:

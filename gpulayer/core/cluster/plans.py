@@ -24,6 +24,7 @@ from gpulayer.model.features import level_of
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node, excluded_by
+from gpulayer.model.quota import held_by_owner, is_exempt
 from gpulayer.model.replica import Assignment
 from gpulayer.model.units import MILLI, format_gpus
 
@@ -37,6 +38,8 @@ class _Held:
     memory_mib: Counter[NodeId] = field(default_factory=Counter)
     disk_mib: Counter[NodeId] = field(default_factory=Counter)
     replicas: Counter[tuple[NodeId, JobId]] = field(default_factory=Counter)
+    by_owner: Counter[str] = field(default_factory=Counter)
+    """GPUs in the whole cluster. Only valid for owners with a quota."""
 
     def add(self, assignment: Assignment) -> None:
         for share in assignment.devices:
@@ -49,7 +52,7 @@ class _Held:
 
 
 def _held(state: ClusterState, nodes: Container[NodeId]) -> _Held:
-    held = _Held()
+    held = _Held(by_owner=held_by_owner(state) if state.quotas else Counter())
     for copy in state.instances():
         if copy.node in nodes:
             held.add(copy)
@@ -76,8 +79,12 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
             dropped.append(placement)
             continue
         replica = replicas.get(placement.replica) or job.replica(placement.replica)
+        if not _is_within_quota(state, job, replica, held):
+            dropped.append(placement)
+            continue
         assignment = _assignment(placement, job, replica)
         held.add(assignment)
+        held.by_owner[job.owner] += job.spec.requirements.gpus_milli
         replica = replace(replica, attempts=placement.attempt, weighed=placement.weighed, carried_restarts=0)
         if replica.assignment is None:
             replica = with_primary(replica, assignment)
@@ -98,12 +105,28 @@ def commit_plan(state: ClusterState, command: cmd.CommitPlan) -> Applied:
     for id, replicas in changed.items():
         job = _with_replicas(state.jobs[id], replicas)
         state = with_job(state, job if job.spec.nodes is None else with_rendezvous(state, job))
-    state, preempted = preempt(state, command.preemptions)
+    stuck = {id for id in {each.job for each in command.preemptions} if _waits_for_quota(state, id, held)}
+    state, preempted = preempt(state, (each for each in command.preemptions if each.job not in stuck))
     return Applied(
         state=replace(state, planned_at=command.based_on),
         result=Accepted(dropped=tuple(dropped)),
         events=(*events, *preempted),
     )
+
+
+def _is_within_quota(state: ClusterState, job: Job, replica: Replica, held: _Held, count: int = 1) -> bool:
+    quota, milli = state.quotas.get(job.owner), job.spec.requirements.gpus_milli * count
+    return quota is None or not milli or held.by_owner[job.owner] + milli <= quota or is_exempt(state, job, replica)
+
+
+def _waits_for_quota(state: ClusterState, id: JobId, held: _Held) -> bool:
+    """Return whether room would be of no use to a job, because its quota has shrunk since the plan was made."""
+    job = state.jobs.get(id)
+    if job is None or job.owner not in state.quotas:
+        return False
+    waiting = job.waiting_replicas()
+    count = len(waiting) if job.starts_together else 1
+    return not any(_is_within_quota(state, job, job.replica(index), held, count) for index in waiting)
 
 
 def _with_replicas(job: Job, changed: Mapping[int, Replica]) -> Job:

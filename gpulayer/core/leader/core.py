@@ -145,6 +145,7 @@ class _Inputs(Struct, frozen=True):
     free: Mapping[NodeId, Free]
     nodes: Mapping[NodeId, Node]
     placeable: Mapping[NodeId, str] = {}
+    quotas: Mapping[str, int] = {}
 
 
 class Leader:
@@ -329,7 +330,7 @@ class Leader:
         index.follow(self._state)
         if not index.queue.jobs:  # the common case
             return _Inputs(queue=None, free={}, nodes={})
-        return _Inputs(index.queue.digest(), dict(index.free), self._state.nodes, self._placeable())
+        return _Inputs(index.queue.digest(), dict(index.free), self._state.nodes, self._placeable(), self._state.quotas)
 
     def _placeable(self) -> Mapping[NodeId, str]:
         """Return why nodes are unschedulable. One that gossip has not seen may have died while joining."""

@@ -5,7 +5,7 @@
 - A replica that is not serving is replaced immediately, regardless of that limit.
 - Normally the new instance is ready before the old one stops (duplicate_replicas.py). If both do not fit, the old one
   stops first, provided that another replica is serving or that it is the only one. It does not while a
-  replaced instance is still draining, because that one's room may be enough.
+  replaced instance is still draining, because that one's room may be enough. A full quota counts as a lack of room.
 - An instance that serves stops first only when its node has the new revision's image. If that node cannot pull it,
   the update is rolled back.
 
@@ -24,7 +24,8 @@ from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import AttemptId, JobId, NodeId
-from gpulayer.model.replica import Assignment, Reason
+from gpulayer.model.quota import held_by_job, held_by_owner
+from gpulayer.model.replica import Assignment, Outcome, Reason
 from gpulayer.model.units import NEVER, Duration, Instant
 
 # Planning takes milliseconds. A replacement that is still unplaced after this needs the old instance's resources.
@@ -106,7 +107,7 @@ class Rollouts:
             job = state.jobs[id]
             if job.stopping is not None:
                 continue
-            command = self._next(job, self._pulling(state, job, now), now, wanted)
+            command = self._next(_within_quota(state, job), self._pulling(state, job, now), now, wanted)
             if command is None:
                 # Capacity can change without an event here, so poll.
                 self._due_at = min(self._due_at, Instant(now + RETRY_SECONDS))
@@ -313,6 +314,21 @@ def _frees_room_soon(job: Job) -> bool:
     """Return whether an instance is draining whose own replica does not need the room that it will free."""
     settled = (replica for replica in job.replicas if replica.assignment is not None or replica.retired)
     return any(job.is_draining(copy) for replica in settled for copy in replica.others)
+
+
+def _within_quota(state: ClusterState, job: Job) -> Job:
+    """Return the job as if the unplaced replicas that exceed its owner's quota had ended. They delay no update."""
+    quota, milli = state.quotas.get(job.owner), job.spec.requirements.gpus_milli
+    live = [each for each in job.wanted if each.outcome is None]
+    unplaced = [each.index for each in live if each.assignment is None]
+    if quota is None or not milli or not unplaced or job.starts_together:
+        return job
+    allowed = (quota - held_by_owner(state)[job.owner] + held_by_job(job)) // milli
+    surplus = set(unplaced[max(0, max(1, allowed) - (len(live) - len(unplaced))) :])
+    over = Outcome(result="cancelled", reason=Reason(code="quota"))
+    return replace(
+        job, replicas=tuple(replace(each, outcome=over) if each.index in surplus else each for each in job.replicas)
+    )
 
 
 def _with_staying(job: Job, indexes: Collection[int]) -> Job:

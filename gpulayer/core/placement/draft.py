@@ -29,6 +29,7 @@ from gpulayer.core.placement.refusal import (
 )
 from gpulayer.core.placement.reservations import Reservations
 from gpulayer.core.placement.score import Score
+from gpulayer.core.placement.shares import Shares
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import TOGETHER_MAX, Requirements
@@ -78,6 +79,12 @@ class Draft:
         self.preemptor = Preemptor(index)
         self.was_futile = False
         """The last job changed nothing, so neither would the later jobs of its class."""
+        self.was_paused = False
+        """The last job's turn ended while it had more replicas to try."""
+        self.shares = Shares(index.state, index.held_by)
+        self._paused: dict[JobId, tuple[list[int], list[NodeId]]] = {}
+        """The replicas that each paused job has left, and the nodes that its others got, unless it is an array."""
+        self._finished: set[JobId] = set()
         self._taken: list[tuple[NodeId, Free]] = []
         """For each placement, its node and what was free there before."""
         self._changed: list[NodeId] = []
@@ -99,8 +106,8 @@ class Draft:
         self._free_before: dict[NodeId, Free] = {}
         # A plan only consumes capacity, so requirements that were refused to an unplaced job stay refused. The cached
         # refusals are valid until the next placement or reservation.
-        self._refused: set[Requirements] = set()
-        self._refusal_cache: dict[Requirements, tuple[Refusal, ...]] = {}
+        self._refused: set[tuple[Requirements, str]] = set()
+        self._refusal_cache: dict[Hashable, tuple[Refusal, ...]] = {}
 
     @cached_property
     def _by_name(self) -> list[Node]:
@@ -117,64 +124,99 @@ class Draft:
         for node, free in self._free_before.items():
             self._index.put(node, free)
 
-    def add(self, job: Job, *, is_last: bool) -> None:
+    def add(self, job: Job, *, is_last: bool, most: int | None = None) -> None:
         """Place as many of the job's replicas as fit, and preempt or reserve nodes for the rest.
 
         Replicas that start together are placed all or nothing. Replicas that are moving go first, individually.
+        After about `most` placements the job pauses, and another call continues with it.
         """
-        self.was_futile = False
+        self.was_futile = self.was_paused = False
+        if job.id in self._finished:
+            return
         own = own_replicas(job, self._index.state)
         own.update(node for node in job.refusing_nodes if node in self._index.state.nodes)
-        hidden = [node for node in own if self._index.hide(node)]
-        waiting = job.waiting_replicas()
         starting = _starting_together(job)
+        waiting, earlier = self._paused.pop(job.id) if job.id in self._paused else (job.waiting_replicas(), [])
+        own.update(earlier)
         if starting:
             waiting.sort(key=starting.__contains__)
-        tried = waiting[: self._placements_max - len(self.placements)]
-        is_new, needs = not own, self._index.general(job.spec.requirements)
-        placed = 0
-        if not (is_new and needs in self._refused):
-            for replica in tried:
-                failed = job.replica(replica).failed_nodes(self._index.state.time_utc)
-                found = (failed and self.best_except(job, own, failed)) or self._best(job, own)
-                if not found:
-                    break
-                node = found[0][1]
-                self._take(job, replica, found[0][0], node, found[1:])
-                placed += 1
-                if job.tasks is None:
-                    own[node] += 1
-                    hidden += [node] if self._index.hide(node) else []
-            if placed < len(tried) and job.spec.spread == "any" and job.tasks is None:
-                placed += self._place_beside(job, tried[placed:], own)
-        if placed < len(tried):
-            if is_new and not placed and job.spec.node is None:
-                self._refused.add(needs)
+        admitted = self.shares.admitted(job, waiting, starting)
+        left = sorted({*waiting}.difference(admitted)) if admitted is not waiting else []
+        starting = frozenset() if left else starting
+        tried = admitted[: self._placements_max - len(self.placements)]
+        turn = tried if most is None or job.starts_together else tried[: _turn_length(most, own.total())]
+        hidden = [node for node in own if self._index.hide(node)] if turn else []
+        placed = self._place(job, turn, own, hidden)
+        self.was_paused = placed == len(turn) < len(tried)
+        if self.was_paused:
+            taken = [each.node for each in self.placements[-placed:]] if job.tasks is None else []
+            self._paused[job.id] = admitted[placed:] + left, earlier + taken
+        elif placed < len(tried):
             given_back = len(starting.intersection(tried[:placed]))
             if given_back:
-                self._give_back(given_back)
+                self._give_back(job, given_back)
                 placed -= given_back
                 own = own_replicas(job, self._index.state)
                 own.update(moving.node for moving in self.placements[len(self.placements) - placed :])
-            is_explained = self._why_of is None or job.id in self._why_of
             # A job's replicas are identical, so the remaining ones get the same refusals.
-            refusals = self._refusals(job, own, given_back) if is_explained else ()
+            rest = admitted[placed:] + left
+            if self._is_explained(job):
+                self._refuse(job, rest, self._refusals(job, own, given_back))
             claims = self._preempt(job, len(tried) - placed, own, is_all_or_nothing=bool(starting))
-            if is_explained:
-                self.refusals_by_class[class_of(job)] = refusals
-                self.refusals |= {(job.id, replica): refusals for replica in waiting[placed:]}
-                self.refusals |= {
-                    (job.id, index): (each,) for index, each in zip(waiting[placed:], claims, strict=False)
-                }
+            if self._is_explained(job):
+                self.refusals |= {(job.id, index): (each,) for index, each in zip(rest, claims, strict=False)}
             if job.spec.nodes is not None:
                 self._show(hidden)  # a gang also reserves the nodes that it was tried on
-            has_reserved = not is_last and placed + len(claims) < len(tried) and self._reservations.reserve(job)
+            has_reserved = not is_last and placed + len(claims) < len(tried) and self._reserve(job, len(starting) or 1)
             if claims or has_reserved:
                 self._refusal_cache = {}
-            self.was_futile = not (placed or claims or has_reserved)
+            self.was_futile = not (placed or earlier or claims or has_reserved)
+        elif left and len(tried) == len(admitted):
+            if self._is_explained(job):
+                self._refuse(job, left, self._quota_refusals(job))
+            self.was_futile = not (placed or earlier)
         elif starting:
             self.together.append(job.id)
+        if not self.was_paused:
+            self._finished.add(job.id)
         self._show(hidden)
+
+    def _place(self, job: Job, replicas: list[int], own: Counter[NodeId], hidden: list[NodeId]) -> int:
+        """Place replicas until one does not fit, and return how many were placed. Updates `own` and `hidden`."""
+        is_new, key = not own, (self._index.general(job.spec.requirements), job.owner)
+        if not replicas or (is_new and key in self._refused):
+            return 0
+        placed = 0
+        for replica in replicas:
+            failed = job.replica(replica).failed_nodes(self._index.state.time_utc)
+            found = (failed and self.best_except(job, own, failed)) or self._best(job, own)
+            if not found:
+                break
+            node = found[0][1]
+            self._take(job, replica, found[0][0], node, found[1:])
+            placed += 1
+            if job.tasks is None:
+                own[node] += 1
+                hidden += [node] if self._index.hide(node) else []
+        if placed < len(replicas) and job.spec.spread == "any" and job.tasks is None:
+            placed += self._place_beside(job, replicas[placed:], own)
+        if is_new and not placed and job.spec.node is None:
+            self._refused.add(key)
+        return placed
+
+    def _is_explained(self, job: Job) -> bool:
+        return self._why_of is None or job.id in self._why_of
+
+    def _refuse(self, job: Job, replicas: Iterable[int], refusals: tuple[Refusal, ...]) -> None:
+        self.refusals_by_class[class_of(job)] = refusals
+        self.refusals |= {(job.id, replica): refusals for replica in replicas}
+
+    def _reserve(self, job: Job, replicas: int) -> bool:
+        milli = replicas * job.spec.requirements.gpus_milli
+        has_reserved = self.shares.may_reserve(job, milli) and self._reservations.reserve(job)
+        if has_reserved:
+            self.shares.reserved[job.owner] += milli
+        return has_reserved
 
     def _show(self, hidden: list[NodeId]) -> None:
         """Show the nodes that were hidden for one job again, unless they were reserved in the meantime."""
@@ -196,6 +238,7 @@ class Draft:
         claims = self.preemptor.make_room(job, count, nodes, is_all_or_nothing=is_all_or_nothing)
         for claim in claims:
             self._reservations.claim(claim.node, job)
+            self.shares.taken[job.owner] += job.spec.requirements.gpus_milli
         return [
             Preempting(
                 node=state.nodes[node].name,
@@ -324,6 +367,7 @@ class Draft:
             next_best=tuple((other, found.loss_milli) for found, other in others),
         )
         self.placements.append(placed)
+        self.shares.taken[job.owner] += needs.gpus_milli
         self._free_before.setdefault(node, free)
         self._taken.append((node, free))
         self._changed.append(node)
@@ -344,8 +388,9 @@ class Draft:
         )
         self._refusal_cache = {}
 
-    def _give_back(self, number: int) -> None:
-        """Undo the last `number` placements."""
+    def _give_back(self, job: Job, number: int) -> None:
+        """Undo the last `number` placements, which are the job's."""
+        self.shares.taken[job.owner] -= number * job.spec.requirements.gpus_milli
         for _ in range(number):
             self._changed.append(self.placements.pop().node)
             self._index.put(*self._taken.pop())
@@ -353,9 +398,10 @@ class Draft:
 
     def _refusals(self, job: Job, own: Mapping[NodeId, int], given_back: int) -> tuple[Refusal, ...]:
         """Return each node's refusal. `given_back` counts placements that were undone because the rest did not fit."""
-        needs = self._index.general(job.spec.requirements)
+        has_reserved = job.owner in self.shares.reserved  # only then does the owner matter
+        key = self._index.general(job.spec.requirements), job.owner if has_reserved else None
         is_shared = not own and not given_back and job.spec.node is None
-        known = self._refusal_cache.get(needs) if is_shared else None
+        known = self._refusal_cache.get(key) if is_shared else None
         if known is None:
             verdicts = [(node, self._verdict(job, node, own)) for node in self._by_name]
             needed = len(_starting_together(job))
@@ -365,8 +411,20 @@ class Draft:
                 if given_back or not isinstance(found, Score)
             )
             if is_shared:
-                self._refusal_cache[needs] = known
+                self._refusal_cache[key] = known
         return known
+
+    def _quota_refusals(self, job: Job) -> tuple[Refusal, ...]:
+        """Return each node's refusal of a job above its quota. A permanent refusal has precedence."""
+        over = self.shares.refusal(job, len(_starting_together(job)) or 1)
+        key = self._index.general(job.spec.requirements), job.spec.node, over
+        if key not in self._refusal_cache:
+            verdicts = ((node, self._verdict(job, node, {})) for node in self._by_name)
+            self._refusal_cache[key] = tuple(
+                found if not isinstance(found, Score) and is_permanent(found) else replace(over, node=node.name)
+                for node, found in verdicts
+            )
+        return self._refusal_cache[key]
 
     def _verdict(self, job: Job, node: Node, own: Mapping[NodeId, int]) -> Score | Refusal:
         if job.spec.node is not None and job.spec.node != node.name:
@@ -393,6 +451,12 @@ class Draft:
 
     def _named(self, node: NodeId) -> tuple[str, NodeId]:
         return self._index.state.nodes[node].name, node
+
+
+def _turn_length(most: int, instances: int) -> int:
+    """Round a turn up by at most a sixteenth of the job's instances, because every turn hides all their nodes."""
+    step = 1 << max(0, (instances + most).bit_length() - 5) if instances else 1
+    return most + -(instances + most) % step
 
 
 def _starting_together(job: Job) -> frozenset[int]:

@@ -35,6 +35,7 @@ from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import Requirements
 from gpulayer.model.node import Node
+from gpulayer.model.quota import milli_of
 from gpulayer.model.replica import Assignment, DeviceShare
 from gpulayer.model.shared_map import differences
 from gpulayer.model.units import MILLI
@@ -113,6 +114,8 @@ class Index:
         """For each --reuse key, the number of its directories on each node that has any."""
         self.with_image: dict[str, set[NodeId]] = {}
         """The nodes that have each image, by its key."""
+        self.held_by = Counter[str]()
+        """The GPUs, in thousandths, that each owner holds."""
         self._nodes: dict[NodeId, _IndexedNode] = {}
         self._held: dict[NodeId, dict[AttemptId, Assignment]] = {}
         self._numbers: dict[object, int] = {}
@@ -176,7 +179,13 @@ class Index:
                     del held[copy.id]
                 else:
                     held[copy.id] = copy
+                self.held_by[job.owner] += -milli_of(copy) if job is old else milli_of(copy)
         return touched
+
+    @property
+    def gpus_milli(self) -> int:
+        """All GPUs of the cluster, in thousandths."""
+        return self._device_counts.total() * MILLI
 
     def held_on(self, node_id: NodeId) -> Iterable[Assignment]:
         return self._held.get(node_id, {}).values()
@@ -264,7 +273,7 @@ class Index:
         return self._numbers.setdefault(value, len(self._numbers))
 
     def digest(self) -> str:
-        """Return a digest of capacity, placements and the queue, equal on all nodes that applied the same entries.
+        """Return a digest of capacity, placements, quotas and the queue, equal on nodes with the same entries.
 
         It must not cover message texts, whose wording depends on the version that applied an entry.
         """
@@ -275,7 +284,8 @@ class Index:
                 node_id, free.cpus_milli, free.memory_mib, free.disk_mib, gpus, replicas, node_id in self.marked
             )
         self._changed_since_digest = set()
-        return f"{reduce(xor, self._digests.values(), self.queue.digest()):016x}"
+        quotas = digest_of(sorted(self.state.quotas.items())) if self.state.quotas else 0
+        return f"{reduce(xor, self._digests.values(), self.queue.digest() ^ quotas):016x}"
 
     # --- groups -------------------------------------------------------------------------------------------------------
 

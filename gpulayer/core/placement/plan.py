@@ -4,8 +4,8 @@ A plan is a pure function of the state and the given node restrictions. Two lead
 plan, so proposing it twice after an election is harmless. Planning runs on changes, not on a timer
 (core/leader/core.py).
 
-queue.py orders the jobs, and draft.py places each in turn. A job that does not fit may preempt others (preemption.py)
-or reserve nodes (reservations.py).
+queue.py and turns.py order the jobs, and draft.py places each in turn, within its owner's quota (shares.py). A job that
+does not fit may preempt others (preemption.py) or reserve nodes (reservations.py).
 """
 
 from __future__ import annotations
@@ -22,22 +22,27 @@ from gpulayer.core.placement.index import Index
 from gpulayer.core.placement.queue import class_of
 from gpulayer.core.placement.refusal import (
     NotPlaceable,
+    OverQuota,
     PinnedElsewhere,
     Refusal,
     is_permanent,
+    quota_reason,
     waiting_reason,
 )
 from gpulayer.core.placement.score import Score
+from gpulayer.core.placement.turns import Turn, turns
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, JobId, NodeId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.node import Node
+from gpulayer.model.quota import milli_of
 from gpulayer.model.replica import Assignment, DeviceShare, Reason
+from gpulayer.model.units import format_gpus
 
 # How many placements of earlier jobs an explanation works through.
 EXPLAINED_AHEAD_MAX = 4 * PLACEMENTS_MAX
 # The planner's version. Increase it whenever the same state can yield another plan or digest: versions may be mixed.
-RULES = 9
+RULES = 10
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -101,26 +106,26 @@ class Planner:
         """Return the finished draft, and whether it had no room for the next job's placements."""
         self.index.follow(state)
         with Draft(self.index, placeable, why_of, placements_max) as draft:
-            for job, is_last in self.index.queue.walk(lambda: skips and draft.was_futile, why_of or ()):
+            for job, most, is_last, _ in turns(self.index, draft, skips=skips, wanted=why_of or ()):
                 at_once = len(job.waiting_replicas()) if job.starts_together else 1
                 if len(draft.placements) + at_once > placements_max:
                     return draft, True
-                draft.add(job, is_last=is_last)
+                draft.add(job, is_last=is_last, most=most)
         return draft, False
 
     def waiting_reasons(self, state: ClusterState, placeable: Mapping[NodeId, str]) -> Mapping[ReplicaKey, Reason]:
         """Return the user-facing reason of each waiting replica."""
         return _WaitingReasons(state, self._draft(state, placeable, None, PLACEMENTS_MAX, skips=True)[0])
 
-    def obstacle(self, state: ClusterState, spec: JobSpec) -> Reason | None:
-        """Return why a new job could not be placed even on an empty cluster, or None if it could.
+    def obstacle(self, state: ClusterState, spec: JobSpec, owner: str = "") -> Reason | None:
+        """Return why a new job of `owner` could not be placed even on an empty cluster, or None if it could.
 
         Submission waits for this, and consecutive jobs are often alike, so the last result is kept.
         """
         inputs = spec.requirements, spec.node, spec.nodes, spec.replicas, spec.shares_nodes, state.nodes
         if inputs != self._last_obstacle[0]:
             self._last_obstacle = inputs, self._obstacle(state, spec)
-        return self._last_obstacle[1]
+        return self._last_obstacle[1] or _quota_obstacle(state, spec, owner)
 
     def _obstacle(self, state: ClusterState, spec: JobSpec) -> Reason | None:
         """Check one node of each kind. Only the nodes in the index are updated."""
@@ -187,7 +192,8 @@ class Planner:
         self.index.follow(state)
         excluded = {copy.node, *job.replica(copy.replica.index).failed_nodes(state.time_utc)}
         with Draft(self.index, placeable, why_of=()) as draft:
-            return bool(draft.best_except(job, own_replicas(job, state), excluded))
+            draft.shares.taken[job.owner] -= milli_of(copy)  # it stops first
+            return bool(draft.shares.room(job, 1) and draft.best_except(job, own_replicas(job, state), excluded))
 
     def explain(self, state: ClusterState, job: Job, placeable: Mapping[NodeId, str]) -> tuple[ReplicaExplained, ...]:
         """Explain the placement of each replica that has not ended.
@@ -231,18 +237,21 @@ class Planner:
         most = REPLICAS_MAX if job.spec.shares_nodes else 1
         found: dict[str, int | Refusal] = {}
         with Draft(self.index, placeable, why_of=(), placements_max=EXPLAINED_AHEAD_MAX) as draft:
-            for ahead, _ in self.index.queue.walk(lambda: draft.was_futile):
-                if ahead.spec.priority < job.spec.priority or len(draft.placements) >= EXPLAINED_AHEAD_MAX:
+            for turn in turns(self.index, draft):
+                if _is_behind(turn, job, draft) or len(draft.placements) >= EXPLAINED_AHEAD_MAX:
                     break
-                draft.add(ahead, is_last=False)
+                draft.add(turn.job, is_last=False, most=turn.most)
             for id, verdict in draft.verdicts(job).items():
                 node = state.nodes[id]
                 if not isinstance(verdict, Score):
                     found[node.name] = verdict
                 elif len(draft.placements) >= EXPLAINED_AHEAD_MAX:
                     found[node.name] = NotPlaceable(node=node.name, reason="earlier jobs are still being placed")
+                elif allowed := draft.shares.room(job, most):
+                    found[node.name] = count = count_fitting(job.spec.requirements, node, self.index.free[id], allowed)
+                    draft.shares.taken[job.owner] += count * job.spec.requirements.gpus_milli
                 else:
-                    found[node.name] = count_fitting(job.spec.requirements, node, self.index.free[id], most)
+                    found[node.name] = draft.shares.refusal(job, 1, node.name)
         return found
 
     def said_to(
@@ -251,13 +260,37 @@ class Planner:
         """Replay the plan for `state` up to placement `placed_before`, and return each verdict on `job`."""
         self.index.follow(state)
         with Draft(self.index, placeable, why_of=()) as draft:
-            for queued, is_last in self.index.queue.walk(lambda: draft.was_futile, (job,)):
-                if queued.id == job:
-                    draft.place_up_to(placed_before)
-                draft.add(queued, is_last=is_last)
-                if queued.id == job:
+            for queued, most, is_last, _ in turns(self.index, draft, wanted=(job,)):
+                draft.place_up_to(placed_before if queued.id == job else PLACEMENTS_MAX)
+                draft.add(queued, is_last=is_last, most=most)
+                if queued.id == job and not draft.was_paused:
                     return _verdicts(state, draft.verdicts(queued))
         return ()
+
+
+def _is_behind(turn: Turn, new: Job, draft: Draft) -> bool:
+    """Return whether a job that is submitted now would have its first turn before this one."""
+    if turn.job.spec.priority != new.spec.priority:
+        return turn.job.spec.priority < new.spec.priority
+    return not turn.is_ahead and draft.shares.of(turn.job.owner) > draft.shares.of(new.owner)
+
+
+def _quota_obstacle(state: ClusterState, spec: JobSpec, owner: str) -> Reason | None:
+    """Return why the job could not start, or a service not run all its replicas, even if its owner ran nothing else."""
+    quota, milli = state.quotas.get(owner), spec.requirements.gpus_milli
+    if quota is None:
+        return None
+    needed = milli * (spec.replicas if spec.nodes is not None or spec.on_worker_loss == "service" else 1)
+    if needed > quota:
+        return quota_reason(OverQuota(node="", owner=owner, quota_milli=quota, used_milli=0, needed_milli=needed))
+    if spec.kind == "service" and spec.replicas * milli > quota:
+        enough = f"enough for {quota // milli} of {spec.replicas} replicas"
+        return Reason(
+            code="quota",
+            text=f"the GPU quota of {owner} is {format_gpus(quota)}, {enough}",
+            hint="request fewer replicas, or ask an administrator to raise the quota",
+        )
+    return None
 
 
 # In a full cluster, one plan after another has the same refusals.
@@ -301,8 +334,8 @@ def waiting_reasons(state: ClusterState, placeable: Mapping[NodeId, str]) -> Map
     return Planner().waiting_reasons(state, placeable)
 
 
-def obstacle(state: ClusterState, spec: JobSpec) -> Reason | None:
-    return Planner().obstacle(state, spec)
+def obstacle(state: ClusterState, spec: JobSpec, owner: str = "") -> Reason | None:
+    return Planner().obstacle(state, spec, owner)
 
 
 class Verdict(Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Keep the waiting jobs in queue order: by priority, then by submission.
+"""Keep the waiting jobs sorted by priority, then by submission. turns.py interleaves their owners.
 
 Jobs that no plan can tell apart share a class. Once one of them gets nothing, a plan skips the rest of its class, so a
 long queue of jobs that do not fit costs no more than a short one. Every update is independent of the queue's length.
@@ -7,9 +7,8 @@ long queue of jobs that do not fit costs no more than a short one. Every update 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import Hashable, Iterable, Sequence
 from hashlib import blake2b
-from heapq import heapify, heappop, heappush
 from typing import TypeAlias
 
 from gpulayer.core.placement.fit import generalized, is_confined
@@ -20,19 +19,24 @@ from gpulayer.model.ids import JobId
 # few enough that a whole-node job does not starve.
 PASSED_OVER_MAX = 20
 
-_Position: TypeAlias = tuple[int, int, JobId]
+Position: TypeAlias = tuple[int, int, JobId]
 
 
 def class_of(job: Job) -> Hashable:
     """Return a key that is equal for waiting jobs of which either none fits, or the first does."""
     spec = job.spec
-    if job.refusing_nodes or (job.tasks is None and any(replica.copies for replica in job.replicas)):
-        return job.id  # its own replicas exclude nodes
+    if job.rollout or job.refusing_nodes or (job.tasks is None and any(replica.copies for replica in job.replicas)):
+        return job.id  # its own replicas exclude nodes, or have a turn ahead of the others
     needs = generalized(spec.requirements, keeps_user=True) if is_confined(spec.requirements) else spec.requirements
-    return spec.priority, needs, spec.node, spec.nodes, job.starts_together and job.size
+    return spec.priority, job.owner, needs, spec.node, spec.nodes, job.starts_together and job.size
 
 
-def _position(job: Job) -> _Position:
+def gpus_at_once(job: Job) -> int:
+    """Return the GPUs, in thousandths, that the job needs in order to start."""
+    return job.spec.requirements.gpus_milli * (job.size if job.starts_together else 1)
+
+
+def _position(job: Job) -> Position:
     return -job.spec.priority, job.submitted_at_index, job.id
 
 
@@ -42,9 +46,11 @@ class Queue:
         """The live jobs that have a waiting replica."""
         self.preemptible: dict[JobId, Job] = {}
         """The preemptible jobs that hold resources."""
-        self._classes: dict[Hashable, list[_Position]] = {}
+        self._classes: dict[Hashable, list[Position]] = {}
         self._started: dict[int, list[tuple[int, JobId, int]]] = {}
         """By priority: the submit index, id and attempts of each job that has been placed, sorted."""
+        self._ended: dict[str, dict[int, list[tuple[float, JobId]]]] = {}
+        """By owner and `gpus_at_once`: the end time and id of each job that has run, sorted."""
         self._digests: dict[JobId, int] = {}
         self._digest = 0
         self._changed: set[JobId] = set()
@@ -58,6 +64,9 @@ class Queue:
     def _add(self, job: Job) -> None:
         if attempts := job.attempts:
             insort(self._started.setdefault(job.spec.priority, []), (job.submitted_at_index, job.id, attempts))
+            if job.ended_at_utc is not None:
+                ended = self._ended.setdefault(job.owner, {}).setdefault(gpus_at_once(job), [])
+                insort(ended, (job.ended_at_utc, job.id))
         if job.spec.preemptible and any(replica.copies for replica in job.replicas):
             self.preemptible[job.id] = job
             self._changed.add(job.id)
@@ -70,6 +79,11 @@ class Queue:
         if job.attempts:
             started = self._started[job.spec.priority]
             del started[bisect_left(started, (job.submitted_at_index, job.id))]
+            if job.ended_at_utc is not None:
+                ended = self._ended[job.owner][milli := gpus_at_once(job)]
+                del ended[bisect_left(ended, (job.ended_at_utc, job.id))]
+                if not ended:
+                    del self._ended[job.owner][milli]
         self.preemptible.pop(job.id, None)
         self._changed.discard(job.id)
         self._digest ^= self._digests.pop(job.id, 0)
@@ -79,26 +93,18 @@ class Queue:
             if not positions:
                 del self._classes[key]
 
-    def walk(self, may_skip: Callable[[], bool], wanted: Collection[JobId] = ()) -> Iterator[tuple[Job, bool]]:
-        """Yield the jobs in order, each with whether it is the last in the queue.
+    def classes(self) -> Iterable[Sequence[Position]]:
+        """Return the sorted positions of each class. A class has one priority and one owner."""
+        return self._classes.values()
 
-        If `may_skip` returns true after a job, the rest of its class is skipped, except for the `wanted` jobs.
-        """
-        heap = [(positions[0], 0, positions) for positions in self._classes.values()]
-        last = max((positions[-1] for positions in self._classes.values()), default=None)
-        heap += [
-            (position, 1, [position]) for position in (_position(self.jobs[id]) for id in wanted if id in self.jobs)
-        ]
-        heapify(heap)
-        previous = None
-        while heap:
-            position, _, positions = heappop(heap)
-            if position == previous:
-                continue
-            previous = position
-            yield self.jobs[position[2]], position == last
-            if not may_skip() and (at := bisect_left(positions, position) + 1) < len(positions):
-                heappush(heap, (positions[at], 0, positions))
+    def position(self, id: JobId) -> Position:
+        return _position(self.jobs[id])
+
+    def has_ended_since(self, owner: str, since_utc: float, *, gpus_milli: int) -> bool:
+        """Return whether a job of the owner has run and recently ended that needed at least this many GPUs at once."""
+        return any(
+            ended[-1][0] > since_utc for milli, ended in self._ended.get(owner, {}).items() if milli >= gpus_milli
+        )
 
     def is_overtaken_too_often(self, job: Job) -> bool:
         """Return whether later jobs of the same or a lower priority have had PASSED_OVER_MAX attempts.

@@ -65,6 +65,16 @@ class Preempting(Struct, frozen=True, kw_only=True):
     stopping: tuple[str, ...]
 
 
+class OverQuota(Struct, frozen=True, kw_only=True):
+    """The owner's GPU quota has no room for the replica, or for all replicas that start together."""
+
+    node: str
+    owner: str
+    quota_milli: int
+    used_milli: int
+    needed_milli: int
+
+
 class PinnedElsewhere(Struct, frozen=True, kw_only=True):
     """The job may run only on the node `pinned`."""
 
@@ -251,6 +261,7 @@ Refusal: TypeAlias = (
     | HeldForEarlier
     | NotAllAtOnce
     | Preempting
+    | OverQuota
     | PinnedElsewhere
     | MissingLabel
     | MissingVolume
@@ -307,7 +318,7 @@ def is_permanent(refusal: Refusal) -> bool:
             return not why  # a failing driver or engine may recover
         case TooLittleGpuMemory() | PinnedElsewhere() | NoAccount() | NoUnprivilegedContainers() | LimitNotEnforced():
             return True
-        case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce() | Preempting():
+        case NotPlaceable() | SameJobAlreadyThere() | HeldForEarlier() | NotAllAtOnce() | Preempting() | OverQuota():
             return False
         case UnhealthyDevices() | BlockedDevices() | DevicesInUse() | NoShareFree():
             return False
@@ -337,6 +348,11 @@ def _sentence(refusal: Refusal, where: str) -> str:
             return f"{where} has room, and is reserved until the preempted replicas have stopped"
         case Preempting(stopping=stopping):
             return f"waiting for {_listed(stopping)} to stop on {where}"
+        case OverQuota(owner=owner, quota_milli=quota, needed_milli=needed) if needed > quota:
+            return f"the GPU quota of {owner} is {format_gpus(quota)}, but the job needs {format_gpus(needed)} at once"
+        case OverQuota(owner=owner, quota_milli=quota, used_milli=used, needed_milli=needed):
+            held = f"{format_gpus(used)} in use, {format_gpus(needed)} more needed"
+            return f"the GPU quota of {owner} is {format_gpus(quota)}: {held}"
         case PinnedElsewhere(pinned=pinned):
             return f"{where} skipped: the job is pinned to {pinned}"
         case MissingLabel(key=key, needed=needed, there=None):
@@ -441,6 +457,8 @@ def summary(refusals: Iterable[Refusal]) -> str:
     refusals = sorted(set(refusals), key=lambda refusal: (refusal.node, code_of(refusal)))
     if not refusals:
         return "the cluster has no nodes yet"
+    if over := _over_quota(refusals):
+        return explain(over)
     if pinned := _pinned_node(refusals):
         there = [refusal for refusal in refusals if not isinstance(refusal, PinnedElsewhere)]
         if not there:
@@ -467,13 +485,27 @@ def summary(refusals: Iterable[Refusal]) -> str:
     return f"no node can run this job: {text}" if never else text
 
 
+def _over_quota(refusals: Iterable[Refusal]) -> OverQuota | None:
+    return next((refusal for refusal in refusals if isinstance(refusal, OverQuota)), None)
+
+
+def quota_reason(over: OverQuota) -> Reason:
+    if over.needed_milli > over.quota_milli:
+        hint = "request fewer GPUs, or ask an administrator to raise the quota"
+    else:
+        hint = f"wait for jobs of {over.owner} to end or cancel one, or ask an administrator to raise the quota"
+    return Reason(code="quota", text=explain(over), hint=hint)
+
+
 def _pinned_node(refusals: Iterable[Refusal]) -> str:
     return next((refusal.pinned for refusal in refusals if isinstance(refusal, PinnedElsewhere)), "")
 
 
 def waiting_reason(refusals: Iterable[Refusal]) -> Reason:
-    """Return a waiting replica's reason: `never_fits` if every refusal is permanent, otherwise `no_capacity`."""
+    """Return a waiting replica's reason: `never_fits` if every refusal is permanent, usually `no_capacity`."""
     refusals = tuple(refusals)
+    if over := _over_quota(refusals):
+        return quota_reason(over)
     if any(isinstance(refusal, Preempting) for refusal in refusals):
         return Reason(code="preempting", text=f"making room by preemption: {summary(refusals)}")
     may_pass = [refusal for refusal in refusals if not is_permanent(refusal)]

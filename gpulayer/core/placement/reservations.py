@@ -1,8 +1,9 @@
 """Reserve nodes for waiting jobs during one plan, so that smaller jobs behind them cannot starve them.
 
 Later jobs may backfill around a job that does not fit, except on its reserved node: the one closest to having room for
-it. There, the resource that it lacks (GPUs, CPUs, memory or disk) is withheld from lower priorities at once, and from
-its own priority after it was overtaken too often (queue.py). A gang reserves one node for each replica.
+it. There, the resource that it lacks (GPUs, CPUs, memory or disk) is withheld at once from lower priorities and from
+the owners behind it in the fair order (turns.py), and from its own owner after it was overtaken too often (queue.py).
+A gang reserves one node for each replica.
 
 Instances that the job could preempt do not count towards that distance. Otherwise, an eviction for a later job would
 attract the reservation, and the later job would lose the room that was made for it.
@@ -43,15 +44,16 @@ _RESOURCES = ("gpus", "cpus", "memory", "disk")
 
 class Reservation(Struct, frozen=True, kw_only=True):
     job: str
+    owner: str
     priority: int
     is_firm: bool
-    """The reservation also applies to the job's own priority."""
+    """The reservation also applies to the owner's other jobs of the same priority."""
     resources: tuple[str, ...]
     is_claim: bool = False
     """Preemption makes room on the node. Later jobs may preempt there too, because the room is accounted for."""
 
     def keeps_from(self, job: Job) -> bool:
-        applies = self.is_firm or job.spec.priority < self.priority
+        applies = self.is_firm or job.spec.priority < self.priority or job.owner != self.owner
         return applies and any(_asks_for(job.spec.requirements, each) for each in self.resources)
 
 
@@ -76,12 +78,16 @@ class Reservations:
         """Reserve the nodes that are closest to having room for a waiting job, and return whether there are any.
 
         A reserved node only gets emptier, so the choice is stable. A firm reservation displaces a loose one, whose job
-        has not waited as long.
+        has not waited as long, unless that job came first because of its owner's share.
         """
         is_firm = self._index.queue.is_overtaken_too_often(job)
         if len(self.held) >= HOLDS_MAX and not is_firm:
             return False
-        displaceable = [node for node, hold in self.held.items() if is_firm and not hold.is_firm]
+        displaceable = [
+            node
+            for node, hold in self.held.items()
+            if is_firm and not hold.is_firm and (hold.owner == job.owner or hold.priority != job.spec.priority)
+        ]
         if job.spec.nodes is None:
             found = list(islice(self._for_replica(job, displaceable), 1))
         else:
@@ -92,7 +98,7 @@ class Reservations:
 
     def _hold(self, node: NodeId, job: Job, **details: Any) -> None:
         self._index.hide(node)
-        self.held[node] = Reservation(job=job.name, priority=job.spec.priority, **details)
+        self.held[node] = Reservation(job=job.name, owner=job.owner, priority=job.spec.priority, **details)
 
     def _for_replica(self, job: Job, displaceable: list[NodeId]) -> Iterator[tuple[NodeId, tuple[str, ...]]]:
         index, needs, is_full = self._index, job.spec.requirements, len(self.held) >= HOLDS_MAX

@@ -559,6 +559,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
     match view.state:
         case "waiting" if view.reason is not None and view.reason.code == "never_fits":
             return "starts when a node meets its requirements"
+        case "waiting" if view.reason is not None and view.reason.code == "quota":
+            return "starts when its owner's quota has room"
         case "waiting":
             return "starts when capacity is free"
         case "assigned":
@@ -689,7 +691,7 @@ def _reason_of_update(job: Job, replicas: tuple[ReplicaView, ...]) -> Reason:
             what += f"; new replicas must stay ready for {format_duration(min_healthy)} (--min-healthy)"
         return Reason(code="updating", text=what)
     why = held.reason.text or held.reason.code
-    if isinstance(held, Successor) and held.reason.code == "no_capacity":
+    if isinstance(held, Successor) and held.reason.code in ("no_capacity", "quota"):
         what += f"; the old instance keeps running while its replacement waits for room ({why})"
     else:
         what += f"; the next one is {held.state.replace('_', ' ')}: {why}"

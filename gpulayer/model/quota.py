@@ -1,0 +1,41 @@
+"""What counts against an owner's GPU quota. The planner and apply() share these rules.
+
+An instance counts from its placement until its release, also while it stops. An instance on a lost node does not count.
+A quota only admits placements: it never stops an instance.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from gpulayer.model.cluster import ClusterState, Job, Replica
+from gpulayer.model.replica import Assignment
+
+
+def milli_of(copy: Assignment) -> int:
+    return sum(share.milli for share in copy.devices)
+
+
+def held_by_job(job: Job) -> int:
+    return sum(milli_of(copy) for replica in job.replicas for copy in replica.copies)
+
+
+def held_by_owner(state: ClusterState) -> Counter[str]:
+    """Return the GPUs, in thousandths, that each owner's instances hold."""
+    held = Counter[str]()
+    for job in state.job_table.active.values():
+        held[job.owner] += held_by_job(job)
+    return held
+
+
+def is_exempt(state: ClusterState, job: Job, replica: Replica) -> bool:
+    """Return whether a waiting replica may be placed above the quota, because the cluster is moving it.
+
+    Otherwise an owner at the quota would block a drain, or stay on a failed GPU. The old instance stops when the new
+    one is ready, so the owner gains nothing.
+    """
+    own = replica.assignment
+    if own is None or any(other.withdrawn for other in replica.others):
+        return False
+    is_forced = own.device_fault is not None or own.start_failed or "draining" in state.nodes[own.node].marks
+    return is_forced and job.spec.requirements.gpus_milli <= milli_of(own)
