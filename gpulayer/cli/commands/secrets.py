@@ -64,8 +64,8 @@ def _read_value(name: str, file: str | None) -> str:
     else:
         text = "" if sys.stdin is None else decode_text(sys.stdin.buffer.read(TEXT_BYTES_MAX), "standard input")
     # Some formats of several lines, such as OpenSSH's private keys, need their last line break.
-    line = text.strip("\n")
-    return text if "\n" in line else line
+    lines = [line for line in text.split("\n") if line.strip()]
+    return text if len(lines) > 1 else "".join(lines)
 
 
 def _remark(name: str, value: str) -> str:

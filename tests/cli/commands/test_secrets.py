@@ -32,7 +32,7 @@ def connected(daemon, role, **more):
     ("content", "value", "remark"),
     [
         (b"tok\n", "tok", ""),
-        (b"\xef\xbb\xbft\xc3\xb6k\r\n\r\n", "tök", ""),
+        (b"\xef\xbb\xbft\xc3\xb6k\r\n  \r\n", "tök", ""),
         (b"-----BEGIN\r\nkey\r\n", "-----BEGIN\nkey\n", "2 lines"),
         (b"tok \n", "tok ", "whitespace"),
         (b"export filed=tok\n", "export filed=tok", "env file"),
