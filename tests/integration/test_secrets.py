@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from gpulayer.runtime.pki.secret_keys import _cluster_key
+from gpulayer.runtime.storage.order_store import FILE_NAME as ORDERS
 from gpulayer.wire.backup import read_backup
 from tests.integration.daemon import Daemon, environment, living, wait_for
 from tests.integration.leaks import FINGERPRINT, command_lines, files_below, fingerprint, holding, responses
@@ -83,6 +84,7 @@ def test_a_value_reaches_its_job_and_nothing_else(cluster, tmp_path):
     first = other.replica("web")["pid"]
     assert first in (holders := {pid for pid in living() if f"TOKEN={one}".encode() in environment(pid)})
     assert not holders & {*(each.pid for each in hosts.all), *worker.shims_on_host()}
+    assert [each for each in hosts.all if b"ciphertext" in (each.data_dir / ORDERS).read_bytes()] == [worker]
     search(leader, worker)
 
     cli(other, "secret", "set", "TOKEN", stdin=two)

@@ -13,6 +13,7 @@ from gpulayer.api.http.job_schemas import JOB_SCHEMAS
 from gpulayer.api.http.ndjson import NDJSON, SSE
 from gpulayer.api.http.operations import BINARY, Content, Operation
 from gpulayer.api.http.problems import JSON
+from gpulayer.model.secret import SECRET_NAME_PATTERN
 from gpulayer.wire.api.fields import Json
 from gpulayer.wire.api.schema import Schemas, doc, ref, without_none
 
@@ -21,6 +22,7 @@ _PREFIX = "A name, an id, or an unambiguous prefix of either"
 _PATH_PARAMETERS: dict[str, Json] = {
     "job": {"description": f"{_PREFIX}. JOB.2 selects a replica.", "pattern": r"^[a-z0-9-]+(?:\.[0-9]{1,6})?$"},
     "digest": {"description": "A SHA-256 digest.", "pattern": "^[0-9a-f]{64}$", "minLength": 64, "maxLength": 64},
+    "secret": {"description": "The name of a secret.", "pattern": f"^{SECRET_NAME_PATTERN}$"},
     "node": {"description": f"{_PREFIX}.", "pattern": r"^[a-z0-9-]+$"},
 }
 _STALE = {

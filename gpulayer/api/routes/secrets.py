@@ -23,7 +23,7 @@ from gpulayer.wire.api.schema import Positive, Utc, doc
 _VALUE_SCHEMA = {"minLength": 1, "maxLength": VALUE_BYTES_MAX, "pattern": r"^[^\u0000]*$"}
 
 
-class SecretBody(WithSecrets, frozen=True):
+class SecretValueBody(WithSecrets, frozen=True):
     secrets: ClassVar = ("value",)
 
     value: Annotated[str, Meta(extra_json_schema=_VALUE_SCHEMA), doc("At most 16 KiB in UTF-8. Stored unchanged.")]
@@ -73,7 +73,7 @@ async def list_secrets(request: Request, query: _ListQuery) -> SecretsJson:
 
 
 @operation("POST", "/v1/secrets/{secret}", role="submit", users="all", errors=(409, 507))
-async def set_secret(request: Request, body: SecretBody) -> SecretJson:
+async def set_secret(request: Request, body: SecretValueBody) -> SecretJson:
     """Create a secret of the caller, or give it a new value. Existing jobs keep the value that they have."""
     node, owner = node_of(request), caller_of_request(request).name
     name = checked_secret_name(request.path_params["secret"])
