@@ -13,6 +13,8 @@ from gpulayer.model.redaction import WithSecrets
 JOIN_USES_MAX = 1000
 JOIN_SECONDS = 3600.0
 JOIN_SECONDS_MAX = 30 * 86400.0
+# A removed node stays connected for this long, so that it can announce that it has left.
+LEAVE_GRACE_SECONDS = 5.0
 
 Rotation: TypeAlias = Literal["", "installing", "using"]
 
@@ -47,6 +49,8 @@ class KeyRing(Struct, frozen=True, kw_only=True):
     changed_at_utc: float = 0.0
     exposed: tuple[int, ...] = ()
     """The ids of the keys that a removed host knew. The leader replaces and retires them."""
+    last_removal: tuple[int, int, int] = (0, 0, 0)
+    """The generation, term and index of the latest removal. A node with an older registry gives out no keys."""
 
 
 class JoinToken(Struct, frozen=True, kw_only=True):

@@ -44,12 +44,11 @@ from gpulayer.core.gossip.messages import (
 )
 from gpulayer.core.membership.access_control import AccessControl, AccessEffect, Expel
 from gpulayer.core.membership.key_ring import key_ids, supersedes
-from gpulayer.core.membership.removal import LEAVE_GRACE_SECONDS
 from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, Run
-from gpulayer.model.trust import KeyRing
+from gpulayer.model.trust import LEAVE_GRACE_SECONDS, KeyRing
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.wire.peer import gossip as codec
 from gpulayer.wire.peer.datagram import OVERHEAD

@@ -31,6 +31,7 @@ class _Key(TypedDict):
     id: str
     installed_at_utc: Utc
     seals: Annotated[bool, doc("Outgoing gossip is encrypted with this key.")]
+    exposed: Annotated[bool, doc("A removed host knew this key, so the leader is replacing it.")]
 
 
 class KeysJson(TypedDict):
@@ -179,7 +180,7 @@ async def rotate_keys(request: Request) -> KeysJson:
     """Start replacing the gossip encryption key.
 
     The leader switches to the new key when every live node has it. It retires the old key a day later, or at the next
-    rotation, because a second host that is removed on the same day knows the key of the first rotation.
+    rotation. Keys that a removed host knew are replaced and retired without this request.
     """
     node = node_of(request)
     ring = node.state.key_ring
@@ -197,7 +198,12 @@ def _keys(state: ClusterState) -> KeysJson:
         "rotation": ring.rotation or None,
         "changed_at_utc": ring.changed_at_utc,
         "ring": [
-            {"id": f"{key.id:08x}", "installed_at_utc": key.installed_at_utc, "seals": position == 0}
+            {
+                "id": f"{key.id:08x}",
+                "installed_at_utc": key.installed_at_utc,
+                "seals": position == 0,
+                "exposed": key.id in ring.exposed,
+            }
             for position, key in enumerate(ring.keys)
         ],
     }

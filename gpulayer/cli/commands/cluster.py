@@ -57,9 +57,7 @@ def cluster_status(*, json: Json = False, connection: Connection = LOCAL) -> Non
         _say_disk(found["log"])
     if keys["ring"]:
         say()
-        rows = [Row((key["id"], "active" if key["seals"] else _why_kept(keys), utc(key["installed_at_utc"])))
-                for key in keys["ring"]]  # fmt: skip
-        fitted_table(("KEY", "STATE", "INSTALLED"), rows)
+        fitted_table(("KEY", "STATE", "INSTALLED"), [_key(key, keys["rotation"]) for key in keys["ring"]])
 
 
 def _version_line(group: Mapping[str, Any]) -> str:
@@ -92,15 +90,17 @@ def _say_disk(log: Mapping[str, Any]) -> None:
     )
 
 
-def _why_kept(keys: dict[str, object]) -> str:
-    """Describe a key that is not used for encryption."""
-    return "being distributed" if keys["rotation"] == "installing" else "decrypts only"
+def _key(key: Mapping[str, Any], rotation: str | None) -> Row:
+    state = "active" if key["seals"] else "being distributed" if rotation == "installing" else "decrypts only"
+    plan = "retired once all live nodes use the new key" if state == "decrypts only" else "replaced automatically"
+    remark = [f"known to a removed host; will be {plan}"] if key.get("exposed") else []
+    return Row((key["id"], state, utc(key["installed_at_utc"])), remark)
 
 
 def cluster_rotate_keys(*, json: Json = False, connection: Connection = LOCAL) -> None:
     """Replace the gossip encryption key without downtime.
 
-    A node that is down gets the new key when it returns.
+    A node that is down gets the new key when it returns. Removing a node replaces the key without this command.
     """
     keys = connection.client().rotate_keys()
     if json:

@@ -21,6 +21,7 @@ from gpulayer.core.cluster.commands import (
     SetQuota,
     UseKey,
 )
+from gpulayer.core.cluster.key_rotation import reaches_removed_node
 from gpulayer.core.cluster.quota_changes import set_quota
 from gpulayer.model.cluster import ROLES, ClusterState, Token
 from gpulayer.model.gateway import KEYS_MAX
@@ -83,6 +84,8 @@ def install_key(state: ClusterState, command: InstallKey) -> Applied:
             state, "refused", f"key {shown_key(command.key.id)} is already in the key ring", "generate another key"
         )
     key = replace(command.key, installed_at_utc=state.time_utc)
+    if reaches_removed_node(state):
+        state = replace(state, key_ring=replace(ring, exposed=(*ring.exposed, key.id)))
     text = f"distributing gossip key {shown_key(key.id)}; it becomes active once every live node has it"
     return _rotated(state, (*ring.keys, key), "installing", "key.installed", text, key.id)
 
@@ -120,7 +123,8 @@ def _rotated(
     ring = replace(
         state.key_ring, version=state.key_ring.version + 1, keys=keys, rotation=rotation, changed_at_utc=state.time_utc
     )
-    turned = replace(state, key_ring=ring)
+    exposed = tuple(sorted(each.id for each in keys if each.id in ring.exposed))
+    turned = replace(state, key_ring=replace(ring, exposed=exposed))
     event = event_of(turned, kind, text, data=(("key", shown_key(key)), ("version", str(ring.version))))
     return Applied(state=turned, result=Accepted(), events=(event,))
 
@@ -256,6 +260,7 @@ def check_trust(state: ClusterState) -> None:
     assert len(set(ids)) == len(ids), f"a key is in the ring twice: {ids}"
     assert (len(ids) > 1) == bool(ring.rotation), f"{len(ids)} keys, rotation {ring.rotation!r}"
     assert len(ids) <= 2, f"{len(ids)} keys in the ring"
+    assert set(ring.exposed) <= set(ids), f"the exposed keys {ring.exposed} are not all in the ring"
     assert not state.tokens.keys() & state.join_tokens.keys(), "a token id is used for both kinds"
     for id, token in state.join_tokens.items():
         assert token.id == id, f"join token {token.id} is stored under {id}"

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, free_name, rejected
 from gpulayer.core.cluster.commands import AdmitNode, CreateCluster, JoinNode, RemoveNode
+from gpulayer.core.cluster.key_rotation import with_exposed_keys
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import NAME_PATTERN, JobId, NodeId, TokenId
@@ -127,6 +128,7 @@ def _without(state: ClusterState, gone: Sequence[tuple[Node, str]]) -> tuple[Clu
         nodes={id: each for id, each in state.nodes.items() if id not in ids},
         join_tokens={id: _without_keys(token, ids) for id, token in state.join_tokens.items() if token.node not in ids},
     )
+    removed = with_exposed_keys(removed)
     events: list[Event] = []
     for node, text in gone:
         events.append(event_of(removed, "node.removed", text, node=node.name, data=(("id", node.id),)))
@@ -324,6 +326,9 @@ def _what_changed_beside_devices(was: Capabilities, now: Capabilities) -> list[s
     def words(pairs: tuple[tuple[str, str], ...]) -> str:
         return " ".join(f"{key}={value}" for key, value in pairs)
 
+    def refused(has: Capabilities) -> str:
+        return " ".join(dict(has.accounts.refused)) if has.accounts else ""
+
     found = [
         ("CPUs", f"{was.cpus_milli / 1000:g}", f"{now.cpus_milli / 1000:g}"),
         ("memory", format_size(was.memory_mib), format_size(now.memory_mib)),
@@ -332,6 +337,7 @@ def _what_changed_beside_devices(was: Capabilities, now: Capabilities) -> list[s
         ("volumes", words(was.volumes), words(now.volumes)),
         ("drivers", words(was.drivers), words(now.drivers)),
         ("container engine", str(was.containers or ""), str(now.containers or "")),
+        ("users without an account", refused(was), refused(now)),
         ("excluded GPUs", str(was.gpus_excluded), str(now.gpus_excluded)),
     ]
     return [f"{what} {after or 'none'}, was {before or 'none'}" for what, before, after in found if before != after]

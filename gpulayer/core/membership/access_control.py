@@ -51,7 +51,8 @@ class AccessControl:
         self.joined_at: dict[NodeId, float] = {}
         """When each node appeared in the registry, for those that joined during this run."""
         self.removals = Removals()
-        self._as_of = BEFORE_ALL
+        self.as_of = BEFORE_ALL
+        """The log position of the registry."""
         self._known_peers = frozenset(known_peers)
         self._joining: dict[NodeId, OrderStamp] = {}
         """The certificate position of each peer that was admitted although the registry lacks it."""
@@ -83,7 +84,7 @@ class AccessControl:
 
     def set_registry(self, names: Mapping[NodeId, str], as_of: OrderStamp, now: float) -> list[AccessEffect]:
         """Adopt the registry that was committed up to `as_of`. Return no effects if nothing changed."""
-        self._as_of = as_of
+        self.as_of = as_of
         settled = {node for node, stamp in self._joining.items() if stamp <= as_of}
         if names == self.registry and not settled:
             return []
@@ -109,7 +110,7 @@ class AccessControl:
         return self._expel(self.removals.overdue(now))
 
     def _predates_registry(self, member_as_of: OrderStamp) -> bool:
-        return self.registry is not None and member_as_of <= self._as_of
+        return self.registry is not None and member_as_of <= self.as_of
 
     def _expel(self, nodes: Set[NodeId]) -> list[AccessEffect]:
         if not nodes:

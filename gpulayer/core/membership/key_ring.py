@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp
 from gpulayer.model.ids import NodeId
 from gpulayer.model.trust import KeyRing
 
@@ -32,6 +33,9 @@ def trust_in(
     return "member" if is_member else None
 
 
-def may_send(ring: KeyRing, *, peer_version: int, is_member: bool) -> bool:
-    """Return whether to answer a peer's request for the ring."""
-    return is_member and ring.version > peer_version
+def may_send(ring: KeyRing, *, peer_version: int, is_member: bool, registry_as_of: OrderStamp = BEFORE_ALL) -> bool:
+    """Return whether to answer a peer's request for the ring.
+
+    A node that was away can get the ring before the registry, and would then mistake a removed host for a member.
+    """
+    return is_member and ring.version > peer_version and registry_as_of >= OrderStamp(*ring.last_removal)

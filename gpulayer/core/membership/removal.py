@@ -6,9 +6,7 @@ from collections.abc import Set
 
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
-
-# A removed node stays connected for this long, so that it can announce that it has left.
-LEAVE_GRACE_SECONDS = 5.0
+from gpulayer.model.trust import LEAVE_GRACE_SECONDS
 
 
 class Removals:

@@ -30,6 +30,7 @@ from gpulayer.core.placement.refusal import (
 from gpulayer.core.placement.reservations import Reservations
 from gpulayer.core.placement.score import Score
 from gpulayer.core.placement.shares import Shares
+from gpulayer.model.accounts import reuse_key
 from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.ids import JobId, NodeId, ReplicaId
 from gpulayer.model.job import TOGETHER_MAX, Requirements
@@ -273,7 +274,7 @@ class Draft:
         """Return the best node and the runners-up among the nodes that have no replica of the job."""
         if job.spec.node is not None:
             return self._ranked(job, own, [node for node in self._pinned(job) if node not in own])
-        if (key := job.spec.reuse) is not None:
+        if (key := reuse_key(job.spec.reuse, job.spec.requirements.user)) is not None:
             has_sandbox = partial(self._index.has_stopped_sandbox, key)
             if found := self._best_among(job, own, ("reuse", key), self._index.reusable.get(key, ()), has_sandbox):
                 return found

@@ -31,6 +31,7 @@ from gpulayer.core.placement.fit import (
 from gpulayer.core.placement.queue import Queue, digest_of
 from gpulayer.core.placement.refusal import Refusal
 from gpulayer.core.placement.score import CapacityValue, Score, together_milli
+from gpulayer.model.accounts import reuse_key
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.job import Requirements
@@ -313,7 +314,8 @@ class Index:
     def has_stopped_sandbox(self, key: str, node_id: NodeId) -> bool:
         """Return whether the node has more directories for a --reuse key than replicas that use the key."""
         jobs, there = self.state.jobs, self.free[node_id].replicas
-        in_use = sum(len(indexes) for job, indexes in there.items() if jobs[job].spec.reuse == key)
+        specs = ((jobs[job].spec, len(indexes)) for job, indexes in there.items())
+        in_use = sum(count for spec, count in specs if reuse_key(spec.reuse, spec.requirements.user) == key)
         return self.reusable.get(key, {}).get(node_id, 0) > in_use
 
     def is_hidden(self, node_id: NodeId) -> bool:

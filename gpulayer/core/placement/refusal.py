@@ -588,7 +588,7 @@ def _isolation_hint(refusal: Refusal) -> str:
         case NoAccount(user=""):
             return "ask an administrator to set up a node with `gpulayer systemd --run-as NAME`"
         case NoAccount(user=user):
-            return f"ask an administrator to create an unprivileged Unix account named {user} on the nodes"
+            return f"ask an administrator for a Unix account named {user}, or to set supervision.fallback_account"
         case NoUnprivilegedContainers():
             return "omit --image to run the command directly, or ask an administrator to submit the job"
         case LimitNotEnforced(limit=limit):

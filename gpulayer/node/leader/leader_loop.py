@@ -6,6 +6,7 @@ through commits, so a deposed leader that has not noticed yet changes nothing.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import assert_never
 
@@ -13,7 +14,9 @@ import structlog
 import trio
 from msgspec import Struct
 
-from gpulayer.core.cluster.commands import Command, MarkLost, RetireKey, UseKey
+from gpulayer.core.cluster.commands import Command, MarkLost
+from gpulayer.core.cluster.credentials import KEY_BYTES
+from gpulayer.core.cluster.key_rotation import next_step
 from gpulayer.core.cluster.maintenance import overdue_drains
 from gpulayer.core.cluster.node_blocks import overdue_blocks
 from gpulayer.core.leader.autoscaler import Autoscaler, AutoscalerEvent, LoadObserved
@@ -56,6 +59,7 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.model.record import NodeFacts
 from gpulayer.model.replica import ReplicaStatus
+from gpulayer.model.trust import GossipKey
 from gpulayer.model.units import Duration
 from gpulayer.node.gateway.catalog_publisher import CatalogPublisher
 from gpulayer.node.membership.admission import Admission
@@ -81,8 +85,6 @@ from gpulayer.wire.peer.messages import (
 
 log = structlog.get_logger()
 
-# A replaced gossip key still decrypts for a day, for nodes that are offline.
-OLD_KEY_SECONDS = 24 * 3600.0
 ROTATION_LOOKS_SECONDS = 1.0
 MARK_LOOKS_SECONDS = 0.5
 PLAN_PAUSE_SECONDS = 0.003
@@ -426,10 +428,10 @@ class LeaderLoop:
     # --- gossip keys ----------------------------------------------------------------------------------------------
 
     async def _rotate_keys(self) -> None:
-        """Advance a key rotation that `gpulayer cluster rotate-keys` has started."""
+        """Replace the keys that a removed host knew, and advance a rotation that an administrator has started."""
         while True:
-            await self.raft.state.wait_for(lambda state: bool(state.key_ring.rotation))
-            command = self._next_step()
+            await self.raft.state.wait_for(lambda state: bool(state.key_ring.rotation or state.key_ring.exposed))
+            command = next_step(self.raft.state.value, self._callbacks.keys_held(), self.raft.now_utc(), _new_key)
             if command is not None:
                 try:
                     await self.raft.propose(command)
@@ -437,12 +439,6 @@ class LeaderLoop:
                     log.warning("keys.not_rotated", reason=error.message)
             await trio.sleep(ROTATION_LOOKS_SECONDS)
 
-    def _next_step(self) -> Command | None:
-        ring = self.raft.state.value.key_ring
-        if ring.rotation == "installing":
-            newest = ring.keys[-1].id
-            lacking = [node for node, keys in self._callbacks.keys_held().items() if newest not in keys]
-            return UseKey(key_id=newest) if not lacking else None
-        if ring.rotation == "using" and self.raft.now_utc() >= ring.changed_at_utc + OLD_KEY_SECONDS:
-            return RetireKey(key_id=ring.keys[-1].id)
-        return None
+
+def _new_key() -> GossipKey:
+    return x509.new_gossip_key(secrets.token_bytes(KEY_BYTES))

@@ -57,7 +57,10 @@ class KeySync:
             self.set_ring(ring, from_leader=trust == "leader")
 
     def requested(self, node: NodeId, peer_version: int) -> None:
-        if may_send(self.ring, peer_version=peer_version, is_member=self._access.is_member(node)):
+        access = self._access
+        if may_send(
+            self.ring, peer_version=peer_version, is_member=access.is_member(node), registry_as_of=access.as_of
+        ):
             self._links.send(node, (), KeyRingGiven(ring=self.ring))
 
     def unknown_key(self, key_id: int) -> None:

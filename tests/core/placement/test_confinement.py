@@ -64,3 +64,9 @@ def test_users_and_limit_values_split_neither_the_demand_nor_the_caches():
     assert typical_demand(state)[confined(gpus_milli=125).requirements] == 5
     planner.index.follow(state)
     assert len({planner.index.general(spec.requirements) for spec in jobs}) == 1
+
+
+def test_a_stopped_sandbox_attracts_only_the_jobs_of_its_user():
+    nodes = host("n1"), host("n2", reuse_keys=(("k@ann", 1),)), host("n3", reuse_keys=(("k", 1),))
+    for user, chosen in (("ann", "n-n2"), ("bob", "n-n1"), (None, "n-n3")):
+        assert where(plan(cluster_of(*nodes, submit(service(reuse="k", user=user))).state, {})) == {"j-web.0": chosen}
