@@ -7,10 +7,12 @@
 The host's user database does not change. An account that is added later is visible to a running daemon.
 """
 
+import json
 import os
 import shutil
 import subprocess
 import tempfile
+import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -84,3 +86,31 @@ class Accounts:
         with open(self.directory / name, "a") as file:
             file.writelines(f"{line}\n" for line in lines)
         (self.directory / name).chmod(0o644)
+
+
+class UserOf:
+    """A person with a token of the role user. `cli` runs commands with it."""
+
+    def __init__(self, daemon, name):
+        self.daemon, self.name = daemon, name
+        self.token = daemon.call("POST", "/v1/tokens", {"role": "user", "user": name})["token"]
+
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{json.loads((self.daemon.data_dir / 'api.json').read_text())['port']}"
+
+    def cli(self, *arguments, **options):
+        return self.daemon.cli(*arguments, env={"GPULAYER_URL": self.url, "GPULAYER_TOKEN": self.token}, **options)
+
+    def submit(self, command, kind="batch", **spec):
+        body = json.dumps({"kind": kind, "command": command, **spec}).encode()
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
+        with urllib.request.urlopen(urllib.request.Request(f"{self.url}/v1/jobs", body, headers)) as response:
+            return json.load(response)["id"]
+
+    def run(self, script, **spec):
+        """Run a shell script as a batch job that must succeed, and return its lines of output."""
+        job = self.submit(["sh", "-c", script], **spec)
+        status = self.daemon.wait_ended(job)
+        assert status["state"] == "succeeded", (status["replicas"], self.daemon.output(job))
+        return self.daemon.output(job)

@@ -21,7 +21,7 @@ _INDENT = " " * 18
 
 
 def doctor(*, json: Json = False, config: str | None = None, data_dir: str | None = None) -> int:
-    """Check this host's driver, cgroups, limits, disk, clock and ports, and show how to fix each problem.
+    """Check this host's driver, accounts, cgroups, limits, disk, clock and ports, and show how to fix each problem.
 
     Run it as the daemon's user. With a running daemon, it checks that daemon's limits and has the other nodes test this
     node's ports. Exits with 1 if there is an error; warnings do not count.
@@ -89,6 +89,7 @@ def _findings(config: Config) -> Iterator[Finding]:
     yield from diagnosis.check_fabric_manager()
     usable = (each.device for each in found.devices if each.state in ("usable", "in_use"))
     yield from check_engine(config.containers, [device.uuid for device in usable if device.source == "nvml"])
+    yield from diagnosis.check_accounts(config.accounts)
     # The pid is 0 if the daemon is in another pid namespace.
     yield from diagnosis.check_cgroups(pid or os.getpid(), config.cgroups)
     yield from diagnosis.check_limits(pid or os.getpid())

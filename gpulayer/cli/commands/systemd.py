@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import grp
 import os
+import pwd
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, TypeAlias
@@ -22,6 +24,8 @@ UNIT_PATH = "/etc/systemd/system/gpulayer.service"
 # Longer than the unit's TimeoutStopSec and TimeoutStartSec together.
 SYSTEMCTL_SECONDS_MAX = 180
 JOURNAL_LINES = 6
+# The home of a new run_as account is here, because /home is often shared and its uid differs between hosts.
+HOMES = "/var/lib"
 
 _Saved: TypeAlias = tuple[str, int]
 """The text and mode of a file."""
@@ -37,13 +41,14 @@ def systemd(
     join: Annotated[tuple[str, ...], Parameter(name="--join")] = (),
     token_file: str | None = None,
     name: str | None = None,
+    run_as: str | None = None,
     data_dir: str | None = None,
     config: str | None = None,
 ) -> None:
     """Install the daemon's systemd unit, and with --now start it.
 
-    --bind, --advertise, --join and --name are saved in the configuration file, whose other settings stay. With --print,
-    they are written into the unit instead.
+    --bind, --advertise, --join, --name and --run-as are saved in the configuration file, whose other settings stay.
+    With --print, they are written into the unit instead.
 
     Parameters
     ----------
@@ -64,6 +69,8 @@ def systemd(
         joined.
     name
         This node's name. Default: the host name.
+    run_as
+        Run the jobs of the roles admin and submit as this Unix account instead of root. It is created if it is missing.
     data_dir
         The data directory to write into the unit. Default: /var/lib/gpulayer, or ~/.local/state/gpulayer with --user.
     config
@@ -73,6 +80,8 @@ def systemd(
 
     if now and print:
         raise InvalidRequest("--now and --print cannot be used together", hint="pass only one of them")
+    if run_as and user:
+        raise InvalidRequest("--run-as needs a daemon that runs as root", hint="omit --user, and run it with sudo")
     unit_path = _absolute(f"{config_home(os.environ)}/systemd/user/gpulayer.service" if user else UNIT_PATH)
     config_path = _absolute(config or (user_config_path(os.environ) if user else CONFIG_PATH))
     if not print and not user and os.geteuid() != 0:
@@ -93,12 +102,14 @@ def systemd(
         advertise=advertise,
         join=join,
         name=name,
+        run_as=run_as,
         join_token_file=None if print else token_file,
     )
     checked = load_config(options, {}, uid=os.geteuid())
     if print:
         for key, value in settings.items():
             arguments += [word for each in (value if key == "join" else [value]) for word in (f"--{key}", each)]
+        arguments += ["--run-as", run_as] if run_as else []
         if token_file:  # unlike the flag, the variable allows the file to be deleted after the join
             environment["GPULAYER_JOIN_TOKEN_FILE"] = str(_absolute(token_file))
         say(unit_text(arguments, environment, is_user=user).rstrip("\n"))
@@ -108,6 +119,9 @@ def systemd(
     if now:
         _check_paths_are_repeated(unit_path, arguments)
         _systemctl(scope, "daemon-reload")  # write nothing if there is no service manager
+    if run_as:
+        _provide_account(run_as)
+        settings["supervision"] = {"run_as": run_as}
     token_copy = config_path.with_name("join-token")
     previous = {path: _read(path) for path in (unit_path, config_path.resolve(), token_copy)}
     if token_file and checked.join_token:
@@ -148,13 +162,50 @@ def _check_paths_are_repeated(unit_path: Path, arguments: list[str]) -> None:
             )
 
 
+def _provide_account(name: str) -> None:
+    """Create the account for run_as unless it exists, and check that the daemon will accept it."""
+    from gpulayer.runtime.process.account_lookup import AccountSettings, NoAccount, account_of
+
+    if name not in _known(pwd.getpwnam, name):
+        groups = ",".join(_known(grp.getgrnam, "video", "render"))
+        options = [
+            "--system",
+            "--user-group",
+            "--create-home",
+            f"--home-dir={HOMES}/{name}-home",
+            "--key=HOME_MODE=0700",
+        ]
+        done = _run("useradd", *options, "--shell=/bin/sh", *([f"--groups={groups}"] if groups else []), name)
+        if done.returncode != 0:
+            text = f"cannot create the account {name}: {clean(' '.join(done.stdout.split()))}"
+            raise GpulayerError(text, hint="create it yourself, and run this command again")
+        note(f"created the account {name}")
+    try:
+        account_of(None, AccountSettings(run_as=name))
+    except NoAccount as error:
+        raise InvalidRequest(f"--run-as: {error}", hint="name a new account, such as gpulayer-jobs") from None
+
+
+def _known(look_up: Callable[[str], object], *names: str) -> list[str]:
+    found = []
+    for name in names:
+        with suppress(KeyError):
+            look_up(name)
+            found.append(name)
+    return found
+
+
 def _save_settings(path: Path, settings: Mapping[str, Any]) -> None:
-    """Set top-level keys of the configuration file, and keep its comments."""
+    """Set keys of the configuration file, and keep its comments and the other keys of each table."""
     import tomlkit
 
     text, mode = _read(path) or ("", 0o644)
     document = tomlkit.parse(text)
-    document.update(settings)
+    for key, value in settings.items():
+        if isinstance(value, dict) and isinstance(table := document.get(key), dict):
+            table.update(value)
+        else:
+            document[key] = value
     _write(path.resolve(), tomlkit.dumps(document), mode)
     note(f"wrote {path}")
 

@@ -34,6 +34,7 @@ def up(
     name: str | None = None,
     label: Annotated[tuple[str, ...], Parameter(name="--label")] = (),
     voter: Literal["yes", "no", "auto"] | None = None,
+    run_as: str | None = None,
     log_format: Literal["auto", "json", "text"] | None = None,
     abandon_state: bool = False,
     stop_replicas: bool = False,
@@ -77,6 +78,8 @@ def up(
         K=V that `submit --label` can require. Repeatable.
     voter
         Whether this node is a Raft voter: yes is preferred over other nodes, and no never votes. Default: auto.
+    run_as
+        The Unix account for the jobs of the roles admin and submit. Default: the daemon's own.
     log_format
         The format of the log on stderr: auto and text for people, json for one object per line. Default: auto.
     abandon_state
@@ -109,6 +112,7 @@ def up(
             config=config,
             labels=tuple(key_value("label", text) for text in label),
             voter=voter,
+            run_as=run_as,
             log_format=log_format,
             abandon_state=abandon_state,
             stop_replicas=stop_replicas,

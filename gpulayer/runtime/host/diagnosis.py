@@ -14,7 +14,7 @@ from msgspec import Struct
 from gpulayer.model.units import counted, format_duration, format_size
 from gpulayer.runtime.accelerators.survey import Survey
 from gpulayer.runtime.host.detect import Host
-from gpulayer.runtime.process import cgroups
+from gpulayer.runtime.process import account_lookup, cgroups
 
 # Three descriptors per replica, and a few for each peer and client.
 OPEN_FILES_MIN = 4096
@@ -78,6 +78,45 @@ def check_cgroups(pid: int, mode: cgroups.CgroupMode) -> Iterator[Finding]:
     else:
         text = f"replicas get no cgroup, so a process that detaches itself may survive its job ({base.reason})"
         yield Finding("cgroups", "warning", text, f"mount cgroup v2, and {_USE_THE_UNIT} Delegate=yes")
+
+
+def check_accounts(settings: account_lookup.AccountSettings, dev: Path = Path("/dev")) -> Iterator[Finding]:
+    """Check the accounts that jobs run as, with the rights of this process."""
+    if error := account_lookup.switch_error():
+        hint = "run the daemon as root, with `sudo gpulayer systemd --now`"
+        if settings.run_as:
+            yield Finding("accounts", "error", f"jobs cannot start as {settings.run_as}: {error}", hint)
+        else:
+            yield Finding("accounts", "skipped", f"this node takes no jobs of the role user: {error}")
+        return
+    for key, jobs in (("run_as", "the roles admin and submit"), ("fallback_account", "users without an account")):
+        try:
+            if key == "run_as":
+                account = account_lookup.account_of(None, settings)
+            elif settings.fallback_account:
+                account = account_lookup.fallback_account(settings)
+            else:
+                continue
+        except account_lookup.NoAccount as problem:
+            yield Finding("accounts", "error", f"supervision.{key}: {problem}", "create it, or name another account")
+            continue
+        if account is None:
+            hint = "to change that: sudo gpulayer systemd --now --run-as gpulayer-jobs"
+            yield Finding("accounts", "ok", f"jobs of {jobs} run as root, so a submit token equals admin", hint)
+        elif closed := [path for path in _gpu_files(dev) if not _may_use(path, account.groups)]:
+            hint = f"add it to the group of that file, video or render: usermod -aG GROUP {account.name}"
+            yield Finding("accounts", "warning", f"{account.name} cannot open {closed[0]}", hint)
+        else:
+            yield Finding("accounts", "ok", f"jobs of {jobs} run as {account.name}")
+
+
+def _gpu_files(dev: Path) -> list[Path]:
+    return [*dev.glob("nvidiactl"), *dev.glob("nvidia[0-9]*"), *dev.glob("kfd")]
+
+
+def _may_use(device: Path, groups: tuple[int, ...]) -> bool:
+    found = device.stat()
+    return found.st_mode >> (3 if found.st_gid in groups else 0) & 0o6 == 0o6
 
 
 def check_limits(pid: int) -> Iterator[Finding]:

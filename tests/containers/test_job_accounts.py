@@ -1,0 +1,70 @@
+"""The container of a user's job runs as that user's account, although the engine runs as root."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from tests.accounts import Accounts, UserOf
+from tests.integration.daemon import wait_for
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture(scope="module", params=["podman", "docker"])
+def host(request, shared_site):
+    home = shared_site.home / f"of-{request.param}"
+    accounts = Accounts(home)
+    alice, team = accounts.add("alice"), accounts.add_group("team", "alice")
+    for volume in (home / "models", alice.home / "movable"):
+        volume.mkdir()
+    (home / "models/of-root").write_text("private")
+    (home / "models/of-root").chmod(0o660)
+    config = f'[volumes]\nmodels = "{home}/models"\nmovable = "{alice.home}/movable"\n'
+    daemon = shared_site.node(shared_site.engine(request.param), config=config, command=accounts.command())
+    return SimpleNamespace(daemon=daemon, alice=UserOf(daemon, "alice"), ids=alice, team=team, kind=request.param)
+
+
+def test_an_image_cannot_choose_its_user_or_its_groups(host, publish):
+    uid, gid = host.ids.uid, host.ids.gid
+    files = {
+        "etc/passwd": f"root:x:0:0::/:/bin/sh\n{uid}:x:0:0::/:/bin/sh\nme:x:{uid}:0::/:/bin/sh\n".encode(),
+        "etc/group": f"{gid}:x:0:me\n{host.team}:x:6:me,{uid}\n".encode(),
+    }
+    script = (
+        "id -u; id -G; grep -E 'CapBnd|NoNewPrivs' /proc/self/status | xargs; echo $USER; touch made $HOME/too; "
+        "! cat $GPULAYER_VOLUME_MODELS/of-root 2>/dev/null"
+    )
+    image = publish(f"ids-{host.kind}:1", "USER root", files=files)
+    groups = f"{gid} {host.team}" if host.kind == "podman" else str(gid)
+    confined = f"CapBnd: {'0' * 16} NoNewPrivs: 1"
+    assert host.alice.run(script, image=image, volumes=["models"]) == [str(uid), groups, confined, "alice"]
+
+
+def test_checks_sessions_and_copies_of_a_container_obey_the_account(host, image):
+    daemon, alice, uid = host.daemon, host.alice, host.ids.uid
+    status = "echo $(id -u) $(grep -E 'CapEff|NoNewPrivs' /proc/self/status)"
+    expected = f"{uid} CapEff: {'0' * 16} NoNewPrivs: 1\n"
+    job = alice.submit(["sleep", "300"], "service", port=False, image=image, check={"command": f"{status} >check"})
+    daemon.wait_ready(job)
+    assert alice.cli("job", "exec", job, "--", "sh", "-c", status).stdout == expected
+    assert alice.cli("job", "hold", job).returncode == 0
+    assert wait_for(lambda: alice.cli("job", "exec", job, "--", "sh", "-c", status).stdout) == expected
+    assert alice.cli("job", "cp", f"{job}:check", "check").returncode == 0
+    assert (daemon.home / "check").read_text() == expected
+    assert os.stat(f"{daemon.replica(job)['sandbox']}/work/check").st_uid == uid
+    daemon.cancel(job)
+    daemon.wait_ended(job)
+
+
+@pytest.mark.parametrize(
+    ("spec", "text"),
+    [
+        ({"volumes": ["movable"]}, "an account other than root can replace"),
+        ({"volumes": ["models"], "workdir": "/www"}, "cannot have both --workdir and --volume"),
+        ({"env": {"BASH_ENV": "a\nb"}}, "the value of BASH_ENV must be one line"),
+    ],
+)
+def test_a_container_that_would_lend_roots_rights_is_refused(host, image, spec, text):
+    replica = host.daemon.wait_ended(host.alice.submit(["true"], image=image, **spec))["replicas"][0]
+    assert text in replica["reason"]["text"]
