@@ -7,8 +7,10 @@ environment. A container has its own pid namespace, so the end of its first proc
 
 from __future__ import annotations
 
+import fcntl
 import os
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -23,6 +25,7 @@ POLL_SECONDS = (0.01, 0.25)
 STDERR_BYTES_MAX = 4096
 
 _MARK_ROOT = "/.gpulayer/"
+_NS_GET_OWNER_UID = 0xB704
 _PF_FORKNOEXEC = 0x40  # in the flags of /proc/<pid>/stat
 # Both engines exit with 125 to 127 if they cannot run the command. An init process has only its prefix.
 _ENGINE_PREFIXES = ("Error: ", "docker: ")
@@ -43,7 +46,7 @@ def name_of_run(run_id: str) -> str:
 
 def mark_of(pid: int) -> Mark | None:
     """Return the mark of the container that a process is in, if gpulayer started that container."""
-    if _namespace(str(pid)) in ("", _namespace("self")):
+    if _namespace(str(pid)) in ("", _namespace("self")) or _could_forge_mark(pid):
         return None
     for line in tree.read(f"/proc/{pid}/mountinfo").splitlines():
         fields = os.fsdecode(line).split(" ", 5)
@@ -148,6 +151,18 @@ def _namespace(process: str) -> str:
         return os.readlink(f"/proc/{process}/ns/pid")
     except OSError:
         return ""
+
+
+def _could_forge_mark(pid: int) -> bool:
+    """Return whether a process is in a user namespace of another unprivileged account, which controls its mounts."""
+    try:
+        if os.readlink(f"/proc/{pid}/ns/user") == os.readlink("/proc/self/ns/user"):
+            return False
+        with open(f"/proc/{pid}/ns/user", "rb", buffering=0) as namespace:
+            owner = int.from_bytes(fcntl.ioctl(namespace, _NS_GET_OWNER_UID, bytes(4)), sys.byteorder)
+    except OSError:
+        return False  # it has exited, or the kernel has no user namespaces
+    return owner not in (0, os.geteuid())
 
 
 def _has_executed(pid: int) -> bool:

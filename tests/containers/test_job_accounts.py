@@ -1,6 +1,10 @@
 """The container of a user's job runs as that user's account, although the engine runs as root."""
 
+import json
 import os
+import re
+import subprocess
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,9 +15,11 @@ from tests.integration.daemon import wait_for
 pytestmark = pytest.mark.full
 
 
-@pytest.fixture(scope="module", params=["podman", "docker"])
-def host(request, shared_site):
-    home = shared_site.home / f"of-{request.param}"
+NEW_RUNC = Path(os.environ.get("GPULAYER_TEST_RUNC", "/nonexistent"))
+
+
+def start_host(site, engine):
+    home = site.home / f"of-{engine.home.name}"
     accounts = Accounts(home)
     alice, team = accounts.add("alice"), accounts.add_group("team", "alice")
     for volume in (home / "models", alice.home / "movable"):
@@ -21,8 +27,38 @@ def host(request, shared_site):
     (home / "models/of-root").write_text("private")
     (home / "models/of-root").chmod(0o660)
     config = f'[volumes]\nmodels = "{home}/models"\nmovable = "{alice.home}/movable"\n'
-    daemon = shared_site.node(shared_site.engine(request.param), config=config, command=accounts.command())
-    return SimpleNamespace(daemon=daemon, alice=UserOf(daemon, "alice"), ids=alice, team=team, kind=request.param)
+    config += '[containers]\nrun_args = ["--pids-limit=1000"]\n'  # runc 1.4 reads podman 4.3's "no limit" as 1
+    daemon = site.node(engine, config=config, command=accounts.command())
+    return SimpleNamespace(daemon=daemon, alice=UserOf(daemon, "alice"), ids=alice, team=team, kind=engine.kind)
+
+
+@pytest.fixture(scope="module", params=["podman", "docker"])
+def host(request, shared_site):
+    if not NEW_RUNC.exists():
+        pytest.skip("needs runc 1.3 or newer in $GPULAYER_TEST_RUNC")
+    with pytest.MonkeyPatch.context() as patched:  # for dockerd
+        patched.setenv("PATH", f"{NEW_RUNC.parent}:{os.environ['PATH']}")
+        engine = shared_site.engine(request.param)
+    with open(engine.home / "containers.conf", "a") as file:
+        file.write(f'[engine.runtimes]\nrunc = ["{NEW_RUNC}"]\n')
+    return start_host(shared_site, engine)
+
+
+@pytest.mark.parametrize("kind", ["podman", "docker"])
+def test_an_old_runc_runs_containers_under_an_account_only_without_volumes(site, image, kind):
+    engine = site.engine(kind)
+    if not re.match(rb"runc version 1\.[012]\.", subprocess.check_output(["runc", "--version"])):
+        pytest.skip("needs a runc older than 1.3")
+    host = start_host(site, engine)
+    assert host.alice.run("id -u", image=image) == [str(host.ids.uid)]
+    replica = host.daemon.wait_ended(host.alice.submit(["true"], image=image, volumes=["models"]))["replicas"][0]
+    assert "runc 1.3 or newer" in replica["reason"]["text"]
+
+
+def test_podman_does_not_read_an_image_from_a_path_of_the_host(site):
+    host = start_host(site, site.engine())
+    job = host.alice.submit(["true"], image="tarball:absent")
+    assert wait_for(lambda: "would read tarball:absent from this host" in json.dumps(host.daemon.job(job)))
 
 
 def test_an_image_cannot_choose_its_user_or_its_groups(host, publish):

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from gpulayer.shim import containers
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.integration.conftest import cancel_live_jobs
 from tests.integration.daemon import GPULAYER, Daemon, children, read, wait_for
@@ -121,7 +122,6 @@ def test_setup_checks_sessions_and_pre_stop_obey_the_account_across_a_daemon_res
     job = alice.submit(SLEEP, "service", port=False, setup=note("setup"), pre_stop=note("pre-stop"), check=check)
     daemon.wait_ready(job)
     daemon.kill9()
-    daemon.config_path.write_text(daemon.config_path.read_text() + "\n")
     (home / "check").unlink()
     daemon.start()
     wait_for((home / "check").exists)
@@ -228,6 +228,19 @@ def test_a_process_of_another_account_cannot_pose_as_a_shim_or_a_run(site):
         process.wait()
 
 
+def test_a_namespace_of_another_account_cannot_pose_as_a_container(site):
+    (root := site.ids["alice"].home / "root").mkdir()
+    mounts = f"mount -t tmpfs none {root} && cd {root} && mkdir -p .gpulayer/1/gpulayer-x usr"
+    enter = "mount --rbind /usr usr && ln -s usr/lib usr/lib64 . && mount -t tmpfs none .gpulayer/1/gpulayer-x"
+    script = f"{mounts} && {enter} && exec chroot . /usr/bin/sleep 300"
+    job = site.alice.submit(["unshare", "-Urmpf", "--kill-child", "sh", "-c", script])
+    pid = running(site.daemon, job)["pid"]
+    (forger,) = wait_for(
+        lambda: [each for each in children(pid) if b" /.gpulayer/1/" in read(f"/proc/{each}/mountinfo")]
+    )
+    assert containers.mark_of(forger) is None
+
+
 def test_an_attempt_keeps_its_account_when_the_configuration_changes(tmp_path):
     """The data directory is below one that only root can search."""
     accounts = Accounts(tmp_path / "accounts")
@@ -253,7 +266,7 @@ def test_an_attempt_keeps_its_account_when_the_configuration_changes(tmp_path):
             assert uid_of(replica["pid"]) == uid
         replica = daemon.wait_ended(daemon.batch(["true"]))["replicas"][0]
         assert "there is no Unix account missing" in replica["reason"]["text"]
-        assert "jobs cannot start as supervision.run_as" in json.dumps(daemon.call("GET", "/v1/nodes"))
+        assert "jobs cannot start as supervision.run_as" in json.dumps(daemon.call("GET", "/v1/status"))
     finally:
         daemon.end()
 

@@ -25,6 +25,7 @@ wait_for("the seed", lambda: sh(G, "status", "--data-dir", "/opt/seed").returnco
 revoked, token = join_token(), join_token()
 sh(G, "token", "revoke", revoked["id"], "--data-dir", "/opt/seed")
 install = [G, "systemd", "--now", "--bind", "127.0.0.1", "--join", token["seed"], "--name", "gpu1"]
+install += ["--run-as", "gpulayer-jobs"]
 seen["refused"] = result(sh(*install, "--token-file", "/dev/stdin", input=revoked["token"]))
 seen["after_refusal"] = [active(), os.listdir("/etc/gpulayer"), sh("systemctl", "cat", "gpulayer").returncode]
 seen["installed"] = result(sh(*install, "--token-file", "/dev/stdin", input=token["token"]))
@@ -34,6 +35,8 @@ seen["nodes"] = sorted(node["name"] for node in json.loads(sh(G, "node", "list",
 seen["doctor"] = json.loads(sh(G, "doctor", "--json").stdout)["findings"]
 
 sh(G, "node", "cordon", "seed")
+seen["job"] = sh(G, "submit", "--target", "remote", "--name", "who", "--", "sh", "-c", "id -un; echo $HOME").stdout
+seen["copy"] = result(sh(G, "job", "cp", "who:.", "/opt/copied"))
 sh(G, "submit", "--service", "--name", "web", "--", "sh", "-c", "exec python3 -m http.server $PORT --bind $HOST")
 seen["before"] = [pids(), main_program()]
 seen["copied"] = result(sh("cp", "/opt/second", G))
@@ -100,3 +103,8 @@ def test_a_setting_that_stops_the_daemon_is_taken_back(seen):
 def test_an_ordinary_user_installs_a_user_unit(seen):
     assert seen["user"][0] == 0, seen["user"]
     assert (seen["user_job"], seen["user_unpacked"]) == ("4321\n", 4321)
+
+
+def test_run_as_creates_the_account_that_jobs_and_copies_use(seen) -> None:
+    assert seen["job"].split() == ["gpulayer-jobs", "/var/lib/gpulayer-jobs-home"]
+    assert seen["copy"][0] == 0, seen["copy"]

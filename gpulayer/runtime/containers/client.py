@@ -31,8 +31,8 @@ KILL_SECONDS_MAX = 2.0
 CONTACT_FACTOR = 4
 STALL_FACTOR = 20
 _INIT_PATHS = ("/usr/libexec/podman/catatonit", "/usr/local/libexec/podman/catatonit", "catatonit", "tini-static")
-# podman takes a name with such a prefix for a path on this host, and reads it with the daemon's rights.
-_TRANSPORTS = ("dir:", "oci:", "oci-archive:", "docker-archive:", "docker-daemon:", "tarball:", "sif:", "ostree:")
+# podman would pull these from this host, with the daemon's rights. `inspect` has already rejected its other transports.
+_TRANSPORTS = ("tarball:", "docker-daemon:")
 # gpulayer's own settings may be secret. With systemd's, podman would report to systemd in the daemon's name.
 _WITHHELD = ("GPULAYER_", "NOTIFY_SOCKET", "WATCHDOG_", "LISTEN_")
 
@@ -100,6 +100,18 @@ class EngineClient:
             )
         return one_line(version)[:40]
 
+    async def keeps_group_ids(self) -> bool:
+        """Return whether the runtime is crun, or runc 1.3 or newer.
+
+        An older runc looks each group id up by name in the container, so an image can exchange it for any other.
+        """
+        if self.engine.kind == "podman":
+            text = await self._call("info", "--format={{.Host.OCIRuntime.Version}}")
+        else:
+            text = await self._call("version", "--format={{range .Server.Components}}{{.Name}} {{.Version}} {{end}}")
+        found = re.search(r"\b(crun|runc) (?:version |v)?(\d+)\.(\d+)", text)
+        return found is not None and (found[1] == "crun" or (int(found[2]), int(found[3])) >= (1, 3))
+
     async def images(self) -> list[list[str]]:
         """Return the id of each image followed by its names, newest first."""
         output = await self._call(
@@ -137,7 +149,7 @@ class EngineClient:
     async def pull(self, reference: str, progress: PullProgress) -> None:
         """Pull an image. The output goes to a terminal, because engines report bytes only there."""
         if self.engine.kind == "podman" and reference.startswith(_TRANSPORTS):
-            raise EngineFailed(f"podman would read {reference} from a file; put a registry before the name")
+            raise EngineFailed(f"podman would read {reference} from this host; put a registry before the name")
         rest, limit = b"", self._timeout_seconds * CONTACT_FACTOR
         try:
             master, slave = os.openpty()

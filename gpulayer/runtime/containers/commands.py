@@ -23,6 +23,9 @@ _LINE_BYTES_MAX = 60 * 1024
 # Variables that would change what the engine's client does.
 _OF_THE_ENGINE = r"(?i)(?:LD_|GO|DOCKER_|_?CONTAINERS?_|PODMAN_|REGISTRY_|STORAGE_|XDG_|SSL_CERT_).*|.*_PROXY|TMPDIR"
 
+# In `run_args`, these would give a job more than its account has. IPC_LOCK, which RDMA needs, is harmless.
+_PRIVILEGES = r"(?i)--(?:privileged|userns|uidmap|gidmap|group-add|cap-add(?![= ](?:CAP_)?IPC_LOCK(?: |$)))"
+
 
 class Mount(NamedTuple):
     source: str
@@ -74,6 +77,12 @@ class Engine(Struct, frozen=True, kw_only=True):
     @property
     def has_init(self) -> bool:
         return self.kind == "docker" or bool(self.init_path)
+
+    @property
+    def confinement_error(self) -> str:
+        """Why its containers cannot be confined to a job's account; empty if they can."""
+        found = re.search(_PRIVILEGES, " ".join(self.run_args))
+        return f"containers.run_args has {found[0]}, which gives a job more rights than its account" if found else ""
 
     def run(self, spec: ContainerSpec, argv: Sequence[str], *, streams: Sequence[str] = ()) -> Invocation:
         """Return the command that runs a container in the foreground. Raises InvalidRequest."""
@@ -142,6 +151,8 @@ class Engine(Struct, frozen=True, kw_only=True):
 
     def _confinement(self, account: Account) -> Iterator[str]:
         """These options follow `run_args`, so that they prevail."""
+        if self.confinement_error:
+            raise InvalidRequest(self.confinement_error, hint="run the job without --image, or remove that argument")
         yield from (f"--user={account.uid}:{account.gid}", "--cap-drop=all", "--security-opt=no-new-privileges")
         # Docker resolves each group in the image's /etc/group, where a number can be the name of any other group.
         yield from (f"--group-add={group}" for group in account.groups if self.kind == "podman")

@@ -106,6 +106,15 @@ class Images:
                     await self._poll_due.wait()
             self.was_polled.set()
 
+    async def volume_error(self) -> str:
+        """Return why a container under a job's account cannot have volumes, or "" if it can."""
+        try:
+            if self._client is None or await self._client.keeps_group_ids():
+                return ""
+        except EngineFailed as error:
+            return str(error)
+        return "the engine needs crun, or runc 1.3 or newer, to keep an image from choosing its own groups"
+
     def remove_strays_soon(self) -> None:
         """Note that a container may be left, because its engine's client did not end normally."""
         self._may_have_strays = True

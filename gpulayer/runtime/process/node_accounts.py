@@ -27,8 +27,8 @@ REFUSAL_SECONDS = (0.5, 3.0)
 class NodeAccounts:
     """`changed` is called when `state` or `warnings` has changed."""
 
-    def __init__(self, settings: AccountSettings, changed: Callable[[], None] = lambda: None) -> None:
-        self._settings, self._changed = settings, changed
+    def __init__(self, settings: AccountSettings, changed: Callable[[], None], *, image_error: str = "") -> None:
+        self._settings, self._changed, self._image_error = settings, changed, image_error
         self._error = switch_error()
         self._found: dict[str | None, Account | None] = {}
         self._refused: dict[str | None, str] = {}
@@ -38,7 +38,7 @@ class NodeAccounts:
     @property
     def state(self) -> Accounts:
         refused = sorted((user, why) for user, why in self._refused.items() if user is not None)
-        return Accounts(error=self._error, refused=() if self._error else tuple(refused))
+        return Accounts(error=self._error, refused=() if self._error else tuple(refused), image_error=self._image_error)
 
     @property
     def warnings(self) -> tuple[str, ...]:

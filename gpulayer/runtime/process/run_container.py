@@ -86,7 +86,7 @@ class RunContainer:
         for volume, name in zip(spec.requirements.volumes, spec.requirements.volume_names, strict=True):
             if (path := services.volumes.get(name)) is not None:
                 if account is not None and (problem := self._volume_problems.get(name, "it has not been checked")):
-                    hint = "run the job without --image, or move the volume below directories that only root can write"
+                    hint = "run the job without --image, or ask an administrator to fix that (docs/accounts.md)"
                     raise Refused(f"cannot mount the volume {name} for {account.name}: {problem}", hint=hint)
                 mounts[path] = Mount(path, path, is_read_only=volume.endswith(READ_ONLY))
         nvidia, files = [], dict[str, None]()
@@ -104,9 +104,12 @@ class RunContainer:
                 text = "a container that runs under an account cannot have both --workdir and --volume"
                 raise Refused(text, hint="omit --workdir, and use sh -c 'cd DIR && …'")
             uses_sandbox = True
-        if account is not None and self._engine.kind == "podman":
+        if account is not None:
             # The engine would look up a numeric group by name first, in a file that the image controls.
             mounts["/etc/group"] = Mount(str(context.directory / "group"), "/etc/group", is_read_only=True)
+        if account is not None and self._engine.kind == "docker" and (closed := list(filter(_needs_group, files))):
+            text = f"Docker cannot safely give {account.name} the group that may open {closed[0]}"
+            raise Refused(text, hint="use podman on this node, or run the job without --image")
         return ContainerSpec(
             mark=mark,
             image=self._image,
@@ -125,6 +128,10 @@ class RunContainer:
 
 def _fields(invocation: Invocation) -> Json:
     return {"argv": invocation.argv, "env": invocation.env, "env_file": invocation.env_file, "cwd": "/"}
+
+
+def _needs_group(device: str) -> bool:
+    return os.path.exists(device) and os.stat(device).st_mode & 0o006 != 0o006
 
 
 def check_volumes(volumes: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:

@@ -131,17 +131,19 @@ class RunStarter:
     async def _choose_account(self, run: int, order: Order) -> Reason | None:
         """Return why the attempt has no account, or None. An attempt with a sandbox keeps the account that it had."""
         context, services, user = self._context, self._services, order.spec.requirements.user
+        mounted = () if order.spec.image is None else order.spec.requirements.volume_names
         context.runs_as.restore(context.content or services.sandboxes.read_attempt(context.id))
 
         async def choose() -> Reason | None:
             if failure := await context.runs_as.decide(user, services.node_name):
                 return failure
-            if context.runs_as.account is not None and order.spec.image is not None:
-                check = partial(check_volumes, services.volumes, order.spec.requirements.volume_names)
-                self._volume_problems = await trio.to_thread.run_sync(check, abandon_on_cancel=True)
+            if context.runs_as.account is not None and mounted:
+                found = await trio.to_thread.run_sync(check_volumes, services.volumes, mounted, abandon_on_cancel=True)
+                error = await services.images.volume_error()
+                self._volume_problems = {name: problem or error for name, problem in found.items()}
             return None
 
-        if context.runs_as.is_decided(user) and (context.runs_as.account is None or order.spec.image is None):
+        if context.runs_as.is_decided(user) and (context.runs_as.account is None or not mounted):
             return None
         return await context.until_stopped(run, choose, "its account was being looked up")
 

@@ -133,6 +133,7 @@ class Supervisor:
         - `is_withdrawn`: returns whether an assignment was withdrawn after its effect was queued.
         - `tethered`: shims and replicas exit with this process, however it ends.
         - `engine_changed`: called when `images.state` has changed. The caller runs `images`.
+        - `accounts_changed`: called when `accounts.state` has changed.
         - `report`: sends a report to the leader, which may be lost.
         """
         self._emit = emit
@@ -146,7 +147,8 @@ class Supervisor:
         self.images = Images(
             engine, with_user(base_env), owner=self._place, node_name=node_name, changed=engine_changed
         )
-        self.accounts = NodeAccounts(accounts, accounts_changed)
+        image_error = "" if self.images.engine is None else self.images.engine.confinement_error
+        self.accounts = NodeAccounts(accounts, accounts_changed, image_error=image_error)
         checks = ListenerChecks(advertise=advertise, emit=self._publish)
         self.ports = Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1))
         self._services = Services(
@@ -240,8 +242,9 @@ class Supervisor:
         if self._cgroups_unavailable and self._cgroup_mode != "off":
             return (
                 f"cgroups are unavailable, so replicas are tracked by process ancestry: {self._cgroups_unavailable}",
+                *self.accounts.warnings,
             )
-        return ()
+        return self.accounts.warnings
 
     def sandbox_path(self, attempt: AttemptId) -> Path:
         return self._services.sandboxes.path(attempt)
