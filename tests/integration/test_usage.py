@@ -72,6 +72,9 @@ def test_usage_counts_every_attempt_and_survives_pruning_snapshots_and_a_kill(ma
     header, *rows = csv.reader(done.stdout.splitlines(), quoting=csv.QUOTE_NONNUMERIC)
     assert (done.returncode, header) == (0, ["job", "model", "gpu_hours"])
     assert ["'1e5", "'=H100", pytest.approx(0.5 * held / 3600, abs=1e-6)] in rows
+    by_owner = daemon.client().usage(until_utc=until, by="owner")
+    assert {row["owner"] for row in by_owner["rows"]} == {daemon.job(running)["owner"]} != {""}
+    assert by_owner["gpu_hours"] == pytest.approx(before["gpu_hours"])
 
 
 @pytest.mark.full

@@ -22,7 +22,13 @@ from gpulayer.wire.api.request_structs import hint
 from gpulayer.wire.api.schema import Count, Utc, doc
 
 # The fields of Account that each dimension selects. Every report has the model.
-DIMENSIONS: Mapping[str, tuple[str, ...]] = {"job": ("job_id", "job"), "name": ("job",), "node": ("node",), "model": ()}
+DIMENSIONS: Mapping[str, tuple[str, ...]] = {
+    "job": ("job_id", "job"),
+    "name": ("job",),
+    "owner": ("owner",),
+    "node": ("node",),
+    "model": (),
+}
 DEFAULT_SECONDS = 7 * 86400.0
 # About 25 MB of JSON, which clients accept.
 ROWS_MAX = 200_000
@@ -47,6 +53,7 @@ class _Query(Struct, frozen=True):
 class _Row(TypedDict):
     job_id: Annotated[str | None, doc("Null unless grouped by job. Empty if old records of several jobs were merged.")]
     job: Annotated[str | None, doc("The name. Null unless grouped by job or name.")]
+    owner: Annotated[str | None, doc("Null unless grouped by owner. Empty for jobs without a recorded owner.")]
     node: Annotated[str | None, doc("Null unless grouped by node.")]
     model: str
     gpu_hours: float

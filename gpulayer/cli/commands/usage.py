@@ -42,7 +42,7 @@ def usage(
     until
         An age or a UTC time, which is excluded. Default: now.
     by
-        Group by job, name, node or model, or several with commas. Default: job,node.
+        Group by job, name, owner, node or model, or several with commas. Default: job,node.
     csv
         Print CSV for a spreadsheet.
     """
@@ -93,7 +93,10 @@ def _print_table(report: Mapping[str, Any]) -> None:
         for row in rows
     )
     fitted_table(
-        ["GPU-HOURS".rjust(width), *headers], [*map(Row, cells)], names=("JOB", "NODE"), is_whole_elsewhere=True
+        ["GPU-HOURS".rjust(width), *headers],
+        [*map(Row, cells)],
+        names=("JOB", "OWNER", "NODE"),
+        is_whole_elsewhere=True,
     )
     say()
     say_wrapped(f"{_hours(report['gpu_hours'])} GPU-hours {window}")

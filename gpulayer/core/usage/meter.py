@@ -70,7 +70,8 @@ def _held(state: ClusterState, job: Job, copy: Assignment) -> Held:
     for share in copy.devices:
         model = models.get(share.uuid) or UNKNOWN
         milli[model] = milli.get(model, 0) + share.milli
-    return tuple((Account(job.id, job.name, node.name if node else UNKNOWN, model), milli[model]) for model in milli)
+    name = node.name if node else UNKNOWN
+    return tuple((Account(job.id, job.name, name, model, job.owner), milli[model]) for model in milli)
 
 
 class Meter:

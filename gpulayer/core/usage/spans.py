@@ -23,6 +23,7 @@ class Account(Struct, frozen=True, array_like=True, gc=False):
     job: str
     node: str
     model: str
+    owner: str = ""
 
 
 class Span(Struct, frozen=True, array_like=True, gc=False):

@@ -30,7 +30,7 @@ SPANS_MAX = 500_000
 PAGE_SPANS = 10_000
 _BUSY_SECONDS = 30.0
 
-_FORMAT = 0x67707575, 1
+_FORMAT = 0x67707575, 2
 _ACCOUNT = ", ".join(Account.__struct_fields__)
 _COLUMNS = f"since_ms, until_ms, milli, is_merged, {_ACCOUNT}"
 _INSERT = f"INSERT INTO spans ({_COLUMNS}) VALUES (?, ?, ?, ?{', ?' * len(Account.__struct_fields__)})"

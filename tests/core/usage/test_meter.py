@@ -44,6 +44,13 @@ def assert_meter_is_right(cluster, seed):
     assert found == +expected
 
 
+def test_gpus_are_charged_to_the_owner_of_the_job():
+    cluster = Cluster(admit("n1", gpu("g0")), submit(service(gpus=1), owner="ann"))
+    cluster.plan()
+    cluster.do(ended(succeeded()))
+    assert [(span.account.owner, span.milli_ms) for span in metered(cluster)[0].spans] == [("ann", 1000 * 1000)]
+
+
 @given(histories())
 def test_updates_losses_and_refusals_are_counted_while_gpus_are_assigned(history):
     cluster = Cluster()

@@ -29,7 +29,7 @@ def history(random, count, *, jobs=3, longest_ms=600_000):
     spans = []
     for _ in range(count):
         job, since = f"j{random.randrange(jobs)}", random.randrange(END - longest_ms)
-        account = Account(job, job, random.choice(("n1", "n2")), "H100")
+        account = Account(job, job, random.choice(("n1", "n2")), "H100", ("ann", "bob")[job[-1] == "0"])
         spans.append(Span(account, since, since + random.randint(1, longest_ms), random.choice((250, 1000))))
     return Segment(0, END, tuple(spans))
 
@@ -74,7 +74,7 @@ def test_a_copy_in_pages_has_the_same_rows_and_the_same_gap(path, tmp_path):
 
 @pytest.mark.parametrize(
     ("jobs", "spans_max", "field", "step_ms"),
-    [(1, 400, "job", HOUR_MS), (3, 120, "job", DAY_MS), (10**9, 120, "node", DAY_MS)],
+    [(1, 400, "job", HOUR_MS), (3, 120, "job", DAY_MS), (10**9, 120, "node", DAY_MS), (10**9, 120, "owner", DAY_MS)],
 )
 def test_a_full_ledger_merges_spans_and_keeps_their_sums(path, jobs, spans_max, field, step_ms):
     whole = history(Random(1), 3000, jobs=jobs, longest_ms=10_000)
