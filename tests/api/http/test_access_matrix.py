@@ -1,0 +1,159 @@
+"""Every operation with every role, on the caller's own job and on another's. A new operation needs a row here."""
+
+import hashlib
+import itertools
+import json
+from dataclasses import dataclass
+
+import pytest
+
+from gpulayer.api.http.application import OPERATIONS
+
+# `owner` and `stranger` have the role user. `namesake` is the owner, on a job that they submitted as an admin.
+CALLERS = ("nobody", "invoke", "stranger", "namesake", "owner", "read", "submit", "admin")
+PUBLIC = CALLERS
+CLUSTER = ("stranger", "namesake", "owner", "read", "submit", "admin")
+SUBMITTERS = ("stranger", "namesake", "owner", "submit", "admin")
+OWNERS = ("owner", "submit", "admin")
+READERS = ("read", "submit", "admin")
+ADMINS = ("admin",)
+
+# No node has the label, so these jobs wait, and the test needs no Unix accounts.
+SERVICE = {"kind": "service", "command": ["true"], "labels": {"nowhere": "1"}, "replicas": 2, "expose": True}
+CHUNK = b"content"
+DIGEST = hashlib.sha256(CHUNK).hexdigest()
+INVALID = {"unknown": 1}
+
+
+@dataclass(frozen=True)
+class Row:
+    allowed: tuple[str, ...]
+    status: int = 200
+    """The answer to an allowed caller."""
+    body: object = None
+    before: str = ""
+    """An operation that prepares the job or the object."""
+    changes: bool = False
+    """It must cause an event that names the caller."""
+
+
+def change(allowed, status, body=None, before=""):
+    return Row(allowed, status, body, before, changes=True)
+
+
+EXPECTED = {
+    **dict.fromkeys(("healthz", "readyz", "ca"), Row(PUBLIC)),
+    **dict.fromkeys(("jobs", "job_status", "explain", "endpoints", "job_url", "job_events", "job_series"), Row(CLUSTER)),
+    **dict.fromkeys(("status", "resources", "nodes", "node", "node_series", "drained", "overview"), Row(CLUSTER)),
+    **dict.fromkeys(("cluster", "events", "usage", "quotas", "whoami", "metrics", "prometheus_targets"), Row(CLUSTER)),
+    "openapi": Row(CLUSTER),
+    "watch": Row(CLUSTER, before="cancel"),
+    "resources_fits": Row(CLUSTER, body=SERVICE),
+    "submit": change(SUBMITTERS, 201, SERVICE),
+    "store_bundle": Row(SUBMITTERS, body={}),
+    "store_chunk": Row(SUBMITTERS, body=CHUNK),
+    "logs": Row((*OWNERS, "read")),
+    "spec": Row(OWNERS),
+    "history": Row(OWNERS),
+    "cancel": change(OWNERS, 202),
+    "scale": change(OWNERS, 202, {"replicas": 3}),
+    "stop": change(OWNERS, 202, {"replica": 1, "shrink": True}),
+    "update": change(OWNERS, 202, {"changes": {"env": {"A": "1"}}}),
+    "rollback": change(OWNERS, 202, {"to": 1}, before="update"),
+    "rerun": change(OWNERS, 201, before="cancel"),
+    "prune": change(OWNERS, 200, {"jobs": ["{job}"]}, before="cancel"),
+    # An allowed caller learns that the replica is not running.
+    **dict.fromkeys(("restart", "hold", "release", "forward_port"), Row(OWNERS, 409, {})),
+    **dict.fromkeys(("download_files", "upload_files"), Row(OWNERS, 409, {"path": "."})),
+    "exec_in_replica": Row(OWNERS, 409, {"command": ["true"]}),
+    "list_secrets": Row(SUBMITTERS),
+    "set_secret": change(SUBMITTERS, 200, {"value": "a value"}),
+    "remove_secret": change(SUBMITTERS, 204, before="set_secret"),
+    "audit": Row(READERS),
+    "tokens": Row(READERS),
+    "create_token": change(ADMINS, 201, {"role": "read"}),
+    "create_join_token": change(ADMINS, 201, {"advertise": "127.0.0.1"}),
+    "revoke_token": change(ADMINS, 204, before="create_token"),
+    "set_quota": change(ADMINS, 200, {"max_gpus": 2}),
+    "remove_quota": change(ADMINS, 204, before="set_quota"),
+    "cordon": change(ADMINS, 200, before="uncordon"),
+    "uncordon": change(ADMINS, 200, before="cordon"),
+    "block": change(ADMINS, 200),
+    "unblock": change(ADMINS, 200, before="block"),
+    "drain": change(ADMINS, 202, before="uncordon"),
+    "rotate_keys": change(ADMINS, 200),
+    "backup": Row(ADMINS),
+    "remove_node": Row(ADMINS, 409),
+    "leave": Row(ADMINS, 409),
+    # A valid request would disturb the other rows.
+    **dict.fromkeys(("recover", "connectivity"), Row(ADMINS, 400, INVALID)),
+}
+BY_ID = {each.id: each for each in OPERATIONS}
+numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def names(daemon):
+    """Create the tokens, and return the name of each caller."""
+    wanted = {
+        "invoke": {"role": "invoke"},
+        "stranger": {"role": "user", "user": "bob"},
+        "owner": {"role": "user", "user": "alice"},
+        "namesake": {"role": "user", "user": "alice"},
+        "namesake as admin": {"role": "admin", "user": "alice"},
+        "read": {"role": "read"},
+        "submit": {"role": "submit"},
+        "admin": {"role": "admin", "user": "carol"},
+    }
+    made = {caller: daemon.ask("POST", "/v1/tokens", body).json for caller, body in wanted.items()}
+    daemon.tokens |= {caller: each["token"] for caller, each in made.items()}
+    daemon.submit(**SERVICE)  # makes `leave` refuse
+    return {caller: each["user"] or f"token:{each['id']}" for caller, each in made.items()}
+
+
+def call(daemon, operation_id, role, values):
+    operation, body = BY_ID[operation_id], EXPECTED.get(operation_id, Row(())).body
+    headers = {"Content-Type": "application/octet-stream"} if isinstance(body, bytes) else {}
+    if isinstance(body, dict):
+        body = json.dumps(body).replace("{job}", values["job"]).encode() + b"\n"
+    return daemon.ask(operation.method, operation.path.format(**values), body, role=role, headers=headers)
+
+
+def last_offset(daemon, after=""):
+    events = daemon.documents(f"/v1/events?after={after}")
+    return events[-1]["offset"] if events else after
+
+
+@pytest.mark.parametrize("operation", OPERATIONS, ids=lambda each: each.id)
+def test_each_role_gets_the_expected_answer(daemon, names, operation):
+    is_for_nodes = operation.path.startswith("/v1/local/")
+    assert is_for_nodes or operation.id in EXPECTED, "decide who may use this operation, and add it to EXPECTED"
+    row, answers, wanted = Row(()) if is_for_nodes else EXPECTED[operation.id], {}, {}
+    node = daemon.ask("GET", "/v1/whoami").json["node"]
+    for caller in CALLERS:
+        role = "" if caller == "nobody" else caller
+        values = {"node": node, "owner": "dave", "secret": "KEY", "token_id": "t-0", "job": "none", "digest": DIGEST}
+        if operation.id == "store_bundle":
+            values["digest"] = "0" * 64
+        if "{job}" in operation.path or operation.id == "prune":
+            submitter = "namesake as admin" if caller == "namesake" else "owner"
+            made = daemon.ask("POST", "/v1/jobs", SERVICE | {"name": f"job{next(numbers)}"}, role=submitter)
+            values["job"] = made.json["id"]
+        if row.before:
+            is_own = row.before == "set_secret" and caller in row.allowed
+            prepared = call(daemon, row.before, role if is_own else None, values)
+            values["token_id"] = prepared.json.get("id")
+        is_recorded = row.changes and caller in row.allowed
+        offset = last_offset(daemon) if is_recorded else ""
+        answers[caller] = call(daemon, operation.id, role, values).status
+        refusal = 401 if caller == "nobody" else 404 if is_for_nodes else 403
+        wanted[caller] = row.status if caller in row.allowed else refusal
+        if is_recorded and answers[caller] == row.status:
+            assert names[caller] in [each["by"] for each in daemon.documents(f"/v1/events?after={offset}")], caller
+        if values["job"] != "none":
+            daemon.ask("POST", f"/v1/jobs/{values['job']}/cancel")
+    assert answers == wanted
+
+
+def test_every_row_has_an_operation():
+    assert EXPECTED.keys() <= BY_ID.keys()
