@@ -9,15 +9,15 @@ from msgspec.structs import replace
 
 from gpulayer.client.address import Address, Secure, Trust, UnixSocket, not_logged_in, parse_url
 from gpulayer.model.errors import InvalidRequest
-from gpulayer.model.locations import SOCKET_NAME, SYSTEM_SOCKET, default_data_dir
+from gpulayer.model.locations import SOCKET_NAME, USER_SOCKET, default_data_dir
 
 
 def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, environ: Mapping[str, str]) -> Address:
     """Return the daemon's address.
 
     Arguments take precedence over the environment, and a URL over a data directory. The fallbacks are this user's local
-    socket, the only saved login, and the system daemon's socket. Raises InvalidRequest for an invalid or insecure URL,
-    and PermissionDenied for an https URL without a login.
+    socket, the only saved login, and the system daemon's socket for users. Raises InvalidRequest for an invalid or
+    insecure URL, and PermissionDenied for an https URL without a login.
     """
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
         raise InvalidRequest(
@@ -31,7 +31,7 @@ def find_address(url: str | None, data_dir: str | os.PathLike[str] | None, envir
     found = UnixSocket(os.path.join(os.path.abspath(os.path.expanduser(directory)), SOCKET_NAME))
     if data_dir or environ.get("GPULAYER_DATA_DIR") or not _is_absent(found.path):
         return found
-    return _only_login(environ) or (UnixSocket(SYSTEM_SOCKET) if os.access(SYSTEM_SOCKET, os.W_OK) else found)
+    return _only_login(environ) or (UnixSocket(USER_SOCKET) if os.access(USER_SOCKET, os.W_OK) else found)
 
 
 def _is_absent(path: str) -> bool:

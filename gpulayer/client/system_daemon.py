@@ -21,9 +21,9 @@ def no_access(socket_path: str) -> Unreachable | None:
     return Unreachable(
         f"the system daemon runs on this host ({SYSTEM_SOCKET}), but this user has no access to it",
         hint=(
-            "use sudo, or get a token from `sudo gpulayer token create --role submit` and set GPULAYER_TOKEN and "
-            f"GPULAYER_URL=http://127.0.0.1:{API_PORT}; if the daemon has --bind, use gpulayer login "
-            f"https://HOST:{API_PORT} instead"
+            "use sudo, join the daemon's user_group if it has one, or get a token from `sudo gpulayer token create` "
+            f"and set GPULAYER_TOKEN and GPULAYER_URL=http://127.0.0.1:{API_PORT}; if the daemon has --bind, use "
+            f"gpulayer login https://HOST:{API_PORT} instead"
         ),
     )
 

@@ -126,7 +126,7 @@ FEATURES: tuple[Feature, ...] = (
         name="resource limits",
         formats=(
             *("Requirements.memory_limit_mib", "Requirements.cpu_limit_milli", "Requirements.pids_limit"),
-            "Capabilities.unenforced",
+            *("Capabilities.unenforced", "Exit.oom_peak_mib"),
         ),
     ),
     Feature(level=1, name="retiring exposed keys", formats=("KeyRing.exposed",)),

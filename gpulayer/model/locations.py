@@ -7,6 +7,7 @@ from collections.abc import Mapping
 SOCKET_NAME = "gpulayer.sock"
 SYSTEM_DATA_DIR = "/var/lib/gpulayer"
 SYSTEM_SOCKET = f"{SYSTEM_DATA_DIR}/{SOCKET_NAME}"
+USER_SOCKET = f"/run/{SOCKET_NAME}"
 # Exists from the moment a node has left its cluster until its cluster data has been removed.
 LEFT_NAME = "cluster-left.json"
 API_PORT = 7450

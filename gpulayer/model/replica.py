@@ -15,6 +15,8 @@ REASON_CODES: tuple[str, ...] = (
     "queued",
     "no_capacity",
     "never_fits",
+    "quota",
+    "no_account",
     "starting",
     "setting_up",
     "setup_failed",
@@ -31,6 +33,7 @@ REASON_CODES: tuple[str, ...] = (
     "exit_nonzero",
     "exit_zero",
     "signal",
+    "out_of_memory",
     "never_ready",
     "check_pending",
     "check_failed",
@@ -115,6 +118,8 @@ class Exit(Struct, frozen=True, kw_only=True):
     left_names: tuple[str, ...] = ()
     engine_error: str = ""
     """Why the container engine did not run the command, or could not report its exit."""
+    oom_peak_mib: int | None = None
+    """Set if the kernel killed one of its processes for lack of memory. 0 if the kernel does not report the peak."""
 
     @property
     def succeeded(self) -> bool:

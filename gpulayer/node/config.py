@@ -22,7 +22,7 @@ from gpulayer.model.address import Address, shares_family, split_host_port
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.ids import NodeId, checked_name, name_from_host
 from gpulayer.model.job import GPU_IDS, GpuIds, checked_node_env, sorted_pairs
-from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, default_data_dir, user_config_path
+from gpulayer.model.locations import API_PORT, CONFIG_PATH, PEER_PORT, USER_SOCKET, default_data_dir, user_config_path
 from gpulayer.model.owners import USER_PATTERN
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.units import MILLI, parse_count, parse_cpus, parse_size
@@ -109,6 +109,9 @@ class Config(WithSecrets, frozen=True, kw_only=True):
     join_secret_file: str = ""
     join_secret: JoinSecret | None = None
     """Read by startup.py, because other commands load the configuration too and may not read the file."""
+    user_group: str = ""
+    """The Unix group whose members may use `user_socket`. Without one, that socket does not exist."""
+    user_socket: str = USER_SOCKET
     secrets_key_file: str = ""
     secrets_keys: tuple[SecretKey, ...] = ()
     """Also read by startup.py."""
@@ -172,6 +175,8 @@ _KNOWN: Mapping[str, Any] = {
     "join_token_file": str,
     "join_secret_file": str,
     "secrets_key_file": str,
+    "user_group": str,
+    "user_socket": str,
     "bootstrap": list,
     "name": str,
     "log_format": str,
@@ -279,6 +284,8 @@ def load_config(options: UpOptions, environ: Mapping[str, str], *, uid: int) -> 
         join_token=_join_token(options, environ, merged.get("join_token_file")),
         join_token_file=str(merged.get("join_token_file") or ""),
         join_secret_file=secret_file,
+        user_group=str(merged.get("user_group") or ""),
+        user_socket=str(merged.get("user_socket") or USER_SOCKET),
         secrets_key_file=str(merged.get("secrets_key_file") or ""),
         bootstrap=_checked_bootstrap(options.bootstrap or table.get("bootstrap", ()), seeds, secret_file),
         name=_node_name(str(merged.get("name") or "")),

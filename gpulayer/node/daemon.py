@@ -194,6 +194,7 @@ class Daemon:
             reuse_keys=self._supervisor.reuse_keys,
             containers=lambda: self._supervisor.images.state,
             accounts=self._supervisor.accounts,
+            unenforced=self._supervisor.limit_groups.unenforced,
             context=self._context,
             on_said=self._bump,
         )

@@ -17,7 +17,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from gpulayer.api.http.server import BoundSockets, bind_sockets
+from gpulayer.api.http.server import BoundSockets, bind_sockets, bind_user_socket
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import judge_log
 from gpulayer.files.text import read_text
@@ -84,7 +84,8 @@ async def _main(config: Config, notifier: ServiceNotifier) -> int:
     declared_accelerators(config.accelerators, node_id=NodeId("n-0"))
     with (
         open_data_dir(config.data_dir, abandon_state=config.abandon_state) as data,
-        bind_sockets(unix_path=data.path / SOCKET_NAME, host=config.bind, port=config.api_port) as sockets,
+        bind_sockets(unix_path=data.path / SOCKET_NAME, host=config.bind, port=config.api_port) as bound,
+        _with_user_socket(config, bound) as sockets,
         _peer_sockets(config, data) as peers,
     ):
         for text in data.warnings:
@@ -111,6 +112,15 @@ def _end_what_was_abandoned(data_dir: Path) -> None:
     for path in sorted(data_dir.glob(f"{ABANDONED}*")):
         if ended := end_shims(path):
             log.warning("data_dir.runs_ended", path=str(path), replicas=ended)
+
+
+@contextmanager
+def _with_user_socket(config: Config, sockets: BoundSockets) -> Iterator[BoundSockets]:
+    if not config.user_group:
+        yield sockets
+        return
+    with bind_user_socket(Path(config.user_socket), config.user_group) as bound:
+        yield replace(sockets, for_users=bound)
 
 
 @contextmanager

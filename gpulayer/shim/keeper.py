@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from gpulayer.shim import containers, launch, tree
+from gpulayer.shim import containers, launch, limits, tree
 from gpulayer.shim.account import parse_account
 
 _PR_SET_CHILD_SUBREAPER = 36
@@ -49,7 +49,11 @@ def _run(daemon: socket.socket, request: dict[str, Any]) -> dict[str, object]:
     woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    launched = launch.launch(command, stdout_fd=1, stderr_fd=2, cgroup=request["cgroup"], nofile=request["nofile"])
+    command = command._replace(limits=limits.parse(request.get("limits", ())))
+    try:
+        launched = launch.launch(command, stdout_fd=1, stderr_fd=2, cgroup=request["cgroup"], nofile=request["nofile"])
+    except OSError as error:
+        return {"error": f"cannot start {command.argv[0]!r}: {error.strerror}"}
     while daemon.fileno() not in select.select([daemon.fileno(), woken], [], [])[0]:
         os.read(woken, 4096)
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:

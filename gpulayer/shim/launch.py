@@ -19,8 +19,9 @@ import stat
 import struct
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
-from gpulayer.shim import linux, tree
+from gpulayer.shim import limits, linux, tree
 from gpulayer.shim.account import Account, enter
+from gpulayer.shim.limits import Group
 
 Json: TypeAlias = dict[str, Any]
 
@@ -47,6 +48,7 @@ class Command(NamedTuple):
     """None: the shim's own."""
     sandbox: str = ""
     """The sandbox that `account` may see."""
+    limits: tuple[Group, ...] = ()
 
 
 class Launched(NamedTuple):
@@ -60,7 +62,7 @@ class Report(NamedTuple):
 
     cgroup_errno: int
     failed_step: str
-    """Empty if the command was executed, else "account", "chdir", "exec" or "prepare"."""
+    """Empty if the command was executed, else "limits", "account", "chdir", "exec" or "prepare"."""
     failed_errno: int
     exec_error: str
     """Why exec failed. The child finds that out, because it takes reading the job's files."""
@@ -70,6 +72,7 @@ def launch(
     command: Command, *, stdout_fd: int, stderr_fd: int, cgroup: str | None, nofile: tuple[int, int] | None
 ) -> Launched:
     """Fork the run's process. The caller closes `stdout_fd` and `stderr_fd`. On OSError there is no child."""
+    limits.prepare(command.limits)
     report_read, report_write = os.pipe2(os.O_CLOEXEC)
     # Block signals across the fork, or the shim's handlers would run in the child and write to the shared wakeup pipe.
     mask = linux.raw_signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
@@ -137,6 +140,8 @@ def explain(command: Command, report: Report) -> tuple[str, str]:
     name, why = command.argv[0], os.strerror(report.failed_errno)
     if report.failed_step == "account" and command.account is not None:
         return "spawn_failed", f"cannot switch to the account {command.account.name}: {why}"
+    if report.failed_step == "limits":
+        return "spawn_failed", f"cannot join the cgroup that enforces the job's limits: {why}"
     if report.failed_step == "chdir":
         who = "" if command.account is None else f" as {command.account.name}"
         return "bad_workdir", f"cannot enter the working directory {command.cwd}{who}: {why}"
@@ -256,6 +261,8 @@ def _run_child(
         if nofile is not None:
             _restore_nofile(nofile)
         os.umask(0o022)
+        step = "limits"
+        limits.join(command.limits)
         if command.account is not None:
             step = "account"
             enter(command.account, command.sandbox)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from gpulayer.shim import tree
@@ -67,7 +67,34 @@ def remove(groups: Iterable[Group]) -> None:
             pass  # in use
 
 
-def memory_use(paths: Iterable[str]) -> tuple[int, int]:
+class MemoryWatch:
+    """Notices that the kernel has killed one of a run's processes for lack of memory."""
+
+    def __init__(self, paths: Sequence[str], kills_before: int = 0) -> None:
+        self._paths, self._kills_before = paths, kills_before
+        self._peak: int | None = None
+
+    @classmethod
+    def of_new_run(cls, groups: Sequence[Group]) -> MemoryWatch:
+        for group in groups:
+            tree.remove_cgroup(group.path)  # resets the peak, unless a session is still inside
+        paths = [group.path for group in groups]
+        return cls(paths, _memory_use(paths)[0])
+
+    @classmethod
+    def of_container(cls, pid: int) -> MemoryWatch:
+        path = _memory_group_of(pid)
+        return cls([] if path is None or path == _memory_group_of(os.getpid()) else [path])
+
+    def oom_peak_bytes(self) -> int | None:
+        """Return None if there was no such kill. The result outlives the cgroup."""
+        kills, peak = _memory_use(self._paths)
+        if kills > self._kills_before:
+            self._peak = peak
+        return self._peak
+
+
+def _memory_use(paths: Iterable[str]) -> tuple[int, int]:
     """Return the number of out-of-memory kills in these cgroups, and their peak in bytes, or 0 if that is unknown."""
     for path in paths:
         for events, peak in _MEMORY_FILES:
@@ -77,7 +104,7 @@ def memory_use(paths: Iterable[str]) -> tuple[int, int]:
     return 0, 0
 
 
-def memory_group_of(pid: int) -> str | None:
+def _memory_group_of(pid: int) -> str | None:
     """Return the memory cgroup of a process, if it is at the usual mount point, which container engines need too."""
     found = None
     for line in os.fsdecode(tree.read(f"/proc/{pid}/cgroup")).splitlines():

@@ -10,9 +10,10 @@ import os
 import signal
 from typing import Any, NamedTuple, TypeAlias
 
-from gpulayer.shim import launch
+from gpulayer.shim import launch, limits
 from gpulayer.shim.account import parse_account
 from gpulayer.shim.containers import Container
+from gpulayer.shim.limits import Group
 from gpulayer.shim.pre_stop import PreStop
 
 Json: TypeAlias = dict[str, Any]
@@ -41,6 +42,7 @@ class Attempt(NamedTuple):
     stop_grace_seconds: float
     cgroup: str | None
     nofile: tuple[int, int] | None
+    limits: tuple[Group, ...]
 
 
 def read_attempt(directory_fd: int, directory: str) -> Attempt:
@@ -71,6 +73,7 @@ def _attempt(content: Json) -> Attempt:
         stop_grace_seconds=seconds(content, "stop_grace_seconds", 10.0),
         cgroup=content.get("cgroup"),
         nofile=None if nofile is None else (int(nofile[0]), int(nofile[1])),
+        limits=limits.parse(content.get("limits", ())),
     )
 
 

@@ -24,7 +24,7 @@ import signal
 import time
 from typing import Any, TypeAlias
 
-from gpulayer.shim import launch, linux, log_format, notes, requests, tree
+from gpulayer.shim import launch, limits, linux, log_format, notes, requests, tree
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
 from gpulayer.shim.containers import Container
 from gpulayer.shim.log_writer import LogWriter
@@ -92,6 +92,7 @@ class Run:
         """Readable when the container has ended."""
         self.deferred_reply: Json | None = None
         """The reply to `start`, until the container runs."""
+        self.memory = limits.MemoryWatch(())
         self.has_exited = False
         self.is_last = False
         """Whether the daemon expects no further run."""
@@ -213,6 +214,7 @@ class Shim:
                 os.unlink(name, dir_fd=self._directory_fd)
             except OSError:
                 pass  # already deleted
+        limits.remove(self._attempt.limits)
         if self._attempt.cgroup is not None:
             tree.remove_cgroup(self._attempt.cgroup)
             try:
@@ -453,7 +455,7 @@ class Shim:
             stdout_read, stdout_write = _pipe(pipes)
             stderr_read, stderr_write = _pipe(pipes)
             launched = launch.launch(
-                command,
+                command._replace(limits=self._attempt.limits),
                 stdout_fd=stdout_write,
                 stderr_fd=stderr_write,
                 cgroup=self._attempt.cgroup,
@@ -474,6 +476,7 @@ class Shim:
         try:
             if self._attempt.cgroup is not None and run.number > 1:  # the daemon made a new one for the first run
                 tree.renew_cgroup(self._attempt.cgroup)
+            run.memory = limits.MemoryWatch.of_new_run(self._attempt.limits)
             run.pid, run.report_fd = self._launch(run, command)
         except OSError as error:
             message = f"cannot start {command.argv[0]!r}: {error.strerror}"
@@ -590,6 +593,7 @@ class Shim:
         assert container.first is not None
         assert container.main is not None
         process = {"pid": container.main.pid, "start_time": container.main.start_time}
+        run.memory = limits.MemoryWatch.of_container(container.first.pid)
         run.marker.update(process)
         self._amend(run)
         run.deferred_reply.update(process)
@@ -603,6 +607,7 @@ class Shim:
             container.send(run.stop_signal)
 
     def _container_ended(self, run: Run) -> None:
+        run.memory.oom_peak_bytes()  # the engine is about to remove the cgroup
         self._unwatch_container(run)
         self._kill_within(ENGINE_SECONDS_AFTER_EXIT)
         self._handle_children()
@@ -760,6 +765,8 @@ class Shim:
             "left_names": [stat.comm for stat in left[:LEFT_NAMES_MAX]],
             "core_dumped": core_dumped,
         }
+        if (peak := run.memory.oom_peak_bytes()) is not None:
+            note["oom_peak_bytes"] = peak
         if not_executed is not None:
             note["error"], note["message"] = not_executed[0], not_executed[1][:MESSAGE_CHARACTERS_MAX]
         elif engine_error:

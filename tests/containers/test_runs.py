@@ -225,3 +225,17 @@ def test_the_tasks_of_an_array_each_get_a_container(node, image):
     output = shell(node, image, "echo $GPULAYER_INDEX", "--completions", "6", "--parallelism", "3", "--name", "sweep")
     status = node.job("sweep")
     assert (status["tasks"]["succeeded"], node.output("sweep", "replica=4")) == (6, ["4"]), output
+
+
+def test_a_container_gets_the_limits_and_reports_an_out_of_memory_kill(node, image):
+    if os.geteuid():
+        pytest.skip("needs root to write cgroups")
+    files = " ".join(
+        f"/sys/fs/cgroup/{each}" for each in ("pids.max", "pids/pids.max", "cpu.max", "cpu/cpu.cfs_quota_us")
+    )
+    said = shell(node, image, f"cat {files} 2>/dev/null; true", "--pids-limit", "37", "--cpu-limit", "0.5")
+    assert said.split()[:2] == ["37", "50000"]
+    job = node.batch(["sh", "-c", "sleep 1; exec tail /dev/zero"], image=image, memory_limit_mib=32)
+    reason = node.wait_ended(job)["reason"]
+    # The engine may remove the container's cgroup before the shim has read it.
+    assert reason["code"] == "out_of_memory" or "probably for exceeding --memory-limit" in reason["hint"]

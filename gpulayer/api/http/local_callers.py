@@ -1,4 +1,4 @@
-"""Identify the callers of the unix socket by their peer credentials."""
+"""Identify the callers of the unix sockets by their peer credentials."""
 
 from __future__ import annotations
 
@@ -26,10 +26,6 @@ def peer_uid(connection: trio.socket.SocketType) -> int:
     return int(_CREDENTIALS.unpack(raw)[1])
 
 
-def is_admin(uid: int) -> bool:
-    return uid in (0, os.geteuid())
-
-
 @cache
 def admin_name(uid: int) -> str:
     """Return the owner name of root or of the daemon's own account."""
@@ -38,7 +34,7 @@ def admin_name(uid: int) -> str:
 
 async def local_caller(uid: int, *, admits_users: bool) -> Caller:
     """Return the caller with this uid. The socket's mode has already limited who can connect."""
-    if is_admin(uid) or not admits_users:
+    if uid in (0, os.geteuid()) or not admits_users:
         return Caller(role="admin", name=admin_name(uid))
     with trio.move_on_after(LOOKUP_SECONDS_MAX):
         if name := await trio.to_thread.run_sync(_name_of, uid, limiter=_lookups, abandon_on_cancel=True):

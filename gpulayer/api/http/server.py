@@ -25,7 +25,7 @@ from msgspec import Struct
 from starlette.types import ASGIApp
 
 from gpulayer.api.http.connection import Connection, closing_error
-from gpulayer.api.http.local_callers import is_admin, peer_uid
+from gpulayer.api.http.local_callers import peer_uid
 from gpulayer.model.errors import InvalidRequest, StorageFailed
 from gpulayer.runtime.net.tcp_listener import listen_tcp
 from gpulayer.runtime.net.tls import Tls as TlsChannel
@@ -34,11 +34,8 @@ log = structlog.get_logger()
 
 # Each connection costs a descriptor and about 30 KB. The limit is per socket, so the local admin always gets in.
 CONNECTIONS_MAX = 512
-# Applies when the API is reachable from other hosts.
+# Applies when the API is reachable from other hosts, and to each account at the users' socket.
 CONNECTIONS_PER_ADDRESS_MAX = 128
-# The users of the socket's group together leave the admin a quarter of the connections.
-USER_CONNECTIONS_MAX = 384
-CONNECTIONS_PER_USER_MAX = 64
 # A handshake takes a few round trips, and a slow one occupies a connection slot.
 HANDSHAKE_SECONDS_MAX = 5.0
 # The time that in-flight requests get at shutdown. Streams end at once.
@@ -60,8 +57,8 @@ class BoundSockets(Struct, frozen=True):
     unix: socket.socket
     tcp: socket.socket | None
     """None if only the unix socket is served."""
-    admits_users: bool = False
-    """A group may use the unix socket with the role `user`."""
+    for_users: socket.socket | None = None
+    """A second unix socket, outside the private data directory, whose callers have the role `user`."""
 
     @property
     def port(self) -> int | None:
@@ -74,7 +71,7 @@ class BoundSockets(Struct, frozen=True):
 
 
 @contextmanager
-def bind_sockets(*, unix_path: Path, host: str, port: int | None, user_group: str = "") -> Iterator[BoundSockets]:
+def bind_sockets(*, unix_path: Path, host: str, port: int | None) -> Iterator[BoundSockets]:
     """Bind both sockets, and remove the socket file on exit. `port` is 0 for any free port, or None for no TCP.
 
     If the port is in use, the error names its owner. An existing socket file is treated as stale, because the caller
@@ -82,23 +79,49 @@ def bind_sockets(*, unix_path: Path, host: str, port: int | None, user_group: st
     """
     tcp = None if port is None else listen_tcp(host, port, BACKLOG, flag="--api-port")
     try:
-        unix = _bind_unix(unix_path)
-        try:
-            if user_group:
-                _open_to_group(unix_path, user_group)
-            yield BoundSockets(unix, tcp, admits_users=bool(user_group))
-        finally:
-            unix.close()
-            try:
-                unix_path.unlink(missing_ok=True)
-            except OSError as error:
-                log.warning("api.socket_file_left", path=str(unix_path), reason=error.strerror)
+        with _unix_socket(unix_path) as unix:
+            yield BoundSockets(unix, tcp)
     finally:
         if tcp is not None:
             tcp.close()
 
 
-def _bind_unix(path: Path) -> socket.socket:
+@contextmanager
+def bind_user_socket(path: Path, group: str) -> Iterator[socket.socket]:
+    """Bind the socket that the members of a Unix group can open."""
+    try:
+        gid = grp.getgrnam(group).gr_gid
+    except (KeyError, ValueError):
+        hint = "create it with groupadd, or remove the setting"
+        raise InvalidRequest(f"user_group: this host has no group {group!r}", hint=hint) from None
+    hint = "set user_socket to another path"
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe, suppress(OSError):
+        if probe.connect_ex(str(path)) in (0, errno.EAGAIN):  # no lock protects this path
+            raise InvalidRequest(f"user_socket: another daemon is listening on {path}", hint=hint)
+    with _unix_socket(path, hint) as bound:
+        try:
+            os.chown(path, -1, gid)
+            os.chmod(path, 0o660)
+        except OSError as error:
+            hint = "run the daemon as root, or as a member of that group"
+            raise InvalidRequest(f"user_group: cannot give {path} to {group}: {error.strerror}", hint=hint) from error
+        yield bound
+
+
+@contextmanager
+def _unix_socket(path: Path, hint: str = "choose another directory with --data-dir") -> Iterator[socket.socket]:
+    bound = _bind_unix(path, hint)
+    try:
+        yield bound
+    finally:
+        bound.close()
+        try:
+            path.unlink(missing_ok=True)
+        except OSError as error:
+            log.warning("api.socket_file_left", path=str(path), reason=error.strerror)
+
+
+def _bind_unix(path: Path, hint: str) -> socket.socket:
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
     directory = -1
     try:
@@ -116,25 +139,11 @@ def _bind_unix(path: Path) -> socket.socket:
         bound.listen(BACKLOG)
     except OSError as error:
         bound.close()
-        raise StorageFailed(
-            f"cannot create the socket {path}: {error.strerror}", hint="choose another directory with --data-dir"
-        ) from error
+        raise StorageFailed(f"cannot create the socket {path}: {error.strerror}", hint=hint) from error
     finally:
         if directory >= 0:
             os.close(directory)
     return bound
-
-
-def _open_to_group(path: Path, group: str) -> None:
-    try:
-        os.chown(path, -1, grp.getgrnam(group).gr_gid)
-        os.chmod(path, 0o660)
-    except KeyError:
-        hint = f"create it with groupadd {group}, or remove the setting"
-        raise InvalidRequest(f"user_group: this host has no group {group!r}", hint=hint) from None
-    except OSError as error:
-        hint = "run the daemon as root, or as a member of that group"
-        raise InvalidRequest(f"user_group: cannot give {path} to {group}: {error.strerror}", hint=hint) from error
 
 
 def _remove_stale(path: Path) -> None:
@@ -165,7 +174,9 @@ async def serve(
     """
     assert tls is not None or not sockets.needs_tls, "TLS is required beyond loopback"
     async with trio.open_nursery() as nursery:
-        sides = [_Listener(app_trusted, sockets.unix, shutdown, nursery, None, admits_users=sockets.admits_users)]
+        sides = [_Listener(app_trusted, sockets.unix, shutdown, nursery, None)]
+        if sockets.for_users is not None:
+            sides.append(_Listener(app_trusted, sockets.for_users, shutdown, nursery, None, admits_users=True))
         if sockets.tcp is not None:
             assert app_tcp is not None
             sides.append(_Listener(app_tcp, sockets.tcp, shutdown, nursery, tls if sockets.needs_tls else None))
@@ -206,7 +217,7 @@ class _Listener:
         self._tls = tls
         self._admits_users = admits_users
         self._sources: Counter[str] = Counter()
-        """The connections by address, or by the uid of a user. Those of admins have an empty key."""
+        """The connections by address, or by uid."""
         self._gone = trio.lowlevel.ParkingLot()
         # Endless streams find this in scope["state"] and end when it is set.
         self._state = {"shutdown": shutdown, "admits_users": admits_users}
@@ -223,7 +234,7 @@ class _Listener:
         source, state = _source_of(stream), self._state
         if stream.socket.family == socket.AF_UNIX:
             uid = peer_uid(stream.socket)
-            source, state = "" if is_admin(uid) else str(uid), {**state, "uid": uid}
+            source, state = str(uid), {**state, "uid": uid}
         if (limit := self._limit_reached(source)) is not None:
             await _reject(stream, limit, is_plain=self._tls is None)
             return
@@ -248,13 +259,9 @@ class _Listener:
             stream.socket.close()
 
     def _limit_reached(self, source: str) -> int | None:
-        limits = [(len(self.connections), CONNECTIONS_MAX)]
-        if self._tls is not None:
-            limits.append((self._sources[source], CONNECTIONS_PER_ADDRESS_MAX))
-        if self._admits_users and source:
-            limits.append((self._sources[source], CONNECTIONS_PER_USER_MAX))
-            limits.append((len(self.connections) - self._sources[""], USER_CONNECTIONS_MAX))
-        return next((limit for count, limit in limits if count >= limit), None)
+        if (self._tls is not None or self._admits_users) and self._sources[source] >= CONNECTIONS_PER_ADDRESS_MAX:
+            return CONNECTIONS_PER_ADDRESS_MAX
+        return CONNECTIONS_MAX if len(self.connections) >= CONNECTIONS_MAX else None
 
     async def wait_for_none(self) -> None:
         while self.connections:

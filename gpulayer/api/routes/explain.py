@@ -191,7 +191,7 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
             for each in explained
         ],
         "summary": said,
-        "warning": reason_to_json(node.planner.obstacle(node.observed_state, spec)),
+        "warning": reason_to_json(node.planner.obstacle(node.observed_state, spec, owner)),
     }
 
 

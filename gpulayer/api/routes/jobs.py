@@ -216,13 +216,13 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
         # An idempotency key can outlive its job.
         "revision": job.revision if job is not None else 1,
         "replayed": accepted.replayed,
-        "warning": warning_of(node, command.spec, accepted.name),
+        "warning": warning_of(node, command.spec, accepted.name, command.owner),
     }
 
 
-def warning_of(node: NodeFacade, spec: JobSpec, name: str) -> ReasonJson | None:
+def warning_of(node: NodeFacade, spec: JobSpec, name: str, owner: str) -> ReasonJson | None:
     """Return the reason why the job can never be placed without a user's action, if there is one."""
-    reason = node.planner.obstacle(node.observed_state, spec)
+    reason = node.planner.obstacle(node.observed_state, spec, owner)
     return reason_to_json(with_hint(reason, name) if reason is not None else None)
 
 
@@ -441,7 +441,7 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
         "replicas": replicas,
         "added": [] if is_less else list(accepted.replicas),
         "stopped": list(accepted.replicas) if is_less else [],
-        "warning": None if is_less else warning_of(node, replace(job.spec, replicas=replicas), job.name),
+        "warning": None if is_less else warning_of(node, replace(job.spec, replicas=replicas), job.name, job.owner),
     }
 
 

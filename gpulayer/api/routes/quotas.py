@@ -13,6 +13,7 @@ from gpulayer.core.cluster.commands import SetQuota
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import NotFound
 from gpulayer.model.owners import OWNER_PATTERN, QUOTA_GPUS_MAX
+from gpulayer.model.quota import held_by_owner
 from gpulayer.model.units import MILLI
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.job_spec import share
@@ -44,7 +45,7 @@ def quota_of(state: ClusterState, owner: str) -> float | None:
 async def quotas(request: Request) -> QuotasJson:
     """List the owners who have a quota or hold GPUs."""
     state = node_of(request).state
-    held = _held(state)
+    held = held_by_owner(state)
     return {"quotas": [_document(state, owner, held) for owner in sorted({*state.quotas, *held} - {""})]}
 
 
@@ -53,7 +54,7 @@ async def set_quota(request: Request, body: QuotaBody) -> QuotaJson:
     """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped."""
     node, owner = node_of(request), _owner(request)
     await node.propose(SetQuota(owner=owner, gpus_milli=round(body.max_gpus * MILLI)))
-    return _document(node.state, owner, _held(node.state))
+    return _document(node.state, owner, held_by_owner(node.state))
 
 
 @operation("DELETE", "/v1/quotas/{owner}", role="admin", responses={204: Content()}, errors=(404, 409, 507))
@@ -68,14 +69,6 @@ def _owner(request: Request) -> str:
     if not OWNER_PATTERN.fullmatch(owner):
         raise NotFound(f"{shown(owner)} cannot be an owner", hint="use the name of a user, such as alice")
     return owner
-
-
-def _held(state: ClusterState) -> Counter[str]:
-    held = Counter[str]()
-    for copy in state.instances():
-        for device in copy.devices:
-            held[state.jobs[copy.replica.job].owner] += device.milli
-    return held
 
 
 def _document(state: ClusterState, owner: str, held: Counter[str]) -> QuotaJson:

@@ -162,7 +162,7 @@ async def _updated(
         "revision": now.revision,
         "was": job.revision,
         "changed": _changed(job.spec, now.spec),
-        "warning": warning_of(node, now.spec, job.name),
+        "warning": warning_of(node, now.spec, job.name, job.owner),
     }
 
 

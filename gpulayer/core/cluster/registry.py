@@ -338,6 +338,7 @@ def _what_changed_beside_devices(was: Capabilities, now: Capabilities) -> list[s
         ("drivers", words(was.drivers), words(now.drivers)),
         ("container engine", str(was.containers or ""), str(now.containers or "")),
         ("users without an account", refused(was), refused(now)),
+        ("unenforced limits", " ".join(dict(was.unenforced or ())), " ".join(dict(now.unenforced or ()))),
         ("excluded GPUs", str(was.gpus_excluded), str(now.gpus_excluded)),
     ]
     return [f"{what} {after or 'none'}, was {before or 'none'}" for what, before, after in found if before != after]

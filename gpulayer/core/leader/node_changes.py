@@ -81,9 +81,13 @@ class NodeChanges:
             assert at >= self._proposed.get(node, Instant(-NEVER)) + self._interval, "the rate limit is exceeded"
 
     def _capabilities(self, facts: NodeFacts) -> Capabilities:
-        """Leave out the engine and the accounts while the cluster's level would reject them, and so every change."""
+        """Leave out the newer capabilities while the cluster's level would reject them, and so every change."""
         is_supported = self._level >= level_of("Capabilities.containers")
-        return facts.capabilities if is_supported else replace(facts.capabilities, containers=None, accounts=None)
+        return (
+            facts.capabilities
+            if is_supported
+            else replace(facts.capabilities, containers=None, accounts=None, unenforced=None)
+        )
 
     def _compare(self, node: NodeId, state: ClusterState, now: Instant) -> None:
         known, facts, self._level = state.nodes.get(node), self._facts.get(node), state.feature_level

@@ -14,7 +14,7 @@ CheckOutcome: TypeAlias = Literal["passed", "failed", "starting"]
 """starting: it failed before the run's first pass, as it does while a model loads."""
 CHECK_OUTCOMES: tuple[CheckOutcome, ...] = get_args(CheckOutcome)
 RESTART_CAUSES = (
-    *("exit_nonzero", "exit_zero", "signal", "unhealthy", "never_ready", "interrupted"),
+    *("exit_nonzero", "exit_zero", "signal", "out_of_memory", "unhealthy", "never_ready", "interrupted"),
     *("requested", "other"),
 )
 

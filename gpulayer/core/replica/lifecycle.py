@@ -937,8 +937,8 @@ def _setup_succeeded(life: Lifecycle, process: Process, exit: Exit, now: Instant
 
 def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason | None, now: Instant) -> _RunEnd:
     reason = reasons.reason_for_exit(exit, life.spec, life.order.job_name, life.run_warning)
-    if life.is_setup and reason.code in ("exit_nonzero", "signal"):
-        reason = reasons.setup_failed(exit)
+    if life.is_setup and reason.code in ("exit_nonzero", "signal", "out_of_memory"):
+        reason = reasons.setup_failed(exit, reason)
     is_explained = stopped_for is not None and stopped_for.code in ("never_ready", "unhealthy", "interrupted")
     if stopped_for is not None and is_explained and exit.ended_by != "timeout":
         reason = stopped_for

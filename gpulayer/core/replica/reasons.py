@@ -8,7 +8,7 @@ from gpulayer.core.replica import command_lint
 from gpulayer.core.replica.engine_output import start_failure
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Exit, Reason
-from gpulayer.model.units import format_duration
+from gpulayer.model.units import format_duration, format_size
 
 _NAMES_SHOWN = 5
 _SIGKILL = 9
@@ -64,6 +64,16 @@ def reason_for_exit(exit: Exit, spec: JobSpec, job_name: str, warning: Reason | 
             return Reason(code="interrupted", text=f"stopped {after} ({stopped.removeprefix('stop:')})")
         case _:
             pass
+    memory_limit = spec.requirements.memory_limit_mib
+    if exit.oom_peak_mib is not None and not exit.succeeded:
+        sizes = {"peak": exit.oom_peak_mib, "limit": memory_limit}
+        use = ", ".join(f"{name} {format_size(mib)}" for name, mib in sizes.items() if mib)
+        hint = "raise --memory-limit, or use less memory" if memory_limit else "the host is short of memory"
+        return Reason(
+            code="out_of_memory", text=f"out of memory {after}{use and f' ({use})'}", hint=f"{hint}; {see_log}"
+        )
+    if memory_limit and spec.image is not None and exit.code == 128 + _SIGKILL:
+        see_log = f"the container was killed, probably for exceeding --memory-limit; {see_log}"
     if exit.signal is not None:
         out_of_memory = "the host may have run out of memory: check `dmesg` for oom-kill; "
         hint = f"{out_of_memory if exit.signal == _SIGKILL else ''}{see_log}"
@@ -91,8 +101,10 @@ def told(exit: Exit, reason: Reason) -> str:
             return reason.text
 
 
-def setup_failed(exit: Exit) -> Reason:
+def setup_failed(exit: Exit, cause: Reason) -> Reason:
     """Return the reason for a setup command that ended by itself without success."""
+    if cause.code == "out_of_memory":
+        return Reason(code="setup_failed", text=f"the setup command ran {cause.text}", hint=cause.hint)
     how = f"exited with code {exit.code}" if exit.signal is None else f"was killed by signal {exit.signal_text}"
     return Reason(code="setup_failed", text=f"the setup command {how} after {seconds(exit.uptime_seconds)}")
 

@@ -15,6 +15,8 @@ HINTS: dict[str, str] = {
     "queued": "wait a moment for placement",
     "no_capacity": "wait for other jobs to end, or request less",
     "never_fits": "request resources that a node has; see `gpulayer resources list`",
+    "quota": "wait for the owner's other jobs to end, or ask an administrator to raise the quota",
+    "no_account": "ask an administrator for a Unix account on the node, or to set supervision.fallback_account",
     "starting": "wait, or check its progress with `gpulayer job logs JOB`",
     "setting_up": "wait, or check its progress with `gpulayer job logs JOB`",
     "setup_failed": "see the output of --setup in `gpulayer job logs JOB`",
@@ -34,6 +36,7 @@ HINTS: dict[str, str] = {
     "exit_nonzero": "see `gpulayer job logs JOB`",
     "exit_zero": "a service must keep running: start it in the foreground, or submit it as a batch",
     "signal": "see `gpulayer job logs JOB`; signal 9 often comes from the kernel's OOM killer (check `dmesg`)",
+    "out_of_memory": "raise --memory-limit, or make the job use less memory",
     "never_ready": "make the server listen on $HOST:$PORT, or raise --start-timeout",
     "check_pending": "wait while it loads, or see `gpulayer job logs JOB`; if the check is wrong, "
     "`gpulayer job update JOB` changes it without a restart",

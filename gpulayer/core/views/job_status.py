@@ -36,7 +36,7 @@ from gpulayer.model.replica import (
     ReplicaState,
     ReplicaStatus,
 )
-from gpulayer.model.units import format_duration
+from gpulayer.model.units import format_duration, format_size
 
 JobState: TypeAlias = Literal[
     "waiting",
@@ -537,6 +537,9 @@ def _not_listening(status: ReplicaStatus) -> str:
 
 
 def _reason_of_exit(exit: Exit) -> Reason:
+    if exit.oom_peak_mib is not None and not exit.succeeded:
+        peak = f" (peak {format_size(exit.oom_peak_mib)})" if exit.oom_peak_mib else ""
+        return Reason(code="out_of_memory", text=f"out of memory{peak}")
     if exit.code is not None:
         return Reason(code="exit_zero" if exit.code == 0 else "exit_nonzero", text=f"exit code {exit.code}")
     if exit.signal is not None:

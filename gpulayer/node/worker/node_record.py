@@ -74,6 +74,7 @@ class OwnRecord:
         reuse_keys: Callable[[], tuple[tuple[str, int], ...]],
         containers: Callable[[], Containers | None],
         accounts: NodeAccounts,
+        unenforced: tuple[tuple[str, str], ...],
         context: NodeContext,
         on_said: Callable[[], None],
     ) -> None:
@@ -85,6 +86,7 @@ class OwnRecord:
         self._host, self._cards, self._devices = host, cards, devices
         self._statuses, self._context, self._on_said = statuses, context, on_said
         self._reuse_keys, self._containers, self._accounts = reuse_keys, containers, accounts
+        self._unenforced = unenforced
         self._load: Load | None = None
         self._gpu_load = GpuLoadMeter()
         self._room = DiskBudget(host.disk_free_mib)
@@ -144,6 +146,7 @@ class OwnRecord:
             reuse_keys=self._reuse_keys(),
             containers=self._containers(),
             accounts=self._accounts.state,
+            unenforced=self._unenforced,
         )
 
     def facts(self) -> NodeFacts:

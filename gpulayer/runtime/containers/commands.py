@@ -47,6 +47,9 @@ class ContainerSpec(Struct, frozen=True, kw_only=True):
     shm_mib: int
     stop_signal: str
     stop_grace_seconds: float
+    memory_limit_mib: int | None = None
+    cpu_limit_milli: int | None = None
+    pids_limit: int | None = None
 
 
 class Invocation(NamedTuple):
@@ -93,7 +96,7 @@ class Engine(Struct, frozen=True, kw_only=True):
             *("--rm", f"--name={spec.mark.name}", f"--label={OWNER_LABEL}={self.owner}"),
             *(f"--label=gpulayer.job={spec.job}", f"--tmpfs={spec.mark}:size=4k"),
             *("--pull=never", "--network=host", "--log-driver=none", "--no-healthcheck", "--sig-proxy=false"),
-            *("--security-opt=label=disable", "--pids-limit=-1", f"--shm-size={spec.shm_mib}m"),
+            *("--security-opt=label=disable", *_limits(spec), f"--shm-size={spec.shm_mib}m"),
             *(f"--stop-signal=SIG{spec.stop_signal}", f"--stop-timeout={spec.stop_grace_seconds:.0f}"),
             *(["--init"] if self.has_init else []),
             *([f"--init-path={self.init_path}"] if self.init_path else []),
@@ -168,6 +171,14 @@ class Engine(Struct, frozen=True, kw_only=True):
 def streams_of_session(*, has_terminal: bool) -> list[str]:
     # The default, Ctrl-P Ctrl-Q, would hold back a shell's history key. Docker cannot turn detaching off.
     return ["--interactive", *(["--tty", "--detach-keys=ctrl-^,ctrl-^,ctrl-^,ctrl-@"] if has_terminal else [])]
+
+
+def _limits(spec: ContainerSpec) -> Iterator[str]:
+    yield f"--pids-limit={spec.pids_limit or -1}"
+    if spec.memory_limit_mib is not None:
+        yield from (f"--{option}={spec.memory_limit_mib}m" for option in ("memory", "memory-swap"))
+    if spec.cpu_limit_milli is not None:  # Docker refuses --cpus above the host's count
+        yield from ("--cpu-period=100000", f"--cpu-quota={spec.cpu_limit_milli * 100}")
 
 
 def _is_long(line: str) -> bool:

@@ -127,6 +127,7 @@ def exit_of(run: int, note: Mapping[str, Any]) -> Exit:
         left_background=int(number(note.get("left_background"), 0)),
         left_names=tuple(str(name) for name in names) if isinstance(names, list) else (),
         engine_error=str(note.get("engine_error", "")),
+        oom_peak_mib=None if (peak := _integer(note.get("oom_peak_bytes"))) is None else round(peak / 2**20),
     )
 
 

@@ -158,6 +158,7 @@ class AttemptShell:
             env=self._starter.environment(run, order),
             cwd=self._starter.workdir(order),
             cgroup=self._context.cgroup,
+            limits=self._context.content.get("limits", ()),
             nofile=self._services.nofile,
             port=run.port,
             is_over=lambda: not is_known or end.is_set() or (was_alive and (run.has_exited or run.is_gone)),
@@ -319,6 +320,8 @@ class AttemptShell:
                 await tracker.sweep(tracker.run)
             tracker.release_port(tracker.run)
         services.checks.forget(self.id)
+        if self._context.content.get("limits"):
+            services.limit_groups.remove(str(self.id))
         cgroup = self._context.cgroup or cgroup_of(self.id, services.sandboxes.read_attempt(self.id))
         if cgroup is not None:
             tree.remove_cgroup(cgroup)

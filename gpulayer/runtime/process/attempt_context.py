@@ -22,6 +22,7 @@ from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.containers.images import Images
 from gpulayer.runtime.pki.secret_keys import SecretKeys
 from gpulayer.runtime.process.cgroups import CgroupBase
+from gpulayer.runtime.process.limit_groups import LimitGroups
 from gpulayer.runtime.process.node_accounts import NodeAccounts
 from gpulayer.runtime.process.ports import Ports
 from gpulayer.runtime.process.run_account import RunAccount
@@ -69,6 +70,7 @@ class Services:
     count_check: Callable[[AttemptId, CheckOutcome], None]
     secret_keys: SecretKeys = field(default_factory=SecretKeys)
     cgroup_base: CgroupBase | None = None
+    limit_groups: LimitGroups = field(default_factory=LimitGroups)
     leased_since: float = 0.0  # when the last granted lease renewal was requested (CLOCK_BOOTTIME)
     # Limits concurrent scans of /proc when many shims die together.
     sweeps: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(4))

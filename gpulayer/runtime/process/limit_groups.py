@@ -6,15 +6,17 @@ down can hold no process, so systemd could not start the daemon again while a li
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Container, Mapping
 
 from msgspec import Struct
 
 from gpulayer.model.job import Requirements
+from gpulayer.model.replica import Reason
 from gpulayer.model.units import MILLI
 from gpulayer.runtime.process.cgroups import CgroupBase, CgroupMode, find_mount
-from gpulayer.shim import tree
+from gpulayer.shim import limits, tree
 from gpulayer.shim.limits import Group
 
 CONTROLLERS = ("cpu", "memory", "pids")
@@ -33,16 +35,28 @@ class LimitGroups(Struct, frozen=True):
     unenforced: tuple[tuple[str, str], ...] = ()
     """The other controllers, each with the reason."""
 
+    def obstacle(self, needs: Requirements, node_name: str) -> Reason | None:
+        """Return why a job's limits cannot be enforced. The leader may have placed it before a daemon restart."""
+        why = next((why for controller, why in self.unenforced if controller in needs.limits), None)
+        return (
+            None if why is None else Reason(code="cgroup_unavailable", text=f"{node_name} cannot enforce limits: {why}")
+        )
+
     def of(self, attempt: str, needs: Requirements) -> list[Group]:
-        """Return an attempt's groups. Raises KeyError for a limit that cannot be enforced."""
+        """Return an attempt's groups. A container has none, because its engine enforces the limits."""
         groups: dict[str, Group] = {}
-        for controller in needs.limits:
-            hierarchy = self.usable[controller]
+        for controller in needs.limits if needs.image is None else ():
+            if (hierarchy := self.usable.get(controller)) is None:
+                raise OSError(errno.ENOTSUP, f"the {controller} limit cannot be enforced")
             path = hierarchy.base.attempt(attempt)
             group = groups.setdefault(path, Group(path, {}, []))
             group.settings.update(_settings(controller, needs, is_v2=hierarchy.is_v2))
             group.enable.extend([controller] if hierarchy.is_v2 else [])
         return list(groups.values())
+
+    def remove(self, attempt: str) -> None:
+        """Remove an attempt's groups, which its shim leaves behind if it is killed."""
+        limits.remove(Group(each.base.attempt(attempt), {}, []) for each in self.usable.values())
 
     def remove_leftovers(self, keep: Container[str]) -> None:
         for base in {each.base for each in self.usable.values()}:

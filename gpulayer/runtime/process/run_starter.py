@@ -70,6 +70,9 @@ class RunStarter:
                 return failure
             context.emit(StartRefused(run=effect.run, reason=failure))
             return None
+        if failure := self._services.limit_groups.obstacle(order.spec.requirements, node):
+            context.emit(StartRefused(run=effect.run, reason=failure))
+            return None
         if failure := self._services.secret_keys.open(order.spec.secrets, order.secrets).failure:
             return failure
         if failure := await self.bundle.fetch(order.spec.bundle, effect.run):
@@ -224,8 +227,10 @@ class RunStarter:
 
     def _make_sandbox(self, order: Order, live: Container[AttemptId]) -> None:
         context, services, spec = self._context, self._services, order.spec
-        context.cgroup = None
-        if services.cgroup_base is not None:
+        limits = services.limit_groups.of(str(context.id), spec.requirements)
+        # A process can be in only one v2 cgroup.
+        context.cgroup = next((group.path for group in limits if group.enable), None)
+        if context.cgroup is None and services.cgroup_base is not None:
             try:
                 context.cgroup = services.cgroup_base.make(str(context.id))
             except OSError as error:
@@ -243,6 +248,7 @@ class RunStarter:
             "stop_grace_seconds": spec.stop_grace_seconds,
             "stop_after_seconds": spec.stop_after_seconds,
             "cgroup": context.cgroup,
+            **({"limits": limits} if limits else {}),
             "ports": spec.ports,
             **({} if spec.image is None else {"image": spec.image}),
             "nofile": list(services.nofile) if services.nofile is not None else None,

@@ -34,6 +34,8 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     env: Mapping[str, str]
     cwd: str
     cgroup: str | None
+    limits: Sequence[object] = ()
+    """The groups of shim/limits.py."""
     nofile: tuple[int, int] | None
     port: int | None
     is_over: Callable[[], bool]
@@ -93,7 +95,7 @@ async def run_command(
     request: dict[str, Any] = {"argv": argv, "env": {**where.env, **extra}, "cwd": where.cwd, **where.switch}
     if where.in_container is not None:
         request = where.in_container(argv, extra, terminal is not None)
-    request |= {"cgroup": where.cgroup, "nofile": where.nofile, "shim": where.shim_pid}
+    request |= {"cgroup": where.cgroup, "limits": where.limits, "nofile": where.nofile, "shim": where.shim_pid}
     async with AsyncExitStack() as ours:
         where.sessions.set(where.sessions.value + 1)
         ours.callback(lambda: where.sessions.set(where.sessions.value - 1))

@@ -46,7 +46,7 @@ from gpulayer.runtime.checks.listening_port import ListenerChecks
 from gpulayer.runtime.containers.images import Images
 from gpulayer.runtime.containers.settings import EngineSettings
 from gpulayer.runtime.pki.secret_keys import SecretKeys
-from gpulayer.runtime.process import cgroups, orphans
+from gpulayer.runtime.process import cgroups, limit_groups, orphans
 from gpulayer.runtime.process.abandoned_shims import abandoned_shims
 from gpulayer.runtime.process.account_lookup import AccountSettings
 from gpulayer.runtime.process.adoption import OnDisk, found_dead_run, found_run
@@ -149,6 +149,7 @@ class Supervisor:
         )
         image_error = "" if self.images.engine is None else self.images.engine.confinement_error
         self.accounts = NodeAccounts(accounts, accounts_changed, image_error=image_error)
+        self.limit_groups = limit_groups.detect(f"gpulayer-{self._place}-limited", mode=cgroups)
         checks = ListenerChecks(advertise=advertise, emit=self._publish)
         self.ports = Ports(address=advertise, rng=rng or Random(), ports=range(ports[0], ports[1] + 1))
         self._services = Services(
@@ -175,6 +176,7 @@ class Supervisor:
             provide_bundle=provide_bundle,
             images=self.images,
             accounts=self.accounts,
+            limit_groups=self.limit_groups,
             order=lambda attempt: wanted().get(attempt),
             report=report,
             count_check=count_check,
@@ -288,8 +290,9 @@ class Supervisor:
                 found.append(await self._adopt(disk, greetings[disk.attempt]))
             else:
                 found.append(await self._adopt_dead(disk, left.get(disk.attempt, [])))
+        keep = {str(attempt) for attempt in self._attempts}
+        self.limit_groups.remove_leftovers(keep)
         if self._services.cgroup_base is not None:
-            keep = {str(attempt) for attempt in self._attempts}
             self._services.cgroup_base.remove_leftovers(keep)
             self._services.cgroup_base.remove_if_empty()
         self.images.is_in_use = lambda name: any(each.owns_container(name) for each in self._attempts.values())

@@ -50,6 +50,7 @@ class ExitJson(TypedDict):
     ended_by: str
     ended_at_utc: Utc
     uptime_seconds: float
+    oom_peak_mib: Annotated[Count | None, doc("The peak memory, if a process was killed for lack of it; 0: unknown.")]
     text: str
 
 
@@ -241,6 +242,7 @@ def exit_to_json(exit: Exit | None) -> ExitJson | None:
         "ended_by": exit.ended_by,
         "ended_at_utc": exit.ended_at_utc,
         "uptime_seconds": exit.uptime_seconds,
+        "oom_peak_mib": exit.oom_peak_mib,
         "text": _exit_text(exit),
     }
 
@@ -255,6 +257,8 @@ def _exit_text(exit: Exit) -> str:
     else:
         return f"exit status unknown ({exit.ended_by.replace('_', ' ')})"
     why = "" if exit.ended_by == "itself" else f" ({exit.ended_by.removeprefix('stop:').replace('_', ' ')})"
+    if exit.oom_peak_mib is not None:
+        why += " (a process ran out of memory)"
     return f"{how} after {exit.uptime_seconds:.1f} s{why}"
 
 

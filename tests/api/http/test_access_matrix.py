@@ -43,7 +43,9 @@ def change(allowed, status, body=None, before=""):
 
 EXPECTED = {
     **dict.fromkeys(("healthz", "readyz", "ca"), Row(PUBLIC)),
-    **dict.fromkeys(("jobs", "job_status", "explain", "endpoints", "job_url", "job_events", "job_series"), Row(CLUSTER)),
+    **dict.fromkeys(
+        ("jobs", "job_status", "explain", "endpoints", "job_url", "job_events", "job_series"), Row(CLUSTER)
+    ),
     **dict.fromkeys(("status", "resources", "nodes", "node", "node_series", "drained", "overview"), Row(CLUSTER)),
     **dict.fromkeys(("cluster", "events", "usage", "quotas", "whoami", "metrics", "prometheus_targets"), Row(CLUSTER)),
     "openapi": Row(CLUSTER),
