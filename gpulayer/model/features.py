@@ -129,7 +129,7 @@ FEATURES: tuple[Feature, ...] = (
             *("Capabilities.unenforced", "Exit.oom_peak_mib"),
         ),
     ),
-    Feature(level=1, name="retiring exposed keys", formats=("KeyRing.exposed",)),
+    Feature(level=1, name="retiring exposed keys", formats=("KeyRing.exposed", "KeyRing.last_removal")),
     Feature(
         level=1,
         name="secrets",

@@ -12,12 +12,12 @@ from tests.sim.test_workloads import are_ready, at_work, commit, job_of
 def test_a_hold_outlasts_a_leader_change_and_ends_with_a_release_or_a_replacement(end):
     working = at_work(end, 3, service("web", replicas=2))
     job = job_of(working, "web")
-    commit(working, HoldReplica(job=job.id, replica=0, held=True, by="a local user"))
+    commit(working, HoldReplica(job=job.id, replica=0, held=True))
     hand_over(working)
     working.run(10.0)
     assert sorted(each.reason.code if each.reason else each.state for each in statuses(working)) == ["held", "ready"]
     if end == "release":
-        commit(working, HoldReplica(job=job.id, replica=0, held=False, by="a local user"))
+        commit(working, HoldReplica(job=job.id, replica=0, held=False))
     elif end == "update":
         update(working, env=(("X", "1"),))
     else:

@@ -5,8 +5,8 @@ from gpulayer.core.cluster.commands import HoldReplica, RaiseFeatureLevel, Resta
 from gpulayer.core.cluster.relocation import may_move
 from tests.core.cluster.states import Cluster, admit, batch, service, submit
 
-HOLD = HoldReplica(job="j-web", replica=0, held=True, by="a local user")
-RELEASE = HoldReplica(job="j-web", replica=0, held=False, by="a local user")
+HOLD = HoldReplica(job="j-web", replica=0, held=True)
+RELEASE = HoldReplica(job="j-web", replica=0, held=False)
 
 
 def placed(spec):

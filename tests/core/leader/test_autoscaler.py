@@ -211,10 +211,10 @@ def test_a_crash_looping_service_gets_no_more_replicas_and_still_reaches_zero() 
 def test_a_service_with_a_held_replica_is_not_scaled_down() -> None:
     world = World(min_replicas=0, scale_down_after_seconds=10.0)
     world.run(30, 1)
-    world.commit(HoldReplica(job=JobId("j-web"), replica=0, held=True, by="a local user"))
+    world.commit(HoldReplica(job=JobId("j-web"), replica=0, held=True))
     world.run(120)
     assert world.size == 1
-    world.commit(HoldReplica(job=JobId("j-web"), replica=0, held=False, by="a local user"))
+    world.commit(HoldReplica(job=JobId("j-web"), replica=0, held=False))
     world.run(120)
     assert world.size == 0
 
