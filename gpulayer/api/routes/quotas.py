@@ -23,7 +23,7 @@ from gpulayer.wire.api.schema import Share, doc
 Gpus: TypeAlias = Annotated[float, Meta(ge=0, le=QUOTA_GPUS_MAX)]
 
 
-class QuotaBody(Struct, frozen=True):
+class QuotaRequestBody(Struct, frozen=True):
     max_gpus: Annotated[Gpus, hint("use a number of GPUs, such as 4 or 0.5")]
 
 
@@ -50,7 +50,7 @@ async def quotas(request: Request) -> QuotasJson:
 
 
 @operation("POST", "/v1/quotas/{owner}", role="admin", errors=(404, 409, 507))
-async def set_quota(request: Request, body: QuotaBody) -> QuotaJson:
+async def set_quota(request: Request, body: QuotaRequestBody) -> QuotaJson:
     """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped."""
     node, owner = node_of(request), _owner(request)
     await node.propose(SetQuota(owner=owner, gpus_milli=round(body.max_gpus * MILLI)))

@@ -1,0 +1,137 @@
+"""Users reach a cluster through any node, by token or by their Unix account, and stay within their own jobs."""
+
+import json
+import socket
+import subprocess
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from gpulayer.api.http.server import CONNECTIONS_PER_ADDRESS_MAX
+from tests.accounts import Accounts, UserOf, open_directory
+from tests.integration.daemon import Daemon, wait_for
+from tests.integration.local_cluster import Hosts
+
+pytestmark = pytest.mark.full
+
+GPUS = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "8GiB"\ncount = 1\n'
+
+
+@pytest.fixture(scope="module")
+def site():
+    with open_directory() as home:
+        accounts = Accounts(home / "accounts")
+        ids = {name: accounts.add(name) for name in ("alice", "bob", "mallory")}
+        group = accounts.add_group("team", "alice", "bob")
+        hosts = Hosts(home, 3, config=GPUS)
+        for node in hosts.all:
+            node.command = [*accounts.command()]
+            settings = f'user_group = "team"\nuser_socket = "{home}/{node.name}.sock"\n'
+            node.config_path.write_text(settings + node.config_path.read_text())
+        try:
+            leader = hosts.start().leader()
+            follower = next(each for each in hosts.all if each is not leader)
+            yield SimpleNamespace(home=home, ids=ids, group=group, hosts=hosts, leader=leader, follower=follower)
+        finally:
+            hosts.end()
+
+
+def at_socket(site, name, path, body=None, *, is_member=True):
+    """Send a request to a follower's socket as a Unix account. Returns the status and the body; 0 without access."""
+    data = () if body is None else ("--json", json.dumps(body))
+    where = ("--unix-socket", f"{site.home}/{site.follower.name}.sock", f"http://localhost{path}")
+    user = site.ids[name]
+    done = subprocess.run(
+        ["curl", "-qs", "-w", "%{http_code}", *data, *where],
+        user=user.uid,
+        group=user.gid,
+        extra_groups=[site.group] if is_member else [],
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    return int(done.stdout[-3:]), done.stdout[:-3]
+
+
+def test_a_member_of_the_group_is_a_user_at_the_socket(site):
+    caller = json.loads(at_socket(site, "alice", "/v1/whoami")[1])
+    assert (caller["role"], caller["name"]) == ("user", "alice")
+    job = json.loads(at_socket(site, "alice", "/v1/jobs", {"command": ["id", "-un"]})[1])["id"]
+    assert site.leader.wait_ended(job)["owner"] == "alice"
+    assert '"text":"alice"' in at_socket(site, "alice", f"/v1/jobs/{job}/logs")[1]
+    assert at_socket(site, "bob", f"/v1/jobs/{job}/logs")[0] == 403
+    assert at_socket(site, "alice", "/v1/tokens", {"role": "admin"})[0] == 403
+    assert at_socket(site, "mallory", "/v1/whoami", is_member=False)[0] == 0
+
+
+def test_one_account_cannot_take_all_connections(site):
+    with ExitStack() as stack:
+        for _ in range(CONNECTIONS_PER_ADDRESS_MAX + 1):
+            last = stack.enter_context(socket.socket(socket.AF_UNIX))
+            last.settimeout(60)
+            last.connect(f"{site.home}/{site.follower.name}.sock")
+        assert last.recv(100).startswith(b"HTTP/1.1 503")
+        assert at_socket(site, "alice", "/v1/whoami")[0] == 200
+
+
+def test_a_second_daemon_does_not_take_the_socket(site, tmp_path):
+    second = Daemon(tmp_path, command=site.follower.command, config=site.follower.config_path.read_text())
+    try:
+        assert second.spawn().wait(60) != 0
+        assert "another daemon is listening" in second.log_tail()
+    finally:
+        second.end()
+    assert at_socket(site, "alice", "/v1/whoami")[0] == 200
+
+
+def test_a_token_works_through_a_follower_and_its_changes_name_the_user(site):
+    alice, bob = (UserOf(site.follower, name) for name in ("alice", "bob"))
+    (code := site.home / "code").mkdir()
+    (code / "main.sh").write_text("exec sleep 300")
+    options = ("--service", "--no-port", "--name", "web", "--node", site.leader.name, "--bundle", str(code))
+    assert (done := alice.cli("submit", *options, "--", "sh", "main.sh")).returncode == 0, done.stderr
+    assert alice.cli("job", "exec", "web", "--", "id", "-un").stdout == "alice\n"
+    for arguments in (("exec", "web", "--", "id"), ("cp", "web:main.sh", "stolen"), ("logs", "web"), ("cancel", "web")):
+        refused = bob.cli("job", *arguments)
+        assert (refused.returncode != 0, "belongs to alice" in refused.stderr) == (True, True), refused
+    assert "web" in alice.cli("job", "list", "--mine").stdout
+    assert "web" not in bob.cli("job", "list", "--mine").stdout
+    assert "OWNER" in bob.cli("job", "list").stdout
+    assert site.follower.cli("job", "cancel", "web").returncode == 0
+
+    def actors():
+        events = map(json.loads, site.leader.cli("job", "events", "web", "--json").stdout.splitlines())
+        return {(each["kind"], each["by"]) for each in events}
+
+    wait_for(lambda: {("job.submitted", "alice"), ("replica.exec", "alice")} <= actors(), what=actors)
+    assert "root" in {by for _, by in actors()}
+
+
+def test_work_above_the_quota_waits_until_it_is_raised(site):
+    bob = UserOf(site.follower, "bob")
+    assert site.follower.cli("quota", "set", "bob", "--max-gpus", "1").returncode == 0
+    first, second = (bob.submit(["sleep", "300"], gpus=1) for _ in range(2))
+    site.leader.wait_replica(first, lambda replica: replica["pid"])
+    assert site.leader.job(second)["reason"]["code"] == "quota"
+    assert json.loads(bob.cli("quota", "list", "--json").stdout) == [{"owner": "bob", "max_gpus": 1, "held_gpus": 1}]
+    assert site.follower.cli("quota", "remove", "bob").returncode == 0
+    site.leader.wait_replica(second, lambda replica: replica["pid"])
+    for job in (first, second):
+        site.leader.cancel(job)
+        site.leader.wait_ended(job)
+
+
+def test_without_a_leader_a_user_still_reaches_only_their_own_job(site):
+    alice, bob = (UserOf(site.follower, name) for name in ("alice", "bob"))
+    job = alice.submit(["sh", "-c", "echo private; exec sleep 300"], node=site.follower.name)
+    wait_for(lambda: site.follower.output(job))
+    for user in (alice, bob):
+        assert user.cli("whoami").returncode == 0
+    for node in site.hosts.all:
+        if node is not site.follower:
+            node.kill9()
+    assert "private" in alice.cli("job", "logs", job).stdout
+    assert alice.cli("job", "exec", job, "--", "true").returncode == 0
+    assert "belongs to alice" in bob.cli("job", "logs", job).stderr
+    assert "belongs to alice" in bob.cli("job", "exec", job, "--", "true").stderr
