@@ -206,6 +206,9 @@ def service(
     shm_size: str | None = None,
     pull: Pull = "missing",
     secrets: str | Iterable[str] = (),
+    memory_limit: str | None = None,
+    cpu_limit: int | float | str | None = None,
+    pids_limit: int | None = None,
 ) -> JobRequest:
     """Describe a service: replicas of a command that are kept running.
 
@@ -217,6 +220,7 @@ def service(
       volume such as "models:ro" is read-only. `pull="always"` asks the registry even if a node has the image.
     - `gpus` and `cpus` are numbers per replica, where 0.5 is a share.
     - `gpu_memory`, `memory` and `disk` are sizes such as "24GiB".
+    - `cpus` and `memory` are reservations. `cpu_limit`, `memory_limit` and `pids_limit` are enforced.
     - `gpu_model` and `volumes` take one string or several. `env` and `labels` map names to strings.
     - `secrets` names secrets from `client.set_secret`: "HF_TOKEN" sets that variable, and so does "hf=HF_TOKEN".
     - `compute_capability`, `driver`, `cuda` and `rocm` take a minimum version ("12.4") or a range (">=12.4,<13").
@@ -282,6 +286,9 @@ def batch(
     shm_size: str | None = None,
     pull: Pull = "missing",
     secrets: str | Iterable[str] = (),
+    memory_limit: str | None = None,
+    cpu_limit: int | float | str | None = None,
+    pids_limit: int | None = None,
     completions: int | None = None,
     parallelism: int | None = None,
     retries: int = 0,

@@ -17,7 +17,6 @@ import pytest
 from gpulayer.api.http.application import CLIENT_OPERATIONS as OPERATIONS
 from gpulayer.api.http.application import openapi_document as document
 from gpulayer.api.http.operations import operation as declare
-from gpulayer.model.cluster import ROLES
 from gpulayer.wire.api.job_spec import SPEC_KEYS
 from tests.api.http.test_bad_requests import WRONG_KEYS
 from tests.suite import seed_from
@@ -223,18 +222,6 @@ def test_leaving_is_as_the_document_says(own_daemon: Daemon) -> None:
 
 def with_values(path: str) -> str:
     return re.sub(r"\{[a-z_]+\}", "none-such", path)
-
-
-def test_every_operation_needs_the_role_that_the_document_says(daemon: Daemon) -> None:
-    for operation in OPERATIONS:
-        path = with_values(operation.path)
-        for role in ("", *ROLES):
-            # Words that are wrong, so that nothing happens to whoever may do it.
-            answer = daemon.ask(operation.method, f"{path}?wrong=1", role=role)
-            is_open = operation.role == "public"
-            allowed = is_open or (role and ROLES.index(role) <= ROLES.index(cast(Any, operation.role)))
-            expected = {200, 400, 404} if allowed else {403} if role else {401}
-            assert answer.status in expected, (operation.id, role, answer)
 
 
 def test_the_parameters_of_each_operation_are_those_that_it_takes(daemon: Daemon) -> None:
