@@ -6,6 +6,7 @@ Scenarios (default: all):
 - check: verify that plan, as another voter does
 - explain: explain a placement
 - burst: 10,000 replicas queued at once
+- owners: the first plan of such a burst, with several owners who take turns
 - stuck: 1,000 jobs that fit nowhere
 
 States are built here as apply would build them; nothing is committed or sent. Nodes have 8 GPUs and 96 CPUs, and jobs
@@ -24,6 +25,7 @@ from random import Random
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.submission import new_job
 from gpulayer.core.leader.core import as_command
 from gpulayer.core.leader.plan_check import difference
 from gpulayer.core.placement.plan import PLACEMENTS_MAX, RULES, Placed, Planner
@@ -216,6 +218,26 @@ def burst() -> None:
         )
 
 
+def owners() -> None:
+    one = Requirements(gpus_milli=1000)
+    for name, jobs, count in (
+        ("10000 jobs of 50 owners", [job(f"b-{number}", drawn(Random(number))) for number in range(10_000)], 50),
+        ("2 owners' services of 5000", [job(f"b-{number}", one, 5_000, "any") for number in range(2)], 2),
+        ("2 owners' arrays of 5000", [as_array(job(f"b-{number}", one), 5_000) for number in range(2)], 2),
+    ):
+        owned = (replace(each, owner=f"u{number % count}") for number, each in enumerate(jobs))
+        state, planner = with_jobs(ClusterState(index=10_000, nodes=nodes(2_000)), owned), Planner()
+        planner.index.follow(state)
+        began = time.process_time()
+        placed = len(planner.plan(state, {}, why_of=()).placements)
+        print(f"{name + ', first plan, 2000 nodes':66} {placed / (time.process_time() - began):8.0f} replicas/s")
+
+
+def as_array(one: Job, tasks: int) -> Job:
+    spec = replace(one.spec, kind="batch", restart="never", completions=tasks)
+    return replace(new_job(ClusterState(), one.id, spec), submitted_at_index=one.submitted_at_index)
+
+
 def stuck() -> None:
     planner = Planner()
     state, _ = filled(planner, 200, 3_000)
@@ -231,7 +253,7 @@ def stuck() -> None:
         row("  their waiting reasons", timed(3, lambda _, queued=queued: planner.waiting_reasons(queued, {})))
 
 
-ALL = {"one": one, "check": check, "explain": explain, "burst": burst, "stuck": stuck}
+ALL = {"one": one, "check": check, "explain": explain, "burst": burst, "owners": owners, "stuck": stuck}
 
 
 def main() -> None:

@@ -135,10 +135,12 @@ class Draft:
         if job.id in self._finished:
             return
         own = own_replicas(job, self._index.state)
-        own.update(node for node in job.refusing_nodes if node in self._index.state.nodes)
+        if refusing := job.refusing_nodes:
+            own.update(node for node in refusing if node in self._index.state.nodes)
         starting = _starting_together(job)
         waiting, earlier = self._paused.pop(job.id) if job.id in self._paused else (job.waiting_replicas(), [])
-        own.update(earlier)
+        if earlier:
+            own.update(earlier)
         if starting:
             waiting.sort(key=starting.__contains__)
         admitted = self.shares.admitted(job, waiting, starting)
