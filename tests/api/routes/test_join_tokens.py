@@ -113,7 +113,7 @@ def test_a_rotation_tells_ids_only_and_the_next_one_need_not_wait_for_a_day(own_
     ids = {key["id"] for key in answer.json["ring"]}
     assert old["id"] in ids
     assert len(ids) == 2
-    assert set(answer.json["ring"][0]) == {"id", "installed_at_utc", "seals"}
+    assert set(answer.json["ring"][0]) == {"id", "installed_at_utc", "seals", "exposed"}
 
     def ring() -> dict[str, bool]:
         return {key["id"]: key["seals"] for key in own_daemon.ask("GET", "/v1/cluster").json["keys"]["ring"]}
