@@ -34,9 +34,9 @@ def prepare(groups: Iterable[Group]) -> None:
     """Create the groups and write their limits. Raises OSError."""
     for group in groups:
         try:
-            os.makedirs(group.path, 0o755, exist_ok=True)
+            tree.make_cgroup(group.path)
         except FileNotFoundError:  # another shim has removed the empty parent meanwhile
-            os.makedirs(group.path, 0o755, exist_ok=True)
+            tree.make_cgroup(group.path)
         base = os.path.dirname(group.path)
         for control in (f"{os.path.dirname(base)}/cgroup.subtree_control", f"{base}/cgroup.subtree_control"):
             if absent := [each for each in group.enable if each.encode() not in tree.read(control).split()]:

@@ -154,11 +154,18 @@ def remove_cgroup(path: str) -> bool:
     return True
 
 
+def make_cgroup(path: str) -> None:
+    """Create a cgroup and its parent. Despite the umask, a job's account can read its limits there. Raises OSError."""
+    os.makedirs(path, exist_ok=True)
+    for directory in (os.path.dirname(path), path):
+        os.chmod(directory, 0o755)
+
+
 def renew_cgroup(path: str) -> None:
     """Recreate an empty cgroup. On Linux 6.18, a process cloned into a once-killed cgroup dies (decision 0006)."""
     if remove_cgroup(path):
         try:
-            os.makedirs(path, 0o755, exist_ok=True)  # its empty parent may have been removed
+            make_cgroup(path)  # its empty parent may have been removed
         except OSError:
             pass  # the run will report that it has no cgroup
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from gpulayer.runtime.process.limit_groups import detect
 from gpulayer.shim import containers
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.integration.conftest import cancel_live_jobs
@@ -65,6 +66,18 @@ def test_a_job_has_its_owners_ids_and_variables_and_no_privileges(site):
     assert ids == f"Uid:{f' {alice.uid}' * 4} Gid:{f' {alice.gid}' * 4} Groups: {groups} {caps}NoNewPrivs: 1"
     assert variables == f"{alice.home} alice alice /bin/sh {site.daemon.data_dir}/tmp"
     assert (fds, named) == ("0 1 2 3", "ok")  # ls has opened 3
+
+
+@pytest.mark.skipif(bool(detect("probe").unenforced), reason="needs writable memory, cpu and pids controllers")
+def test_a_job_can_read_its_cgroups_but_not_change_them(site):
+    """Runtimes size their heaps and thread pools from these files."""
+    job = site.alice.submit(SLEEP, pids_limit=50)
+    sandbox = Path(running(site.daemon, job)["sandbox"])
+    content = json.loads((sandbox / "attempt.json").read_text())
+    paths = filter(None, [content["cgroup"], *(group[0] for group in content["limits"])])
+    script = " && ".join(f"cat {path}/cgroup.procs && test ! -w {path}/cgroup.procs" for path in paths)
+    done = site.alice.cli("job", "exec", job, "--", "sh", "-c", script)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_other_jobs_run_as_the_configured_account(site):

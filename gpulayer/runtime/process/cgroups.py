@@ -39,7 +39,7 @@ class CgroupBase(Struct, frozen=True):
         tree.remove_cgroup(path)  # an earlier shim of the attempt may have left it; see `tree.renew_cgroup`
         for is_last in (False, True):
             try:
-                os.makedirs(path, 0o755, exist_ok=True)
+                tree.make_cgroup(path)
                 break
             except FileNotFoundError:  # the empty base was removed concurrently
                 if is_last:
