@@ -17,6 +17,7 @@ HINTS: dict[str, str] = {
     "never_fits": "request resources that a node has; see `gpulayer resources list`",
     "quota": "wait for the owner's other jobs to end, or ask an administrator to raise the quota",
     "no_account": "ask an administrator for a Unix account on the node, or to set supervision.fallback_account",
+    "secret_unavailable": "give the node the same secrets_key_file as the other nodes, and restart its daemon",
     "starting": "wait, or check its progress with `gpulayer job logs JOB`",
     "setting_up": "wait, or check its progress with `gpulayer job logs JOB`",
     "setup_failed": "see the output of --setup in `gpulayer job logs JOB`",
