@@ -46,7 +46,7 @@ def render(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) 
 
 def responding(**documents: object) -> Any:
     """Return a connection whose client methods return the given documents."""
-    methods = {name: lambda *_, document=document: document for name, document in documents.items()}
+    methods = {name: lambda *_, document=document, **options: document for name, document in documents.items()}
     return SimpleNamespace(client=lambda: SimpleNamespace(**methods))
 
 

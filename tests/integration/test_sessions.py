@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import pwd
 import re
 import select
 import shlex
@@ -73,7 +74,7 @@ def test_exec_has_the_replicas_surroundings_and_passes_input_output_and_the_exit
     assert cgroups == read(f"/proc/{replica['pid']}/cgroup").decode()
     assert (done.returncode, done.stderr) == (7, "typed")
     events = wait_for(lambda: [each for each in entry.client().job("web").events() if each["kind"] == "replica.exec"])
-    assert events[0]["text"] == "a local user ran 'sh'"
+    assert events[0]["text"] == f"{events[0]['by']} ran 'sh'" == f"{pwd.getpwuid(os.getuid()).pw_name} ran 'sh'"
 
 
 def test_files_are_copied_in_both_directions_and_stay_inside(entry, tmp_path):
@@ -219,7 +220,7 @@ def test_sessions_need_the_submit_role_and_end_when_their_token_is_revoked(entry
         entry.request("DELETE", f"/v1/tokens/{submitter['id']}")
         assert client.wait(SECONDS_MAX) == 125
     wait_for(lambda: not session_pids(owner))
-    assert f"token {submitter['id']} ran 'sh'" in entry.cli("job", "events", "web").stdout
+    assert f"token:{submitter['id']} ran 'sh'" in entry.cli("job", "events", "web").stdout
 
 
 @full

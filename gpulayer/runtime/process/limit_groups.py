@@ -35,6 +35,10 @@ class LimitGroups(Struct, frozen=True):
     unenforced: tuple[tuple[str, str], ...] = ()
     """The other controllers, each with the reason."""
 
+    @property
+    def bases(self) -> set[CgroupBase]:
+        return {each.base for each in self.usable.values()}
+
     def obstacle(self, needs: Requirements, node_name: str) -> Reason | None:
         """Return why a job's limits cannot be enforced. The leader may have placed it before a daemon restart."""
         why = next((why for controller, why in self.unenforced if controller in needs.limits), None)
@@ -56,10 +60,10 @@ class LimitGroups(Struct, frozen=True):
 
     def remove(self, attempt: str) -> None:
         """Remove an attempt's groups, which its shim leaves behind if it is killed."""
-        limits.remove(Group(each.base.attempt(attempt), {}, []) for each in self.usable.values())
+        limits.remove(Group(base.attempt(attempt), {}, []) for base in self.bases)
 
     def remove_leftovers(self, keep: Container[str]) -> None:
-        for base in {each.base for each in self.usable.values()}:
+        for base in self.bases:
             base.remove_leftovers(keep)
             base.remove_if_empty()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Collection
 from pathlib import Path
 
 from msgspec import Struct
@@ -87,7 +88,7 @@ def end(left: Leftovers, *, signal_number: int, grace_seconds: float) -> list[tr
     return tree.kill_all(lambda: find(left), cgroup=left.cgroup, timeout_seconds=KILL_SECONDS_MAX)
 
 
-def runs_below(sandboxes: Path, cgroups: CgroupBase | None = None) -> dict[AttemptId, int]:
+def runs_below(sandboxes: Path, cgroups: Collection[CgroupBase] = ()) -> dict[AttemptId, int]:
     """Return the newest run number of each attempt that has live processes, according to their environments.
 
     Anyone can set these variables, so with `cgroups`, another account's process counts only in the attempt's cgroup.
@@ -96,7 +97,9 @@ def runs_below(sandboxes: Path, cgroups: CgroupBase | None = None) -> dict[Attem
     for stat in tree.all_processes():
         attempt = attempt_of(stat.pid, sandboxes) if not stat.is_zombie else None
         if attempt is not None and (
-            cgroups is None or tree.is_own(stat.pid) or stat.pid in tree.cgroup_pids(cgroups.attempt(str(attempt)))
+            not cgroups
+            or tree.is_own(stat.pid)
+            or any(stat.pid in tree.cgroup_pids(base.attempt(str(attempt))) for base in cgroups)
         ):
             run = _run_id(stat.pid).removeprefix(f"{attempt}.").partition("-")[0][:RUN_DIGITS_MAX]
             found[attempt] = max(found.get(attempt, 1), int(run) if run.isascii() and run.isdigit() else 1)

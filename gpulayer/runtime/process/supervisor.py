@@ -304,7 +304,8 @@ class Supervisor:
         sandboxes, this_boot = self._services.sandboxes, self._services.boot_id
         holders = lock_holders(sandboxes.root)
         certain = {holder.attempt: holder.shim for holder in holders if holder.is_in_place}
-        runs = orphans.runs_below(sandboxes.root, self._services.cgroup_base)
+        base = self._services.cgroup_base
+        runs = orphans.runs_below(sandboxes.root, () if base is None else (base, *self.limit_groups.bases))
         active = {attempt.replica for attempt in (*certain, *runs)}
         attempts = sandboxes.attempts() if replicas is None else sandboxes.unfinished({*replicas, *active})
         found = {

@@ -138,6 +138,7 @@ def test_the_specification_comes_back_as_it_was_given(daemon: Daemon) -> None:
         "image": None,
         "shm_size_mib": None,
         "pull": "missing",
+        **dict.fromkeys(("memory_limit_mib", "cpu_limit", "pids_limit")),
     }
     assert daemon.ask("POST", "/v1/jobs", given).status == 201
     assert daemon.ask("GET", "/v1/jobs/full/spec").json == given | {"revision": 1}
