@@ -63,17 +63,19 @@ def prune(
     *,
     state: Literal["succeeded", "failed", "cancelled", "lost"] | None = None,
     older_than: float = 0.0,
+    owner: str | None = None,
     dry_run: bool = False,
 ) -> Call[list[Document]]:
     """Remove ended jobs (default: all), and return the `id` and `name` of each.
 
-    Their logs and files can no longer be requested.
-    `state` and `older_than`, in seconds since a job ended, narrow the selection. Raises Refused if a named job is live.
+    Their logs and files can no longer be requested. `state`, `owner` and `older_than`, in seconds since a job ended,
+    narrow the selection. Raises Refused if a named job is live.
     """
     from gpulayer.client.requests import job_names
 
     names = None if jobs is None else list(job_names("jobs", jobs))
-    body = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
+    body: Document = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
+    body |= {} if owner is None else {"owner": owner}
     return Call(method="POST", path="/v1/prune", body=body, read=lambda response: array(response["jobs"]))
 
 

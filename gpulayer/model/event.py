@@ -23,4 +23,5 @@ class Event(Struct, frozen=True, kw_only=True):
     data: tuple[tuple[str, str], ...] = ()
 
     def made_by(self, actor: str) -> Event:
-        return replace(self, text=f"{self.text} (by {actor})", data=(*self.data, ("by", actor)))
+        text = self.text if self.text.endswith(f" by {actor}") else f"{self.text} (by {actor})"
+        return replace(self, text=text, data=(*self.data, ("by", actor)))

@@ -171,7 +171,13 @@ class Requirements(Struct, frozen=True, kw_only=True):
     ] = None
     memory_limit_mib: Annotated[
         int | None,
-        option("size", "Most memory that a replica may use. Above it, the run is killed.", least=8, **_OF_LIMITS),
+        option(
+            "size",
+            "Most memory that a replica may use. Above it, the run is killed.",
+            least=8,
+            most=2**30,
+            **_OF_LIMITS,
+        ),
     ] = None
     cpu_limit_milli: Annotated[
         int | None, option("cpus", "Most CPU time that a replica may use, in CPUs, such as 4 or 0.5.", **_OF_LIMITS)

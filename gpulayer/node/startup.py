@@ -119,8 +119,8 @@ def _with_user_socket(config: Config, sockets: BoundSockets) -> Iterator[BoundSo
     if not config.user_group:
         yield sockets
         return
-    with bind_user_socket(Path(config.user_socket), config.user_group) as bound:
-        yield replace(sockets, for_users=bound)
+    with bind_user_socket(Path(config.user_socket), config.user_group) as (bound, gid):
+        yield replace(sockets, for_users=bound, user_gid=gid)
 
 
 @contextmanager

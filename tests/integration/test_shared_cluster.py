@@ -63,6 +63,8 @@ def test_a_member_of_the_group_is_a_user_at_the_socket(site):
     assert at_socket(site, "bob", f"/v1/jobs/{job}/logs")[0] == 403
     assert at_socket(site, "alice", "/v1/tokens", {"role": "admin"})[0] == 403
     assert at_socket(site, "mallory", "/v1/whoami", is_member=False)[0] == 0
+    # As in a session that began before the account was removed from the group.
+    assert at_socket(site, "mallory", "/v1/whoami")[0] == 403
 
 
 def test_one_account_cannot_take_all_connections(site):
@@ -120,6 +122,17 @@ def test_work_above_the_quota_waits_until_it_is_raised(site):
     for job in (first, second):
         site.leader.cancel(job)
         site.leader.wait_ended(job)
+
+
+def test_an_array_at_the_quota_says_so_and_an_admin_prunes_one_owners_jobs(site):
+    site.leader.call("POST", "/v1/quotas/alice", {"max_gpus": 1})
+    job = UserOf(site.follower, "alice").submit(["sleep", "300"], gpus=1, completions=3)
+    status = site.leader.wait_job(job, lambda status: status["state"] == "running")
+    assert (status["tasks"]["running"], status["reason"]["code"]) == (1, "quota")
+    site.leader.cancel(job)
+    assert site.leader.wait_ended(job)["reason"]["text"] == "cancelled by root"
+    assert job in site.follower.cli("job", "prune", "--owner", "alice").stdout
+    assert {each["owner"] for each in site.leader.cli_json("job", "list", "--all")} <= {"bob"}
 
 
 def test_without_a_leader_a_user_still_reaches_only_their_own_job(site):

@@ -86,9 +86,9 @@ def address_of(daemon: Daemon) -> str:
     return f"http://127.0.0.1:{json.loads((daemon.data_dir / 'api.json').read_text())['port']}/ui"
 
 
-def sign_in(page: Page, daemon: Daemon, role: str, path: str = "") -> dict[str, str]:
+def sign_in(page: Page, daemon: Daemon, role: str, path: str = "", **fields: str) -> dict[str, str]:
     """Open the page at the daemon with a new token, and return that token."""
-    made = daemon.call("POST", "/v1/tokens", {"role": role})
+    made = daemon.call("POST", "/v1/tokens", {"role": role, **fields})
     page.goto(address_of(daemon) + path)
     page.get_by_label("Or enter an API token").fill(made["token"])
     page.keyboard.press("Enter")

@@ -9,6 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from playwright.sync_api import expect
 
+from tests.accounts import UserOf
 from tests.fakes.nvml import FakeNvml, locks_of_fakes  # noqa: F401
 from tests.integration.daemon import Daemon, wait_for
 from tests.integration.local_cluster import SLEEP, Hosts
@@ -45,9 +46,20 @@ def test_actions_follow_the_role(page, daemon, role, allowed):
     assert "hidden-value" not in page.content()
     for path, label in (("/jobs/web", "Scale"), ("/nodes/n1", "Drain")):
         page.goto(address_of(daemon) + path)
-        expect(page.get_by_title(f"Connected to n1 as {role}")).to_be_visible()
+        expect(page.get_by_title(f"with the role {role}")).to_be_visible()
         expect(page.get_by_role("button", name=label)).to_be_enabled(enabled=label in allowed)
     expect(page.get_by_role("link", name="Submit")).to_be_visible(visible=role != "read")
+
+
+def test_a_user_gets_the_actions_of_their_own_jobs(page, daemon):
+    daemon.submit(SLEEP, name="others", port=False)
+    UserOf(daemon, "alice").submit(SLEEP, "service", name="own", labels={"nowhere": "1"})
+    sign_in(page, daemon, "user", "/jobs?state=mine", user="alice")
+    expect(page.locator("tbody tr")).to_have_text([re.compile("own.*alice")])
+    for name in ("own", "others"):
+        page.goto(f"{address_of(daemon)}/jobs/{name}")
+        expect(page.get_by_title("as alice, with the role user")).to_be_visible()
+        expect(page.get_by_role("button", name="Scale")).to_be_enabled(enabled=name == "own")
 
 
 def test_a_revoked_or_unsuitable_token_leads_back_to_the_sign_in(page, daemon):

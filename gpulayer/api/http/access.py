@@ -29,7 +29,9 @@ def check_role(caller: Caller | None, operation: Operation) -> None:
         holder = "this token" if caller.token else f"the account {caller.name}"
         raise PermissionDenied(
             f"{operation.method} {operation.path} needs the role {needed}, but {holder} has {caller.role}",
-            hint=f"ask an admin for a token: gpulayer token create --role {needed}",
+            hint="ask an admin to do this for you"
+            if caller.role == "user"
+            else f"ask an admin for a token: gpulayer token create --role {needed}",
             parameters={"role": caller.role, "needed": needed},
         )
 
@@ -57,9 +59,10 @@ def job_for_user(state: ClusterState, caller: Caller, operation: Operation, text
 
 
 def not_own(caller: Caller, name: str, owner: str | None, instead: Job | None = None) -> PermissionDenied:
+    hint = "see gpulayer job list --mine" if instead is None else f"your own job {name} has the id {instead.id}"
     if owner == caller.name:
         problem = f"job {name} was submitted with a role other than user, so it may run with more rights than a user"
+        hint = "use a token with that role"
     else:
         problem = f"job {name} belongs to {owner or 'nobody'}, and the role user is limited to its own jobs"
-    hint = "see gpulayer job list --mine" if instead is None else f"your own job {name} has the id {instead.id}"
     return PermissionDenied(problem, hint=hint, parameters={"role": caller.role, "needed": "submit"})

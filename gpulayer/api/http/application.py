@@ -138,7 +138,7 @@ def make_peer_app(node: NodeFacade) -> ASGIApp:
 
 
 async def _at_socket(scope: Scope, headers: Headers) -> Caller:
-    return await local_caller(scope["state"]["uid"], admits_users=scope["state"]["admits_users"])
+    return await local_caller(scope["state"]["uid"], scope["state"]["user_gid"])
 
 
 class _BearerAuthenticator:

@@ -32,17 +32,25 @@ def admin_name(uid: int) -> str:
     return _name_of(uid) or f"uid-{uid}"
 
 
-async def local_caller(uid: int, *, admits_users: bool) -> Caller:
-    """Return the caller with this uid. The socket's mode has already limited who can connect."""
-    if uid in (0, os.geteuid()) or not admits_users:
+async def local_caller(uid: int, user_gid: int | None) -> Caller:
+    """Return the caller with this uid. `user_gid` is None at the admin's socket, whose mode is its only protection."""
+    if uid in (0, os.geteuid()) or user_gid is None:
         return Caller(role="admin", name=admin_name(uid))
     with trio.move_on_after(LOOKUP_SECONDS_MAX):
-        if name := await trio.to_thread.run_sync(_name_of, uid, limiter=_lookups, abandon_on_cancel=True):
-            return Caller(role="user", name=name)
-        raise PermissionDenied(f"uid {uid} has no valid account name on this host", hint="ask an admin for a token")
+        name = await trio.to_thread.run_sync(_member, uid, user_gid, limiter=_lookups, abandon_on_cancel=True)
+        return Caller(role="user", name=name)
     raise Unreachable(
         f"the user database did not respond within {LOOKUP_SECONDS_MAX:g}s", hint="try again, or use a token"
     )
+
+
+def _member(uid: int, gid: int) -> str:
+    """Check the database too, because a running process keeps a group that its account has lost."""
+    if (name := _name_of(uid)) is None:
+        raise PermissionDenied(f"uid {uid} has no valid account name on this host", hint="ask an admin for a token")
+    if gid not in os.getgrouplist(name, pwd.getpwuid(uid).pw_gid):
+        raise PermissionDenied(f"{name} is not a member of the daemon's user_group", hint="ask an admin for access")
+    return name
 
 
 def _name_of(uid: int) -> str | None:

@@ -8,6 +8,7 @@ from time import perf_counter
 from typing import cast
 
 import trio
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -67,7 +68,7 @@ class ClusterView:
         return [node_to_json(each) for each in self.usage]
 
     def view(self, job: Job, *, suggest_explain: bool = True, also: Iterable[int] = ()) -> JobView:
-        return job_view(
+        view = job_view(
             job,
             self.statuses,
             self._reason_to_wait(job.id),
@@ -78,6 +79,12 @@ class ClusterView:
             suggest_explain=suggest_explain,
             also=also,
         )
+        # A running array shows no waiting task. Its owner would see free GPUs, and no reason why they stay unused.
+        if job.tasks is not None and view.reason is None and job.owner in self.state.quotas:
+            reason = next(map(self._reason_to_wait(job.id), job.waiting_replicas()), None)
+            if reason is not None and reason.code == "quota":
+                return replace(view, reason=reason)
+        return view
 
     def reason_to_move(self, job: Job, index: int) -> Reason | None:
         """Return why a replica on a draining node has not been moved yet."""

@@ -59,6 +59,7 @@ class BoundSockets(Struct, frozen=True):
     """None if only the unix socket is served."""
     for_users: socket.socket | None = None
     """A second unix socket, outside the private data directory, whose callers have the role `user`."""
+    user_gid: int | None = None
 
     @property
     def port(self) -> int | None:
@@ -87,8 +88,8 @@ def bind_sockets(*, unix_path: Path, host: str, port: int | None) -> Iterator[Bo
 
 
 @contextmanager
-def bind_user_socket(path: Path, group: str) -> Iterator[socket.socket]:
-    """Bind the socket that the members of a Unix group can open."""
+def bind_user_socket(path: Path, group: str) -> Iterator[tuple[socket.socket, int]]:
+    """Bind the socket that the members of a Unix group can open, and yield it with the group's id."""
     try:
         gid = grp.getgrnam(group).gr_gid
     except (KeyError, ValueError):
@@ -105,7 +106,7 @@ def bind_user_socket(path: Path, group: str) -> Iterator[socket.socket]:
         except OSError as error:
             hint = "run the daemon as root, or as a member of that group"
             raise InvalidRequest(f"user_group: cannot give {path} to {group}: {error.strerror}", hint=hint) from error
-        yield bound
+        yield bound, gid
 
 
 @contextmanager
@@ -176,7 +177,7 @@ async def serve(
     async with trio.open_nursery() as nursery:
         sides = [_Listener(app_trusted, sockets.unix, shutdown, nursery, None)]
         if sockets.for_users is not None:
-            sides.append(_Listener(app_trusted, sockets.for_users, shutdown, nursery, None, admits_users=True))
+            sides.append(_Listener(app_trusted, sockets.for_users, shutdown, nursery, None, user_gid=sockets.user_gid))
         if sockets.tcp is not None:
             assert app_tcp is not None
             sides.append(_Listener(app_tcp, sockets.tcp, shutdown, nursery, tls if sockets.needs_tls else None))
@@ -208,19 +209,19 @@ class _Listener:
         nursery: trio.Nursery,
         tls: Tls | None,
         *,
-        admits_users: bool = False,
+        user_gid: int | None = None,
     ) -> None:
         self.connections: set[Connection] = set()
         self._app = app
         self._listener = listener
         self._nursery = nursery
         self._tls = tls
-        self._admits_users = admits_users
+        self._admits_users = user_gid is not None
         self._sources: Counter[str] = Counter()
         """The connections by address, or by uid."""
         self._gone = trio.lowlevel.ParkingLot()
         # Endless streams find this in scope["state"] and end when it is set.
-        self._state = {"shutdown": shutdown, "admits_users": admits_users}
+        self._state = {"shutdown": shutdown, "user_gid": user_gid}
 
     async def accept(self, *, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
         # trio closes the descriptor that it is given, and the original belongs to the caller.

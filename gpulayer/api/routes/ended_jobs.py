@@ -18,6 +18,7 @@ from gpulayer.model import ranges
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId
+from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.units import DURATION_MAX
 from gpulayer.wire.api.jobs import Named
 from gpulayer.wire.api.schema import Count, doc
@@ -47,6 +48,9 @@ class PruneBody(Struct, frozen=True):
     older_than_seconds: Annotated[
         float, Meta(ge=0, le=DURATION_MAX), doc("Only the jobs that ended at least this long ago.")
     ] = 0.0
+    owner: Annotated[
+        Annotated[str, Meta(pattern=f"^{OWNER_PATTERN.pattern}$")] | None, doc("Only the jobs of this owner.")
+    ] = None
     dry_run: Annotated[bool, doc("List the jobs without removing them.")] = False
 
 
@@ -106,7 +110,7 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     chosen = [
         job
         for job in sorted(ended, key=lambda job: job.submitted_at_index)
-        if job.outcome is not None and body.state in (None, job.outcome.result)
+        if job.outcome is not None and body.state in (None, job.outcome.result) and body.owner in (None, job.owner)
         if not body.older_than_seconds or (job.ended_at_utc or 0.0) <= until_utc
     ]
     for start in range(0, 0 if body.dry_run else len(chosen), FORGET_BATCH):

@@ -375,7 +375,8 @@ async def cancel(request: Request) -> CancelledJson:
     """Stop all replicas of a job permanently."""
     node = node_of(request)
     job = resolve_job(node.state, request.path_params["job"])
-    await node.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text="cancelled by a user")))
+    text = f"cancelled by {caller_of_request(request).name or 'a user'}"
+    await node.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text=text)))
     now = node.state.jobs.get(job.id, job)
     state = view_of(request).view(now).state if now.outcome is None else now.outcome.result
     return {"id": job.id, "name": job.name, "state": state}

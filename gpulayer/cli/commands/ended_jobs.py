@@ -62,6 +62,7 @@ def job_prune(
     *job: str,
     state: Literal["succeeded", "failed", "cancelled", "lost"] | None = None,
     older_than: str | None = None,
+    owner: str | None = None,
     dry_run: bool = False,
     json: Json = False,
     connection: Connection = LOCAL,
@@ -78,6 +79,8 @@ def job_prune(
         Only the jobs that ended this way.
     older_than
         Only the jobs that ended at least this long ago, such as 2d.
+    owner
+        Only the jobs of this owner.
     dry_run
         List the jobs without removing them.
     """
@@ -85,7 +88,7 @@ def job_prune(
         if not whole_job(name, "prune"):
             raise InvalidRequest("a job name is empty", hint="give its name or id; see gpulayer job list --all")
     seconds = 0.0 if older_than is None else parse_duration(older_than, "older-than")
-    removed = connection.client().prune(job or None, state=state, older_than=seconds, dry_run=dry_run)
+    removed = connection.client().prune(job or None, state=state, older_than=seconds, owner=owner, dry_run=dry_run)
     if json:
         say_json(removed)
         return

@@ -103,7 +103,8 @@ def _address(url: str) -> Secure:
         address = parse_url(url)
         if not isinstance(address, Secure):
             raise InvalidRequest(
-                f"url: {url} needs no login", hint="it is on this host; pass it with --url, and add --token for http"
+                f"url: {url} needs no login",
+                hint="it is on this host; set GPULAYER_URL to it, and GPULAYER_TOKEN for http",
             )
         return address
     return Secure((split_host_port(url, API_PORT, "url"),))

@@ -223,6 +223,8 @@ class Tables:
         if tasks:
             failed = f", {tasks['failed']} failed" if tasks["failed"] else ""
             notes.insert(0, f"{tasks['succeeded']}/{tasks['total']} done{failed}")
+        if job.get("user_job"):
+            notes.insert(0, f"by {job['owner']}")
         if tasks:
             ready = "" if has_ended else str(tasks["running"])
         else:

@@ -83,6 +83,9 @@ def name_in_use(state: ClusterState, name: str) -> Rejected | None:
     namesake = state.live_job_named(name)
     if namesake is None:
         return None
+    if (user := namesake.spec.requirements.user) is not None:
+        message = f"name {namesake.name} is already used by job {namesake.id} of {user}"
+        return Rejected(code="refused", message=message, hint="choose another --name, or wait until that job has ended")
     return Rejected(
         code="refused",
         message=f"name {namesake.name} is already used by job {namesake.id}",

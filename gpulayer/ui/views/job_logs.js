@@ -5,6 +5,7 @@ import { h, memoized } from "../dom.js";
 import { clock, counted, number, visibleText } from "../format.js";
 import { live } from "../live.js";
 import { param, setParam } from "../router.js";
+import { hasRole, session } from "../session.js";
 import { errorBox, muted, searchField } from "../widgets.js";
 
 const TAIL_LINES = 1000;
@@ -54,6 +55,8 @@ function defaultReplica({ tasks, task_indices: indices, replicas }) {
 }
 
 export function logsTab(opened, signal) {
+  if (session.caller?.role === "user" && !hasRole("submit", opened))
+    return () => h("p.notice", "The role user can read only the output of its own jobs.");
   const fallback = defaultReplica(opened);
   let log = null;
   let tail = TAIL_LINES;
