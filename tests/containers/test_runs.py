@@ -40,7 +40,7 @@ def test_a_service_is_checked_served_updated_entered_and_cancelled(node, publish
     assert node.differences() == []
 
     assert node.cli("job", "update", "web", "--image", second, "--min-healthy", "0s").returncode == 0
-    assert get(url) == "2"
+    wait_for(lambda: get(url) == "2")  # the old instance serves until every gateway knows of the switch
     entered = node.cli("job", "exec", "web", "--", "sh", "-c", "cat /www/index.html -; echo $PORT; exit 3", stdin="+")
     port = node.replica("web")["endpoint"].rpartition(":")[2]
     assert (entered.returncode, entered.stdout) == (3, f"2+{port}\n")
