@@ -43,22 +43,20 @@ def warn_before_submit(request: JobRequest, client: Client) -> None:
         said.append("standard input is not passed to the job; use sh -c '…', or a file that the node can read")
     said += _ineffective_options(spec)
     said += _slurm_directives(spec)
-    said += secret_notes(dict(spec.env), in_container=bool(spec.secrets and spec.image))
+    said += secret_notes(dict(spec.env))
     if suggestion := command_lint.missing_check(spec):
         said.append(str(suggestion))
     for text in said:
         note(f"note: {clean(text)}")
 
 
-def secret_notes(env: Mapping[str, str | None], *, in_container: bool) -> Iterator[str]:
-    """Suggest --secret for variables that look like credentials. `in_container`: the job has secrets and an image."""
+def secret_notes(env: Mapping[str, str | None]) -> Iterator[str]:
+    """Suggest --secret for variables that look like credentials."""
     if names := [name for name, value in env.items() if value and looks_secret(name)]:
         yield (
             f"--env stores {', '.join(names)} in clear, where gpulayer job history --json shows values; "
             f"instead, run gpulayer secret set {names[0]} and use --secret {names[0]}"
         )
-    if in_container:
-        yield "podman and Docker write a container's variables, secrets included, to the node's disk in clear"
 
 
 def _ineffective_options(spec: JobSpec) -> Iterator[str]:

@@ -21,15 +21,17 @@ from gpulayer.shim.tree import ProcessStat
 NAME_PREFIX = "gpulayer-"
 # Identifies the processes of one `job exec` or check command.
 EXEC_VARIABLE = "GPULAYER_EXEC_ID"
+# The $0 of the shell that exports a container's secrets and then executes the command. Its errors start with it.
+WRAPPER_NAME = "gpulayer-exec"
 POLL_SECONDS = (0.01, 0.25)
 STDERR_BYTES_MAX = 4096
 
 _MARK_ROOT = "/.gpulayer/"
 _NS_GET_OWNER_UID = 0xB704
 _PF_FORKNOEXEC = 0x40  # in the flags of /proc/<pid>/stat
-# Both engines exit with 125 to 127 if they cannot run the command. An init process has only its prefix.
+# Both engines exit with 125 to 127 if they cannot run the command. An init or the wrapper has only its prefix.
 _ENGINE_PREFIXES = ("Error: ", "docker: ")
-_INIT_PREFIXES = ("ERROR (catatonit", "[FATAL tini")
+_INIT_PREFIXES = ("ERROR (catatonit", "[FATAL tini", f"{WRAPPER_NAME}: ")
 
 
 class Mark(NamedTuple):
@@ -166,9 +168,14 @@ def _could_forge_mark(pid: int) -> bool:
 
 
 def _has_executed(pid: int) -> bool:
-    """Return False for a process that is still a fork of the runtime or of the init process."""
-    fields = tree.read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
-    return len(fields) > 6 and not int(fields[6]) & _PF_FORKNOEXEC
+    """Return False for a process that is still a fork of the runtime or of the init process, or the wrapper."""
+    name, _, rest = tree.read(f"/proc/{pid}/stat").rpartition(b")")
+    if len(fields := rest.split()) <= 6 or int(fields[6]) & _PF_FORKNOEXEC:
+        return False
+    if not name.endswith(b"(sh"):
+        return True
+    arguments = tree.read(f"/proc/{pid}/cmdline")  # empty during an exec and an exit
+    return bool(arguments) and arguments.split(b"\0")[3:4] != [WRAPPER_NAME.encode()]
 
 
 def _handles(pid: int, number: int) -> bool:

@@ -53,7 +53,7 @@ def require(*programs):
         pytest.skip("needs root to run containers")
 
 
-def root_filesystem(files):
+def root_filesystem(files, without=()):
     """Return a tar archive of busybox and `files`, which maps paths to their content."""
     busybox = shutil.which("busybox")
     applets = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True).stdout.split()
@@ -63,7 +63,7 @@ def root_filesystem(files):
             entry = tarfile.TarInfo(name)
             entry.size, entry.mode = len(content), 0o755
             tar.addfile(entry, io.BytesIO(content))
-        for applet in set(applets) - {"busybox"}:
+        for applet in set(applets) - {"busybox", *without}:
             link = tarfile.TarInfo(f"bin/{applet}")
             link.type, link.linkname = tarfile.SYMTYPE, "busybox"
             tar.addfile(link)
@@ -124,9 +124,9 @@ class Engine:
         assert done.returncode == 0, f"{self.kind} {arguments}: {done.stderr.decode()}"
         return done.stdout.decode().strip()
 
-    def build(self, name, *changes, version="1", files=None):
+    def build(self, name, *changes, version="1", files=None, without=()):
         """Create an image that has its version in /www/index.html. `changes` are lines of a Containerfile."""
-        content = root_filesystem({"www/index.html": version.encode(), **(files or {})})
+        content = root_filesystem({"www/index.html": version.encode(), **(files or {})}, without)
         self.call("import", *(f"--change={each}" for each in changes), "-", name, stdin=content)
         return name
 

@@ -37,12 +37,14 @@ def unprivileged_node(site, kind):
 @pytest.mark.parametrize("kind", ["podman", "docker"])
 def test_the_container_of_an_unprivileged_daemon_runs_as_its_user(site, publish, kind):
     daemon, uid = unprivileged_node(site, kind)
-    job = daemon.submit(SERVE, image=publish("user:1", "USER 1234"), env={"A": "b"}, setup="echo $A >made")
+    daemon.client().set_secret("S", "c")
+    image = publish("user:1", "USER 1234")
+    job = daemon.submit(SERVE, image=image, env={"A": "b"}, secrets=["S"], setup="echo $A$S >made")
     (endpoint,) = daemon.wait_ready(job)
     replica = daemon.replica(job)
     made = f"{replica['sandbox']}/work/made"
-    assert (get(endpoint), read(made), os.stat(made).st_uid) == ("1", b"b\n", uid)
-    assert daemon.cli("job", "exec", job, "--", "cat", "made").stdout == "b\n"
+    assert (get(endpoint), read(made), os.stat(made).st_uid) == ("1", b"bc\n", uid)
+    assert daemon.cli("job", "exec", job, "--", "cat", "made").stdout == "bc\n"
     assert daemon.differences() == []
     daemon.cancel(job)
     assert daemon.wait_ended(job)["replicas"][0]["last_exit"]["signal"] == signal.SIGTERM

@@ -11,6 +11,7 @@ import pytest
 
 from tests.accounts import Accounts, UserOf
 from tests.integration.daemon import wait_for
+from tests.integration.leaks import FINGERPRINT, files_below, fingerprint, holding
 
 pytestmark = pytest.mark.full
 
@@ -27,7 +28,6 @@ def start_host(site, engine):
     (home / "models/of-root").write_text("private")
     (home / "models/of-root").chmod(0o660)
     config = f'[volumes]\nmodels = "{home}/models"\nmovable = "{alice.home}/movable"\n'
-    config += '[containers]\nrun_args = ["--pids-limit=1000"]\n'  # runc 1.4 reads podman 4.3's "no limit" as 1
     daemon = site.node(engine, config=config, command=accounts.command())
     return SimpleNamespace(daemon=daemon, alice=UserOf(daemon, "alice"), ids=alice, team=team, kind=engine.kind)
 
@@ -91,6 +91,14 @@ def test_checks_sessions_and_copies_of_a_container_obey_the_account(host, image)
     assert os.stat(f"{daemon.replica(job)['sandbox']}/work/check").st_uid == uid
     daemon.cancel(job)
     daemon.wait_ended(job)
+
+
+def test_an_account_gets_a_secret_of_several_lines_that_the_engine_does_not_store(host, image):
+    value = f"{os.urandom(16).hex()}\nsecond line\n"
+    (host.daemon.home / "value").write_text(value)
+    assert host.alice.cli("secret", "set", "TOKEN", "--file", "value").returncode == 0
+    assert host.alice.run(FINGERPRINT, image=image, secrets=["TOKEN"]) == [fingerprint(value)]
+    assert holding(value[:32], files_below(host.daemon.engine.home)) == []
 
 
 @pytest.mark.parametrize(

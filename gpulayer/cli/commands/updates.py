@@ -101,10 +101,7 @@ def job_update(
     if dropped or changes.get("secrets"):
         changes["secrets"] = _secrets_after(handle, dropped, changes.get("secrets", []))
     env = changes.get("env") or {} if request is None else dict(request.spec.env)
-    in_container = bool(
-        request.spec.secrets and request.spec.image if request else "secret" in asked and handle.spec().get("image")
-    )
-    for text in secret_notes(env, in_container=in_container):
+    for text in secret_notes(env):
         note(f"note: {clean(text)}")
     try:
         answer = handle.update(request, renew=renew, max_unavailable=max_unavailable, min_healthy=healthy, **changes)

@@ -24,6 +24,8 @@ _UNAVAILABLE = (
 _BAD_COMMAND = (
     r"failed to exec pid1|FATAL tini|executable file|exec: |exec format|no command (?:or entrypoint|specified)"
 )
+# Starts the errors of the shell that exports the secrets (WRAPPER_NAME in shim/containers.py).
+_WRAPPER_PREFIX = "gpulayer-exec: "
 _CDI_HINT = "install the NVIDIA Container Toolkit on the node; podman also needs `nvidia-ctk cdi generate`"
 
 
@@ -72,12 +74,15 @@ def pull_failure(reference: str, node: str, message: str) -> Reason:
     return Reason(code="image_unavailable" if re.search(_UNAVAILABLE, message, re.I) else "pull_failed", text=text)
 
 
-def start_failure(message: str) -> Reason:
+def start_failure(message: str, *, has_secrets: bool = False) -> Reason:
     """Explain why an engine did not run a container's command, or lost track of it."""
     text = one_line(message)
     if _is_disk_full(message):
         return _disk_full(text)
     if re.search(_BAD_COMMAND, message, re.I):
+        if has_secrets and not message.startswith(_WRAPPER_PREFIX):
+            text = f"cannot execute the image's /bin/sh, which a container with secrets needs: {text}"
+            return Reason(code="bad_command", text=text, hint="use an image that has /bin/sh, or omit --secret")
         hint = "name a program that the image has after --; --setup needs /bin/sh there"
         return Reason(code="bad_command", text=f"cannot execute the command in the container: {text}", hint=hint)
     if re.search(r"workdir|chdir to cwd", message):

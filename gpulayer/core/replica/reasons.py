@@ -21,7 +21,7 @@ def reason_for_exit(exit: Exit, spec: JobSpec, job_name: str, warning: Reason | 
     after = f"after {seconds(exit.uptime_seconds)}"
     match exit.ended_by:
         case "itself" | "stop:start_hangs" if exit.engine_error:
-            return start_failure(exit.engine_error)
+            return start_failure(exit.engine_error, has_secrets=bool(spec.secrets))
         case "timeout":
             limit = format_duration(spec.timeout_seconds) if spec.timeout_seconds is not None else "its limit"
             return Reason(code="timeout", text=f"timed out after {limit}", hint=f"raise --timeout; {see_log}")

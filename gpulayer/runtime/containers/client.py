@@ -17,6 +17,7 @@ from typing import Any
 
 import trio
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gpulayer.core.replica.engine_output import PullProgress, one_line
 from gpulayer.model.units import format_duration
@@ -46,6 +47,8 @@ class LocalImage(Struct, frozen=True, kw_only=True):
     digests: tuple[str, ...]
     """Each is NAME@sha256:…; the one that was pulled comes first."""
     user: str
+    entry_point: tuple[str, ...] = ()
+    command: tuple[str, ...] = ()
 
     @property
     def runs_as_root(self) -> bool:
@@ -72,6 +75,7 @@ def find_engine(settings: EngineSettings, environ: Mapping[str, str], owner: str
         uid=os.geteuid(),
         gid=os.getegid(),
         groups=tuple(os.getgroups()),
+        limits_pids=kind == "docker" or not os.geteuid(),
     )
 
 
@@ -82,6 +86,7 @@ class EngineClient:
         self.engine, self._timeout_seconds = engine, timeout_seconds
         self._calls = trio.CapacityLimiter(CALLS_AT_ONCE)
         self._pulls = 0
+        self._knows_cgroups = engine.limits_pids
 
     @property
     def timeout_seconds(self) -> float:
@@ -99,6 +104,14 @@ class EngineClient:
                 "Docker runs rootless or with userns-remap, so its containers cannot use the host's network"
             )
         return one_line(version)[:40]
+
+    async def detect_cgroups(self) -> None:
+        """Find out once whether rootless podman can limit processes, which takes a controller from systemd."""
+        if not self._knows_cgroups:
+            fields = "{{.Host.CgroupManager}} {{.Host.CgroupsVersion}} {{.Host.CgroupControllers}}"
+            words = set(re.findall(r"\w+", await self._call("info", f"--format={fields}")))
+            self.engine = replace(self.engine, limits_pids={"systemd", "v2", "pids"} <= words)
+            self._knows_cgroups = True
 
     async def keeps_group_ids(self) -> bool:
         """Return whether the runtime is crun, or runc 1.3 or newer.
@@ -133,7 +146,14 @@ class EngineClient:
                 found.get("RepoDigests") or (), key=lambda each: each.rpartition("@")[2] != found.get("Digest")
             )
             id = "sha256:" + re.findall("[0-9a-f]{64}$", found["Id"])[0]
-            return LocalImage(id=id, digests=tuple(digests), user=str((found.get("Config") or {}).get("User") or ""))
+            config = found.get("Config") or {}
+            return LocalImage(
+                id=id,
+                digests=tuple(digests),
+                user=str(config.get("User") or ""),
+                entry_point=tuple(map(str, config.get("Entrypoint") or ())),
+                command=tuple(map(str, config.get("Cmd") or ())),
+            )
         except (ValueError, LookupError, TypeError, AttributeError):
             raise EngineFailed(f"`{self.engine.kind} image inspect` printed no description of {name}") from None
 

@@ -14,10 +14,16 @@ from msgspec import Struct
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.image import has_program
 from gpulayer.shim.account import Account
-from gpulayer.shim.containers import Mark
+from gpulayer.shim.containers import WRAPPER_NAME, Mark
 from gpulayer.shim.launch import ENV_FILE
 
 OWNER_LABEL = "gpulayer.node"
+# /dev is a new tmpfs in every container, so an image cannot redirect this path.
+SECRETS_PATH = "/dev/.gpulayer-secrets"
+# Goes before a command, which then has the variables that the script at SECRETS_PATH exports.
+WITH_SECRETS = ("/bin/sh", "-c", f'. {SECRETS_PATH} && exec "$@"', WRAPPER_NAME)
+# The kernel's highest limit. Older podman passes -1 on as 0, which runc 1.4 takes for a limit of 1.
+_PIDS_MAX = 2**22
 # Both engines read the file with a line buffer of 64 KiB.
 _LINE_BYTES_MAX = 60 * 1024
 # Variables that would change what the engine's client does.
@@ -76,6 +82,8 @@ class Engine(Struct, frozen=True, kw_only=True):
     groups: tuple[int, ...] = ()
     account: Account | None = None
     """The job's account, if it is not the daemon's. The client still runs as root."""
+    limits_pids: bool = True
+    """False if rootless podman has no pids controller. It then has no default limit, and may fail with any other."""
 
     @property
     def has_init(self) -> bool:
@@ -96,7 +104,7 @@ class Engine(Struct, frozen=True, kw_only=True):
             *("--rm", f"--name={spec.mark.name}", f"--label={OWNER_LABEL}={self.owner}"),
             *(f"--label=gpulayer.job={spec.job}", f"--tmpfs={spec.mark}:size=4k"),
             *("--pull=never", "--network=host", "--log-driver=none", "--no-healthcheck", "--sig-proxy=false"),
-            *("--security-opt=label=disable", *_limits(spec), f"--shm-size={spec.shm_mib}m"),
+            *("--security-opt=label=disable", *self._limits(spec), f"--shm-size={spec.shm_mib}m"),
             *(f"--stop-signal=SIG{spec.stop_signal}", f"--stop-timeout={spec.stop_grace_seconds:.0f}"),
             *(["--init"] if self.has_init else []),
             *([f"--init-path={self.init_path}"] if self.init_path else []),
@@ -160,6 +168,14 @@ class Engine(Struct, frozen=True, kw_only=True):
         # Docker resolves each group in the image's /etc/group, where a number can be the name of any other group.
         yield from (f"--group-add={group}" for group in account.groups if self.kind == "podman")
 
+    def _limits(self, spec: ContainerSpec) -> Iterator[str]:
+        if spec.pids_limit or self.limits_pids:
+            yield f"--pids-limit={spec.pids_limit or (_PIDS_MAX if self.kind == 'podman' else -1)}"
+        if spec.memory_limit_mib is not None:
+            yield from (f"--{option}={spec.memory_limit_mib}m" for option in ("memory", "memory-swap"))
+        if spec.cpu_limit_milli is not None:  # Docker refuses --cpus above the host's count
+            yield from ("--cpu-period=100000", f"--cpu-quota={spec.cpu_limit_milli * 100}")
+
     def _devices(self, spec: ContainerSpec) -> Iterator[str]:
         yield from (f"--device={path}" for path in spec.device_files)
         if self.kind == "podman":
@@ -171,14 +187,6 @@ class Engine(Struct, frozen=True, kw_only=True):
 def streams_of_session(*, has_terminal: bool) -> list[str]:
     # The default, Ctrl-P Ctrl-Q, would hold back a shell's history key. Docker cannot turn detaching off.
     return ["--interactive", *(["--tty", "--detach-keys=ctrl-^,ctrl-^,ctrl-^,ctrl-@"] if has_terminal else [])]
-
-
-def _limits(spec: ContainerSpec) -> Iterator[str]:
-    yield f"--pids-limit={spec.pids_limit or -1}"
-    if spec.memory_limit_mib is not None:
-        yield from (f"--{option}={spec.memory_limit_mib}m" for option in ("memory", "memory-swap"))
-    if spec.cpu_limit_milli is not None:  # Docker refuses --cpus above the host's count
-        yield from ("--cpu-period=100000", f"--cpu-quota={spec.cpu_limit_milli * 100}")
 
 
 def _is_long(line: str) -> bool:

@@ -15,6 +15,7 @@ from gpulayer.model.image import Containers, ImagePin, WantedImage, image_key, i
 from gpulayer.model.replica import Reason
 from gpulayer.runtime.containers.client import EngineClient, EngineFailed, LocalImage, find_engine
 from gpulayer.runtime.containers.commands import Engine
+from gpulayer.runtime.containers.secret_files import SecretFiles
 from gpulayer.runtime.containers.settings import EngineSettings
 from gpulayer.runtime.ticks import next_tick_at
 
@@ -65,6 +66,7 @@ class Images:
         self.was_polled = trio.Event()
         self.is_in_use: Callable[[str], bool] | None = None
         """Whether a run owns the container with a name. Nothing is removed until this is set."""
+        self.secret_files = SecretFiles(owner)
         self._settings, self._environ, self._owner = settings, environ, owner
         self._node_name, self._changed = node_name, changed
         self._client: EngineClient | None = None
@@ -98,6 +100,7 @@ class Images:
                 self._poll_due = trio.Event()
                 self._find_engine()
                 if self._client is not None:
+                    self.remove_unused_secrets()
                     await self._poll(self._client)
                 self.was_polled.set()
                 await trio.sleep(PAUSE_SECONDS)
@@ -114,6 +117,10 @@ class Images:
         except EngineFailed as error:
             return str(error)
         return "the engine needs crun, or runc 1.3 or newer, to keep an image from choosing its own groups"
+
+    def remove_unused_secrets(self) -> None:
+        if self.is_in_use is not None:
+            self.secret_files.remove_unused(self.is_in_use)
 
     def remove_strays_soon(self) -> None:
         """Note that a container may be left, because its engine's client did not end normally."""
@@ -206,6 +213,7 @@ class Images:
         try:
             if self._client is None:
                 raise EngineFailed("none is installed or enabled")
+            await self._client.detect_cgroups()
             return await self._client.inspect(name)
         except EngineFailed as error:
             self._poll_due.set()

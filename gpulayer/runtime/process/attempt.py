@@ -76,6 +76,8 @@ class AttemptShell:
                             await self._end_sessions()
                             await self._starter.start(effect, order)
                             self._accepts_sessions = True
+                            if order is not None and order.spec.image is not None and order.spec.secrets:
+                                self._services.images.remove_unused_secrets()  # those of the previous run
                         case messages.SetHold():
                             await self._set_hold(effect, order)
                         case StopRun():
@@ -92,6 +94,8 @@ class AttemptShell:
             if self._connection.link is not None:
                 self._connection.link.close()
             self._forget(self)
+        if self._context.content.get("image"):
+            self._services.images.remove_unused_secrets()
         # Only now, when no task of this attempt is left that could signal the process.
         if self._connection.spare is not None:
             await self._services.spawner.keep_spare(self._connection.spare)

@@ -15,7 +15,17 @@ from gpulayer.core.replica.gpu_ids import cuda_uuid
 from gpulayer.core.replica.messages import Order
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.image import READ_ONLY, has_program
-from gpulayer.runtime.containers.commands import ContainerSpec, Engine, Invocation, Mount, streams_of_session
+from gpulayer.model.secret import variable_of
+from gpulayer.runtime.containers.client import LocalImage
+from gpulayer.runtime.containers.commands import (
+    SECRETS_PATH,
+    WITH_SECRETS,
+    ContainerSpec,
+    Engine,
+    Invocation,
+    Mount,
+    streams_of_session,
+)
 from gpulayer.runtime.process.attempt_context import AttemptContext
 from gpulayer.runtime.process.shim_link import Json
 from gpulayer.shim.account import Account
@@ -41,7 +51,11 @@ class RunContainer:
         env: Mapping[str, str],
         volume_problems: Mapping[str, str],
     ) -> None:
-        self._context, self._order, self._image, self._env = context, order, image, env
+        self._context, self._order, self._image = context, order, image
+        hidden = set(map(variable_of, order.spec.secrets))
+        self._env = {name: value for name, value in env.items() if name not in hidden}
+        self._secrets = {name: value for name, value in env.items() if name in hidden}
+        self._wrapper = WITH_SECRETS if hidden else ()
         self._volume_problems = volume_problems
         self._mark = Mark(shim_pid, name_of_run(run_id))
 
@@ -51,12 +65,18 @@ class RunContainer:
             raise Refused("the node has no container engine any more", hint="see [containers] in its configuration")
         return replace(engine, account=self._context.runs_as.account)
 
-    def start_request(self, argv: Sequence[str]) -> Json:
+    def start_request(self, argv: Sequence[str], image: LocalImage) -> Json:
         engine, name = self._engine, self._mark.name
-        request = _fields(engine.run(self._spec(self._mark, self._env, argv), argv))
+        spec = self._spec(self._mark, self._env, argv)
+        if self._wrapper and not has_program(tuple(argv)):  # the wrapper replaces the entry point
+            argv = (*image.entry_point, *(argv or image.command))
+            if not has_program(argv):
+                raise InvalidRequest("the image has no command", hint="name a program that the image has after --")
+        request = _fields(self._run(spec, argv))
         # These two let the daemon find the client if the shim dies.
         request["env"] |= {key: self._env[key] for key in ("GPULAYER_RUN_ID", "GPULAYER_SANDBOX")}
-        return request | {"container": name, "has_init": engine.has_init, "exec_argv": engine.exec(name, (), {}).argv}
+        exec_argv = engine.exec(name, self._wrapper, {}).argv
+        return request | {"container": name, "has_init": engine.has_init, "exec_argv": exec_argv}
 
     def session_request(
         self, is_running: bool, argv: Sequence[str], env: Mapping[str, str], has_terminal: bool
@@ -67,13 +87,19 @@ class RunContainer:
         if not has_program(tuple(argv)):
             raise InvalidRequest(f"{argv[0][:80]!r} is not a program", hint="name a program that the image has")
         if is_running:
-            invocation = self._engine.exec(self._mark.name, argv, env, streams=streams)
+            invocation = self._engine.exec(self._mark.name, (*self._wrapper, *argv), env, streams=streams)
         else:
             mark = self._mark._replace(name=f"{self._mark.name}-{id}")
-            invocation = self._engine.run(self._spec(mark, {**self._env, **env}, argv), argv, streams=streams)
+            invocation = self._run(self._spec(mark, {**self._env, **env}, argv), argv, streams)
         request: Json = _fields(invocation) | {"exec_id": id, "has_own_container": not is_running}
         request["env"][SESSION_VARIABLE] = "1"
         return request
+
+    def _run(self, spec: ContainerSpec, argv: Sequence[str], streams: Sequence[str] = ()) -> Invocation:
+        if self._wrapper:
+            path = self._context.services.images.secret_files.write(spec.mark.name, self._secrets)
+            spec = replace(spec, mounts=(*spec.mounts, Mount(path, SECRETS_PATH, is_read_only=True)))
+        return self._engine.run(spec, (*self._wrapper, *argv), streams=streams)
 
     def _spec(self, mark: Mark, env: Mapping[str, str], argv: Sequence[str]) -> ContainerSpec:
         context, spec = self._context, self._order.spec

@@ -161,7 +161,8 @@ class RunStarter:
     def _command(self, run: Run, order: Order, shim_pid: int, *, is_setup: bool) -> Json:
         argv = ["/bin/sh", "-c", order.spec.setup or ""] if is_setup else list(order.spec.argv)
         if (container := self.container(run, order, shim_pid)) is not None:
-            return container.start_request(argv)
+            assert self.image.local is not None
+            return container.start_request(argv, self.image.local)
         return {"argv": argv, "env": self.environment(run, order), "cwd": self.workdir(order), **self.switch()}
 
     def switch(self) -> Json:
