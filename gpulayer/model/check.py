@@ -224,11 +224,8 @@ class CheckResult(Struct, frozen=True, kw_only=True):
     summary: str = ""
     """`HTTP 503`, `exit code 1`, `timed out after 10s`."""
     output: str = ""
-    """The start of the response body or of the command's output, as one printable line."""
-
-    @property
-    def text(self) -> str:
-        return f"{self.summary}: {self.output}" if self.output else self.summary
+    """The start of the response body or of the command's output, as one printable line. Never in a reason or an
+    event, which other users can read."""
 
 
 class CheckStatus(Struct, frozen=True, kw_only=True):

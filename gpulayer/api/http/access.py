@@ -44,16 +44,15 @@ def job_for_user(state: ClusterState, caller: Caller, operation: Operation, text
     """
     name, dot, replica = text.partition(".")
     try:
-        job = resolve_job(state, name)
+        job = resolve_job(state, name, caller.user)
     except GpulayerError:
         return text  # the handler reports it
-    if caller.may_enter(job):
-        return text
-    namesakes = [each for each in state.jobs.values() if each.name == name and caller.may_enter(each)]
-    own = max(namesakes, key=lambda each: each.submitted_at_index, default=None)
-    if own is not None and not job.is_live and state.live_job_named(own.id) is None:
-        return f"{own.id}{dot}{replica}"
-    if operation.users == "own":
+    if caller.may_enter(job) and state.live_job_named(job.id) in (None, job):
+        return f"{job.id}{dot}{replica}"
+    job = resolve_job(state, name)
+    if operation.users == "own" and not caller.may_enter(job):
+        namesakes = [each for each in state.jobs.values() if each.name == name and caller.may_enter(each)]
+        own = max(namesakes, key=lambda each: each.submitted_at_index, default=None)
         raise not_own(caller, job.name, job.owner, own)
     return text
 

@@ -96,6 +96,9 @@ def bind_user_socket(path: Path, group: str) -> Iterator[tuple[socket.socket, in
         hint = "create it with groupadd, or remove the setting"
         raise InvalidRequest(f"user_group: this host has no group {group!r}", hint=hint) from None
     hint = "set user_socket to another path"
+    if not path.is_absolute() or not str(path).isprintable() or len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
+        problem = f"{str(path)!r:.200} is not an absolute path of at most {UNIX_PATH_BYTES_MAX} bytes"
+        raise InvalidRequest(f"user_socket: {problem}", hint=hint)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe, suppress(OSError):
         if probe.connect_ex(str(path)) in (0, errno.EAGAIN):  # no lock protects this path
             raise InvalidRequest(f"user_socket: another daemon is listening on {path}", hint=hint)

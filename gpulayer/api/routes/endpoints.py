@@ -149,10 +149,14 @@ async def _has_ended(current: ClusterView, job: JobId) -> bool:
         return False  # unknown without a leader
 
 
-async def ask_leader_about(current: ClusterView, job: str, below: str = "", query: str = "") -> Any:
-    """Return the leader's JSON response for a job, or for a path below it."""
+async def ask_leader_about(
+    current: ClusterView, job: str, below: str = "", query: str = "", *, user: str | None = None
+) -> Any:
+    """Return the leader's JSON response for a job, or for a path below it, as this node or else as `user`."""
     path = f"/v1/jobs/{quote(job, safe='')}{below}"
-    head = RequestHead(method="GET", path=path, query=query, headers=(), role="node", body=b"")
+    head = RequestHead(
+        method="GET", path=path, query=query, headers=(), role="user" if user else "node", user=user or ""
+    )
     try:
         with trio.fail_after(LEADER_SECONDS_MAX):
             return json.loads(await ask_leader(current.node, head))

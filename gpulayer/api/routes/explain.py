@@ -121,7 +121,9 @@ def resolved(state: ClusterState, spec: JobSpec) -> JobSpec:
     if not spec.after:
         return spec
     try:
-        spec = replace(spec, after=tuple(sorted({resolve_job(state, name).id for name in spec.after})))
+        spec = replace(
+            spec, after=tuple(sorted({resolve_job(state, name, spec.requirements.user).id for name in spec.after}))
+        )
     except (NotFound, InvalidRequest) as error:
         raise type(error)(f"after: {error.message}", hint=error.hint, field="after") from None
     if (obstacle := obstacle_to_wait(state, spec)) is not None:

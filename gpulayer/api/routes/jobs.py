@@ -57,6 +57,7 @@ from gpulayer.wire.api.jobs import (
     full_status,
     job_summary,
     reason_to_json,
+    with_check_output,
     without_private,
 )
 from gpulayer.wire.api.request_structs import hint
@@ -177,8 +178,9 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
     asked = parse_submit(body_of(request))
     check_options(request, asked.spec)
     # A replay must not depend on nodes and jobs that may be gone by now.
-    spec = asked.spec if key in node.state.answers and not query.dry_run else resolved(node.state, asked.spec)
-    spec = for_user(spec, caller.user)
+    spec = for_user(asked.spec, caller.user)
+    if query.dry_run or key not in node.state.answers:
+        spec = resolved(node.state, spec)
     if query.dry_run:
         in_use = None if asked.name_is_derived else name_in_use(node.state, spec.name)
         if in_use is not None:
@@ -344,7 +346,7 @@ async def _status(
         sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},
     )
-    return status if caller.may_enter(job) else without_private(status)
+    return with_check_output(status) if caller.may_enter(job) else without_private(status)
 
 
 def _missing(details: AttemptDetails) -> list[str]:

@@ -198,14 +198,14 @@ async def _locate(current: ClusterView, text: str, index: int | None, caller: Ca
     workdir, is_array = None, False
     try:
         if current.node.leads:
-            job = resolve_job(current.state, text)
+            job = resolve_job(current.state, text, caller.user)
             also = () if index is None or job.tasks is None else (index,)
             for task in also:
                 check_replica(job, task)
             status = full_status(current.view(job, also=also), job.spec, sandboxes={}, last_lines={})
             workdir = job.spec.workdir if job.spec.image is None else None
         else:
-            status = await ask_leader_about(current, text)
+            status = await ask_leader_about(current, text, user=caller.user)
             if status.get("tasks") and index is not None:
                 status = await ask_leader_about(current, status["id"], query=f"task={index}")
             if needs_workdir:

@@ -232,10 +232,10 @@ class Rollouts:
         if status.last is not None and status.failures >= check.unready_after:
             if status.stage == "trial":
                 return Reason(
-                    code="check_rejected", text=f"the new health check fails: {check.label}: {status.last.text}"
+                    code="check_rejected", text=f"the new health check fails: {check.label}: {status.last.summary}"
                 )
             if is_current and not copy.was_adopted:
-                return Reason(code="check_failed", text=f"{check.label} is failing: {status.last.text}")
+                return Reason(code="check_failed", text=f"{check.label} is failing: {status.last.summary}")
         is_new_check = is_current and copy.was_adopted and job.has_changed_check
         if is_new_check and status.start_timed_out and not self._has_passed_anywhere(job):
             return Reason(code="check_rejected", text=f"{check.label} did not pass within the start timeout")

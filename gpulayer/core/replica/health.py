@@ -104,7 +104,7 @@ class Health:
 
 def problem(check: HealthCheck, status: CheckStatus) -> Reason | None:
     """Return why the check keeps the run unlisted, or None if it does not."""
-    last = "" if status.last is None else f": {status.last.text}"
+    last = "" if status.last is None else f": {status.last.summary}"
     if status.stage == "starting":
         return Reason(code="check_pending", text=f"{check.label} has not passed yet{last}")
     if status.stage == "unhealthy":
@@ -113,5 +113,13 @@ def problem(check: HealthCheck, status: CheckStatus) -> Reason | None:
 
 
 def restart_reason(check: HealthCheck, status: CheckStatus) -> Reason:
-    last = "" if status.last is None else f": {status.last.text}"
+    last = "" if status.last is None else f": {status.last.summary}"
     return Reason(code="unhealthy", text=f"{check.label} failed {status.failures} times in a row{last}")
+
+
+def failure_notes(check: HealthCheck, before: CheckStatus, after: CheckStatus) -> list[str]:
+    """Return a line for the run's log with the output of a new kind of failure, since reasons omit it."""
+    last = after.last
+    if last is None or last.passed or not last.output or (before.last and before.last.summary == last.summary):
+        return []
+    return [f"{check.label}: {last.summary}: {last.output}"]

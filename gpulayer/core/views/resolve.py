@@ -16,11 +16,11 @@ CANDIDATES_SHOWN = 5
 NEAR_NAMES_MAX = 500
 
 
-def resolve_job(state: ClusterState, text: str) -> Job:
+def resolve_job(state: ClusterState, text: str, user: str | None = None) -> Job:
     """Return the job that `text` names.
 
     Tries a live job's name, an id, the newest ended job with that name, then a prefix of an id or of a live job's name.
-    Raises InvalidRequest for an ambiguous prefix, and NotFound with suggestions.
+    The ended jobs of `user` come first. Raises InvalidRequest for an ambiguous prefix, and NotFound with suggestions.
     """
     if not text:
         raise InvalidRequest("no job specified", hint="give a job name or id; see `gpulayer job list`")
@@ -32,7 +32,8 @@ def resolve_job(state: ClusterState, text: str) -> Job:
         return by_id
     ended = [job for job in state.jobs.values() if job.name == text]
     if ended:
-        return max(ended, key=lambda job: (job.submitted_at_index, job.id))
+        own = [job for job in ended if user is not None and job.spec.requirements.user == user]
+        return max(own or ended, key=lambda job: (job.submitted_at_index, job.id))
     begun = [
         job for job in state.jobs.values() if job.id.startswith(text) or (job.is_live and job.name.startswith(text))
     ]

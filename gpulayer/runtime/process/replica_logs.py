@@ -403,6 +403,8 @@ def ended_text(run: int, note: dict[str, Any]) -> str:
         text += f" after {uptime:.1f} s"
     if isinstance(ended_by, str) and ended_by not in ("", "itself"):
         text += f" ({ended_by.removeprefix('stop:').replace('_', ' ')})"
+    elif "oom_peak_bytes" in note:
+        text += "; the kernel killed a process for lack of memory"
     elif note.get("left_background"):
         listed = note.get("left_names")
         names = ", ".join(map(str, listed)) if isinstance(listed, list) else ""

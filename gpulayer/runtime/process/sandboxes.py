@@ -31,7 +31,7 @@ from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
 from gpulayer.runtime.process.sandbox_account import account_in, hand_over
-from gpulayer.runtime.storage.removal import remove_tree
+from gpulayer.runtime.storage.removal import remove_tree, usage_below
 from gpulayer.shim import linux, notes
 from gpulayer.shim.account import Account, parse_account
 
@@ -224,7 +224,9 @@ class Sandboxes:
         if kept_files is None:
             kept_files = int(disk.f_files * KEPT_FRACTION_OF_DISK) or files  # btrfs has no inode limit
         removed = []
-        for name in sorted(ended, key=lambda name: (ended[name].at_utc, name)):
+        # One that exceeds a limit by itself cannot stay, and must not take the older ones with it.
+        may_stay = {name for name, each in ended.items() if each.bytes <= kept_bytes and each.files <= kept_files}
+        for name in sorted(ended, key=lambda name: (name in may_stay, ended[name].at_utc, name)):
             oldest, attempt = ended[name], cast(AttemptId, attempt_id(name))
             fits = size <= kept_bytes and files <= kept_files and len(ended) <= kept_count
             if fits and now_utc - oldest.at_utc <= kept_seconds:
@@ -252,7 +254,7 @@ class Sandboxes:
         path, link = self.path(attempt), None
         with suppress(OSError):
             link = link_in(path)
-        size, files = _usage_below([str(path)] if link is None else [str(path), str(link.directory)])
+        size, files = usage_below([path] if link is None else [path, link.directory])
         return _Ended(self._ended_at_utc(attempt), size, files, has_link=link is not None)
 
     def _ended_at_utc(self, attempt: AttemptId) -> float:
@@ -303,16 +305,3 @@ def _sync(directory: Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
-
-
-def _usage_below(roots: list[str]) -> tuple[int, int]:
-    """Return the bytes and inodes that directory trees occupy, without following symlinks."""
-    total, files = 0, len(roots)
-    for root in roots:
-        with suppress(OSError, RecursionError):  # older versions of fwalk recurse
-            for _, directories, others, directory_fd in os.fwalk(root):
-                for name in (*directories, *others):
-                    files += 1
-                    with suppress(OSError):
-                        total += os.lstat(name, dir_fd=directory_fd).st_blocks * 512
-    return total, files

@@ -7,7 +7,6 @@ with an account cannot reach the tree until then, and gets its files because it 
 from __future__ import annotations
 
 import os
-import shutil
 import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -21,7 +20,7 @@ def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable
     """Raises ChunksMissing, InvalidRequest or OSError. Files in `work` that the bundle does not have are kept."""
     _, groups = store.manifest(digest)
     staged = work.with_name("bundle.new")
-    shutil.rmtree(staged, ignore_errors=True)
+    remove_tree(staged)
     store.require_space(sum(group.size for group in groups))
     staged.mkdir(mode=0o700)
     try:
@@ -33,7 +32,7 @@ def unpack(store: ChunkStore, digest: str, work: Path, check_cancelled: Callable
                 _give_to(owner, group, staged)
         _move_into(staged, work)
     finally:
-        shutil.rmtree(staged, ignore_errors=True)
+        remove_tree(staged)
 
 
 def _contents(store: ChunkStore, group: Group, check_cancelled: Callable[[], None]) -> Iterator[memoryview]:

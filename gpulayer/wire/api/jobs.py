@@ -386,6 +386,16 @@ def full_status(
     }
 
 
+def with_check_output(status: JobStatusJson) -> JobStatusJson:
+    """Add a failing check's output to its replica's reason, for a caller who may read the job's logs."""
+    for replica in status["replicas"]:
+        reason, last = replica["reason"], replica["check"] and replica["check"]["last"]
+        is_of_check = reason is not None and reason["code"] in ("check_pending", "check_failed")
+        if reason and is_of_check and last and last["output"] and reason["text"].endswith(last["summary"]):
+            reason["text"] += f": {last['output']}"
+    return status
+
+
 def without_private(status: JobStatusJson) -> JobStatusJson:
     """Remove the command and everything that the job has written."""
     return {**status, "command": [], "replicas": [_without_output(each) for each in status["replicas"]]}

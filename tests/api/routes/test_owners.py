@@ -52,6 +52,18 @@ def test_a_user_sees_neither_the_command_nor_the_output_of_anothers_job(daemon):
         assert b"private" not in answer.body, path
 
 
+def test_a_user_does_not_see_the_output_of_anothers_health_check(daemon):
+    check = {"command": "echo $VALUE; exit 1"}
+    job = daemon.submit("sleep", "60", kind="service", port=False, env={"VALUE": "confidential"}, check=check)
+    daemon.wait_for(job, lambda status: "confidential" in (status["replicas"][0]["reason"] or {}).get("text", ""))
+    daemon.wait_for(job, lambda _: b"confidential" in daemon.ask("GET", f"/v1/jobs/{job}/logs").body)
+    node = daemon.status(job)["replicas"][0]["node"]
+    paths = [f"/v1/jobs/{job}{below}" for below in ("", "/explain", "/events")]
+    for path in (*paths, "/v1/jobs", "/v1/overview", "/v1/status", f"/v1/nodes/{node}"):
+        assert b"confidential" not in daemon.ask("GET", path, role="alice").body, path
+    daemon.ask("POST", f"/v1/jobs/{job}/cancel")
+
+
 def test_among_ended_jobs_a_name_means_the_users_own(daemon):
     ids = {}
     for role in ("alice", "bob"):
@@ -60,6 +72,9 @@ def test_among_ended_jobs_a_name_means_the_users_own(daemon):
             assert ids["alice"] in daemon.ask("GET", "/v1/jobs/train/spec", role="alice").json["hint"]
         daemon.ask("POST", "/v1/jobs/train/cancel", role=role)
     assert {role: daemon.ask("GET", "/v1/jobs/train", role=role).json["id"] for role in ids} == ids
+    later = submit(daemon, "alice", after=["train"]).json["id"]
+    assert daemon.ask("GET", f"/v1/jobs/{later}/spec").json["after"] == [ids["alice"]]
+    assert daemon.ask("POST", "/v1/jobs/train/download", b'{"path": "."}\n', role="alice").status == 409
     pruned = daemon.ask("POST", "/v1/prune", {}, role="bob").json["jobs"]
     assert [each["id"] for each in pruned] == [ids["bob"]]
 

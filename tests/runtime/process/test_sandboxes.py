@@ -99,6 +99,13 @@ def test_beyond_the_bound_the_oldest_go_first(tmp_path: Path) -> None:
     assert sandboxes.prune((), now_utc=NOW, kept_bytes=int(2.5 * 2**20)) == []
 
 
+def test_an_oversized_sandbox_does_not_take_the_older_ones_with_it(tmp_path):
+    sandboxes = Sandboxes(tmp_path)
+    ended(sandboxes, 1, at_utc=NOW - 2)
+    huge = ended(sandboxes, 2, at_utc=NOW - 1, megabytes=2)
+    assert sandboxes.prune((), now_utc=NOW, kept_bytes=2**20) == [huge]
+
+
 def test_the_number_of_sandboxes_and_their_inodes_are_bounded(tmp_path: Path) -> None:
     sandboxes = Sandboxes(tmp_path)
     attempts = [ended(sandboxes, number, at_utc=NOW - (10 - number)) for number in range(1, 5)]
