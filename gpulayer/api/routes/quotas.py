@@ -46,7 +46,7 @@ async def quotas(request: Request) -> QuotasJson:
     """List the owners who have a quota or hold GPUs."""
     state = node_of(request).state
     held = held_by_owner(state)
-    return {"quotas": [_document(state, owner, held) for owner in sorted({*state.quotas, *held} - {""})]}
+    return {"quotas": [_document(state, owner, held) for owner in sorted({*state.quotas, *+held} - {""})]}
 
 
 @operation("POST", "/v1/quotas/{owner}", role="admin", errors=(404, 409, 507))

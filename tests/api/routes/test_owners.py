@@ -53,8 +53,8 @@ def test_a_user_sees_neither_the_command_nor_the_output_of_anothers_job(daemon):
 
 
 def test_a_user_does_not_see_the_output_of_anothers_health_check(daemon):
-    check = {"command": "echo $VALUE; exit 1"}
-    job = daemon.submit("sleep", "60", kind="service", port=False, env={"VALUE": "confidential"}, check=check)
+    check = {"command": "cat notes; exit 1"}
+    job = daemon.submit("sleep", "60", kind="service", port=False, setup="echo confidential >notes", check=check)
     daemon.wait_for(job, lambda status: "confidential" in (status["replicas"][0]["reason"] or {}).get("text", ""))
     daemon.wait_for(job, lambda _: b"confidential" in daemon.ask("GET", f"/v1/jobs/{job}/logs").body)
     node = daemon.status(job)["replicas"][0]["node"]
