@@ -301,6 +301,7 @@ def test_the_job_file_in_the_document_is_a_job(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+@pytest.mark.full
 def test_completion_knows_the_commands(shell: str) -> None:
     done = run("completion", shell)
     assert done.returncode == 0

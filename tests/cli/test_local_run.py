@@ -467,6 +467,7 @@ def test_an_exposed_service_runs_locally_without_a_gateway(host: Host) -> None:
     assert host.is_clean()
 
 
+@pytest.mark.full
 def test_a_restart_says_the_new_address(host: Host) -> None:
     command = host.start("--target", "local", "--service", "--", *SERVE)
     assert command.stdout is not None

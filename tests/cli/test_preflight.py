@@ -134,6 +134,7 @@ def test_a_port_expanded_by_the_submitting_shell_gets_a_note(daemon: Daemon) -> 
 
 
 @row("`uvicorn app:app --port 8000`")
+@pytest.mark.full
 def test_a_fixed_port_gets_a_hint_to_use_the_variable(daemon: Daemon) -> None:
     port = free_port()
     command = ["python3", "-m", "http.server", "--bind", "127.0.0.1", str(port)]

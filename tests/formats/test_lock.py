@@ -94,6 +94,7 @@ BREAKING = {
 }
 
 
+@pytest.mark.full
 def test_breaking_changes_are_reported_and_not_recorded(tmp_path: Path) -> None:
     done = regenerate_after(BREAKING.values(), tmp_path)
     assert (done.returncode, done.stderr) == (1, "")

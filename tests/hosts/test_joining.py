@@ -154,6 +154,7 @@ def test_a_second_node_on_a_host_that_others_reach_is_not_sent_to_loopback(first
     assert "--data-dir" in printed.stderr
 
 
+@pytest.mark.full
 def test_who_comes_is_logged_by_name(first: Node, host: Node) -> None:
     joins(host, first)
     for here, there in ((first, host), (host, first)):

@@ -117,6 +117,7 @@ def environ(pid: int) -> str:
         return file.read()
 
 
+@pytest.mark.full
 def test_a_daemon_killed_at_random_moments_loses_nothing_that_it_acknowledged(
     make_daemon: DaemonMaker, rng: Random
 ) -> None:

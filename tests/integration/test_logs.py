@@ -20,6 +20,7 @@ from tests.integration.programs import python, serve, sh
 
 
 @pytest.mark.shared_daemon
+@pytest.mark.full
 def test_the_output_of_earlier_runs_is_there_with_a_line_for_each_restart(daemon: Daemon) -> None:
     job = daemon.submit(
         sh("echo run $GPULAYER_RUN_ID speaks; echo last words >&2; exit 2"), max_restarts=2, name="crashy"

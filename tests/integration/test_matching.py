@@ -42,6 +42,7 @@ def test_a_job_whose_gpu_is_taken_waits_and_no_process_of_it_starts(make_daemon:
     assert get(endpoint, "/env/CUDA_VISIBLE_DEVICES") == "GPU-a"
 
 
+@pytest.mark.full
 def test_what_does_not_fit_is_explained_for_each_node_with_its_own_reason(make_daemon: DaemonMaker) -> None:
     daemon = make_daemon(config=ONE_GPU).start()
     hold(daemon, gpus=1, name="holder")

@@ -39,6 +39,7 @@ def test_a_service_that_fails_on_one_node_moves_after_three_starts(hosts, tmp_pa
     hosts[1].cancel(job)
 
 
+@pytest.mark.full
 def test_a_batch_that_was_never_executed_tries_another_node_and_errors_name_the_node(hosts, tmp_path):
     # The sandboxes of a node are two levels above a run's working directory, and only n2 has the program there.
     hosts[1].call("POST", "/v1/nodes/n2/cordon")

@@ -49,6 +49,7 @@ def test_with_stale_incarnations_applied_an_old_word_of_death_is_believed(monkey
         stories.test_a_word_of_death_about_a_lower_incarnation_is_not_believed()
 
 
+@pytest.mark.full
 def test_without_the_replay_window_a_capture_is_taken_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReplayWindow, "is_fresh", lambda *_: True)
     with pytest.raises(AssertionError, match="a replayed or damaged packet changes nothing"):
@@ -62,6 +63,7 @@ def test_a_node_that_admits_a_removed_node_is_found_out(monkeypatch: pytest.Monk
         stories.test_a_removed_node_is_refused_even_by_nodes_that_never_saw_its_removal()
 
 
+@pytest.mark.full
 def test_hosts_that_promise_before_their_disks_have_it_are_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Durable, "is_idle", True)
     with pytest.raises(AssertionError, match="not on the disk"):

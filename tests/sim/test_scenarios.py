@@ -61,6 +61,7 @@ def process_of(host: Host) -> Process:
 
 
 @pytest.mark.parametrize("size", [2, 3, 16, 50])
+@pytest.mark.full
 def test_all_started_together_know_all_within_a_few_seconds(size: int) -> None:
     cluster = Cluster(size, size, checks=Checks())
     cluster.start_all()
@@ -178,6 +179,7 @@ def test_a_killed_daemon_is_known_to_be_dead_by_its_hosts_refusals(size: int) ->
 
 
 @pytest.mark.parametrize("size", [3, 4, 6, 16, 40])
+@pytest.mark.full
 def test_a_host_without_power_is_suspected_within_seconds_and_then_dead_with_cause_silent(size: int) -> None:
     cluster = settled(size, size)
     opinions, host = Opinions(cluster), cluster.hosts[size // 2]

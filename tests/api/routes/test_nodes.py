@@ -155,6 +155,7 @@ def test_every_node_tells_the_same_of_a_healthy_cluster(web: Pair) -> None:
     assert not told[0]["n2"][2]
 
 
+@pytest.mark.full
 def test_one_node_is_told_with_what_runs_there(web: Pair) -> None:
     for daemon in web:
         node = daemon.ask("GET", "/v1/nodes/n2").json
@@ -226,6 +227,7 @@ def test_without_the_leader_any_node_tells_what_it_sees(web: Pair) -> None:
     assert any(json.loads(line)["replica"] == 1 - place for line in logs.body.splitlines() if line.strip())
 
 
+@pytest.mark.full
 def test_a_job_that_no_record_has_is_asked_of_the_leader(pair: Pair) -> None:
     job = pair.other.submit("true", name="greedy", gpus=64)
     for daemon in pair:
@@ -236,6 +238,7 @@ def test_a_job_that_no_record_has_is_asked_of_the_leader(pair: Pair) -> None:
     assert [each["id"] for each in seen["queued"]] == [job]
 
 
+@pytest.mark.full
 def test_a_stream_of_endpoints_goes_on_through_changes_and_ends_with_its_job(web: Pair) -> None:
     connection = web.other.connect()
     try:

@@ -116,6 +116,7 @@ def test_a_service_that_fails_is_exit_1_with_reason_code_and_last_lines(daemon: 
     assert "    the cause" in status
 
 
+@pytest.mark.full
 def test_a_wait_timeout_names_the_pending_replica(daemon: Daemon) -> None:
     for wait in ("2s", "10s", "50s"):  # a busy machine may take longer to start it
         done = daemon.cli("submit", "--service", "--name", "mute", "--wait", wait, "--", "sleep", "300")
@@ -514,6 +515,7 @@ def test_job_list_fits_a_terminal_and_is_complete_in_a_pipe(daemon: Daemon) -> N
 # --- progress reports -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_the_first_failed_run_is_explained_and_each_restart_is_one_line(daemon: Daemon) -> None:
     script = "for i in 1 2 3 4 5 6 7; do echo line $i; done; echo the cause >&2; exit 3"
     submit = start(daemon, "submit", "--service", "--name", "loop", "--wait", "60s", "--", "sh", "-c", script)
@@ -746,6 +748,7 @@ def test_following_commands_report_a_daemon_outage_and_its_end(tmp_path: Path) -
         own.end()
 
 
+@pytest.mark.full
 def test_devices_are_listed_with_their_holders(tmp_path: Path) -> None:
     config = '[[accelerators]]\nkind = "cuda"\nmodel = "NVIDIA H100 80GB HBM3"\nmemory = "80GiB"\ncount = 2\n'
     own = Daemon(tmp_path, config=config).start()

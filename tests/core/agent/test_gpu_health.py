@@ -950,6 +950,7 @@ def test_the_order_in_which_the_driver_lists_its_devices_changes_nothing(reading
         assert told(one) == told(other)
 
 
+@pytest.mark.full
 def test_the_hash_seed_changes_nothing() -> None:
     program = (
         "from tests.core.agent.test_gpu_health import *\n"

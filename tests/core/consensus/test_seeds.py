@@ -8,7 +8,7 @@ from tests.suite import simulator_seeds
 
 @pytest.mark.randomized
 def test_histories_of_chaos_lose_nothing_and_agree() -> None:
-    for seed in simulator_seeds(gate=40, full=200):
+    for seed in simulator_seeds(gate=15, full=200):
         try:
             life(seed)
         except AssertionError as error:

@@ -499,6 +499,7 @@ def test_that_we_left_is_for_us_to_say_and_not_believed_from_others() -> None:
 # --- one address, two members -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_two_members_at_one_address_are_marked_and_not_buried_and_nobody_else_is_suspected() -> None:
     """Packets alternate between the two, as with a duplicate IP address on one network."""
     net = Net(24)

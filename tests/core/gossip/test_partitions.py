@@ -47,6 +47,7 @@ def test_both_sides_of_a_cut_hold_each_other_dead_as_soon_as_a_host_without_powe
 
 @pytest.mark.parametrize("size", [3, 4, 8])
 @pytest.mark.parametrize("can_send", [False, True])
+@pytest.mark.full
 def test_who_hears_nobody_accuses_nobody_and_says_that_it_is_isolated(size: int, can_send: bool) -> None:
     net = Net(size)
     hosts = net.start(size)

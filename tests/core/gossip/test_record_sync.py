@@ -44,6 +44,7 @@ def heard(owner: Host, version: int, *, node: NodeId | None = None, epoch: int =
 @pytest.mark.parametrize("size", [SMALL, LARGE])
 @pytest.mark.parametrize("loss", [0.0, 0.05])
 @pytest.mark.parametrize("count", [2, 5, 32])
+@pytest.mark.full
 def test_a_change_gets_to_everybody_soon(count: int, loss: float, size: int) -> None:
     net = Net(count, loss=loss)
     hosts = net.start(count, settle=10.0)

@@ -701,6 +701,7 @@ async def test_a_cancelled_read_leaves_no_answer_for_the_next(fake: FakeNvml, ch
     assert child.pid == pid
 
 
+@pytest.mark.full
 async def test_readings_that_are_always_cancelled_pile_nothing_up(fake: FakeNvml, child: NvmlChild) -> None:
     await reading(child)
     fake.hang("nvmlDeviceGetCount_v2")

@@ -225,6 +225,7 @@ async def test_what_is_forgotten_is_not_told(checks: Checks) -> None:
     assert checks.checks.checked_seconds_ago == 0.0
 
 
+@pytest.mark.full
 async def test_a_hundred_listeners_cost_next_to_nothing(nursery: trio.Nursery) -> None:
     """A verified run costs one row in one dump per second: under 0.3% of a core for a hundred."""
     found: list[AttemptEvent] = []

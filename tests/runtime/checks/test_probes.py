@@ -107,7 +107,7 @@ async def test_no_request_is_sent_with_a_header_that_cannot_be_expanded(env, cau
     result, request = await answered([OK + b"\r\n"], headers=("X-Key: ${KEY}",), env=env)
     assert (result.passed, request) == (False, b"")
     assert cause in result.summary
-    assert "Injected" not in result.text
+    assert "Injected" not in result.summary + result.output
 
 
 async def commanded(command, cwd, timeout_seconds=PATIENT):
@@ -126,7 +126,10 @@ async def commanded(command, cwd, timeout_seconds=PATIENT):
 )
 async def test_a_command_is_judged_by_its_exit_code(command, text, tmp_path):
     result = await commanded(command, tmp_path)
-    assert (result.text, result.passed) == (text, text.startswith("exit code 0"))
+    assert (": ".join(filter(None, (result.summary, result.output))), result.passed) == (
+        text,
+        text.startswith("exit code 0"),
+    )
 
 
 @pytest.mark.parametrize(("then", "seconds", "summary"), [("true", PATIENT, "exit code 0"), ("yes", 1, "timed out")])
