@@ -101,7 +101,7 @@ class Engine:
             "hosts": [f"unix://{self.home}/api.sock"],
             "deprecated-key-path": str(self.home / "key.json"),
             "default-ulimits": {"nofile": {"Name": "nofile", "Soft": 1024, "Hard": 1024}},
-            "containerd-namespace": self.home.parent.name + self.home.name,
+            "containerd-namespace": (self.home.parent.name + self.home.name).replace("_", "x"),
         }
         (self.home / "daemon.json").write_text(json.dumps(config))
         with open(self.home / "dockerd.log", "ab") as log:

@@ -88,7 +88,7 @@ def test_a_daemon_that_dies_after_it_was_let_in_joins_by_the_same_use_of_its_tok
 
     second.start(*words)
     keys = [path.name for path in (second.data_dir / "trust").iterdir() if path.suffix == ".key"]
-    assert keys == ["node.key"]
+    assert sorted(keys) == ["node.key", "secrets.key"]
     wait_for(lambda: second.call("GET", "/v1/status")["nodes_by_state"] == {"alive": 2})
 
 

@@ -72,6 +72,7 @@ def script_of(blocks: list[Block]) -> str:
 
 def in_general(line: str, home: Path) -> str:
     """Mask the numbers, ids, durations and home directory in a line."""
+    line = re.sub(r"(?<=ago\) by )\S+$", "you", line)
     line = re.sub(r"^(?:>>> )+", "", line.replace(str(home), "/home/you"))
     line = re.sub(r"\b([cj])-[0-9a-z]{10,16}\b", r"\1-ID", line)
     line = re.sub(r"(?:\d+(?:ms|s|m|h))+\b", "#", line)

@@ -248,7 +248,7 @@ def test_a_laptop_reaches_the_page_over_tls_without_giving_the_browser_its_token
         laptop = {"GPULAYER_URL": url, "GPULAYER_CA_FILE": str(tmp_path / "ca.pem"), "GPULAYER_TOKEN": token["token"]}
         with relay(daemon, env=laptop) as opened:
             page.goto(opened["link"])
-            expect(page.get_by_title("Connected to n1 as read")).to_have_text("Live")
+            expect(page.get_by_title("with the role read")).to_have_text("Live")
             assert token["token"] not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
             daemon.kill9()
             expect(page.locator(".banner")).to_contain_text(url)

@@ -135,15 +135,15 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
             (
                 token["id"],
                 token["role"],
-                token.get("user") or "-",
                 _job_of(token),
+                token.get("user") or "-",
                 utc(token["created_at_utc"]),
                 "; ".join(filter(None, (token["label"], _left_of(token)))),
             )
         )
         for token in found
     ]
-    fitted_table(("ID", "ROLE", "USER", "JOB", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
+    fitted_table(("ID", "ROLE", "JOB", "USER", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
 
 
 def _job_of(token: dict[str, Any]) -> str:
