@@ -101,8 +101,6 @@ class _Place(Struct, frozen=True, kw_only=True):
     name: str
     """Such as web.2."""
     node: NodeId
-    user: str | None = None
-    """The job's `Requirements.user`, if the leader or the log was at hand."""
     workdir: str | None = None
 
 
@@ -242,7 +240,7 @@ async def _locate(current: ClusterView, text: str, index: int | None, caller: Ca
     if node is None or not attempt:
         raise Refused(f"{name}.{index} is not on any node of the cluster", hint=hint)
     attempt_id = AttemptId(ReplicaId(job_id, index), attempt)
-    return _Place(attempt=attempt_id, name=f"{name}.{index}", node=node, user=user, workdir=workdir)
+    return _Place(attempt=attempt_id, name=f"{name}.{index}", node=node, workdir=workdir)
 
 
 async def _other_attempt(current: ClusterView, place: _Place, number: int) -> _Place:

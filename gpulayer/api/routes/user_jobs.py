@@ -12,7 +12,7 @@ from gpulayer.model.errors import PermissionDenied
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.job import JobSpec
 
-# The gateway may run as root, and other programs trust whoever listens on a lower port.
+# The gateway may run as root, and other programs assume that only root listens on a lower port.
 UNPRIVILEGED_PORT_MIN = 1024
 
 

@@ -28,7 +28,7 @@ from gpulayer.model.secret import CLUSTER_KEY_ID, AssignedSecret, Sealed, name_o
 from gpulayer.model.trust import Authority
 
 KEY_BYTES = 32
-# Whoever has a backup can test guesses offline. 32 random hexadecimal digits are 128 bits.
+# Anyone with a backup can test guesses offline. 32 random hexadecimal digits are 128 bits.
 KEY_CHARACTERS_MIN = 32
 FILE_KEYS_MAX = 16
 _NODE_KEY_ID = "node"

@@ -6,6 +6,7 @@ import pytest
 
 from gpulayer.files.bundle_pack import PackedBundle
 from gpulayer.files.bundle_scan import scan
+from tests.integration.daemon import wait_for
 
 WAITING = {"command": ["serve", "--key", "private"], "labels": {"nowhere": "1"}}
 
@@ -151,6 +152,6 @@ def test_an_expired_token_is_refused_and_its_stream_ends(daemon):
     while stream.fp.read1():
         pass
     connection.close()
-    time.sleep(max(0.0, made["expires_at_utc"] - time.time()))
+    wait_for(lambda: time.time() >= made["expires_at_utc"], seconds=1, what="the stream ended before the expiry")
     refused = daemon.ask("GET", "/v1/jobs", role="", headers=headers)
     assert (refused.status, "expired" in refused.json["message"]) == (401, True)
