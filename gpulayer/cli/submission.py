@@ -115,7 +115,7 @@ def _is_local(target: Literal["remote", "local"] | None, connection: DaemonChoic
         return False
     from gpulayer.client.address import UnixSocket
     from gpulayer.client.discovery import find_address
-    from gpulayer.client.exchange import login_hint
+    from gpulayer.client.http_common import login_hint
     from gpulayer.client.system_daemon import no_access
 
     address = find_address(connection.url, connection.data_dir, os.environ)

@@ -29,8 +29,8 @@ from gpulayer.client import calls, cluster_calls, hands_on, job_calls
 from gpulayer.client.aio_transport import AsyncTransport
 from gpulayer.client.calls import Call, Document, Feed, job_path
 from gpulayer.client.discovery import find_address
-from gpulayer.client.exchange import READY_SECONDS_MAX
 from gpulayer.client.exec_result import ExecResult
+from gpulayer.client.http_common import READY_SECONDS_MAX
 from gpulayer.client.session import Session
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait

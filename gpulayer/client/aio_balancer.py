@@ -76,9 +76,9 @@ class Balancer:
         if (pool := self._pool) is None:
             hint = "use async with gl.aio.Balancer(job) as balancer"
             raise Refused(f"the balancer of job {self._job.name} has not been entered", hint=hint)
-        demand, seconds, earlier = pool.demand(body, session), seconds_at_most(timeout), sys.exception()
+        hints, seconds, earlier = pool.hints(body, session), seconds_at_most(timeout), sys.exception()
         with anyio.move_on_after(seconds):
-            while (lease := pool.take(demand)) is None:
+            while (lease := pool.take(hints)) is None:
                 await self._changed.wait()
         if lease is None:
             raise pool.timeout(seconds)

@@ -19,7 +19,7 @@ from anyio.abc import SocketAttribute
 from gpulayer.client.address import Address, UnixSocket
 from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
-from gpulayer.client.exchange import (
+from gpulayer.client.http_common import (
     ANSWER_BYTES_MAX,
     ANSWER_SECONDS_MAX,
     CONNECT_SECONDS_MAX,

@@ -79,10 +79,10 @@ class Balancer:
         `prefix` reads the prompt from `body`, the request's JSON. A connection error in the block ejects the endpoint
         for a while, and is raised. Raises WaitTimeout if no replica is ready within `timeout` seconds, and JobEnded.
         """
-        demand, seconds, earlier = self._pool.demand(body, session), seconds_at_most(timeout), sys.exception()
+        hints, seconds, earlier = self._pool.hints(body, session), seconds_at_most(timeout), sys.exception()
         deadline = time.monotonic() + seconds
         with self._changed:
-            while (lease := self._pool.take(demand)) is None:
+            while (lease := self._pool.take(hints)) is None:
                 if (left := deadline - time.monotonic()) <= 0:
                     raise self._pool.timeout(seconds)
                 self._changed.wait(min(left, threading.TIMEOUT_MAX))

@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 
 from msgspec import Struct
 
-from gpulayer.client.exchange import NoAnswer
+from gpulayer.client.http_common import NoAnswer
 from gpulayer.client.waits import JobWaits
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
 from gpulayer.model.redaction import WithSecrets

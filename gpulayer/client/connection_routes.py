@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar
 
 from gpulayer.client.address import Address, Secure, Trust, not_logged_in
-from gpulayer.client.exchange import CONNECT_SECONDS_MAX, request_headers
+from gpulayer.client.http_common import CONNECT_SECONDS_MAX, request_headers
 from gpulayer.model.errors import GpulayerError, InvalidRequest, PermissionDenied
 from gpulayer.model.redaction import WithSecrets
 

@@ -17,9 +17,9 @@ import msgspec
 from gpulayer.client import job_calls
 from gpulayer.client.calls import Document, Feed
 from gpulayer.client.waits import ENDED_STATES, ended
-from gpulayer.core.gateway.balancer import Balancer, Demand, Lease
-from gpulayer.core.gateway.demand import demand_of
+from gpulayer.core.gateway.balancer import Balancer, Lease, RoutingHints
 from gpulayer.core.gateway.ejection import Ejection
+from gpulayer.core.gateway.request_body import routing_hints
 from gpulayer.model.errors import (
     GpulayerError,
     InvalidRequest,
@@ -103,22 +103,22 @@ class EndpointPool:
     def close(self) -> None:
         self.end = Refused(f"the balancer of job {self._job_name} is closed", hint="create a new Balancer")
 
-    def demand(self, body: Body, session: str | None) -> Demand:
+    def hints(self, body: Body, session: str | None) -> RoutingHints:
         """Return what the policy needs to know about a request. This reads no state that changes."""
         policy = self._balancer.policy
         if session is not None and not isinstance(session, str):
             raise InvalidRequest(f"session: expected a string, not {type(session).__name__}", field="session")
         content = _encoded(body) if policy in ("prefix", "session") else b""
-        return demand_of(policy, content, session.encode(errors="replace") if session else None)
+        return routing_hints(policy, content, session.encode(errors="replace") if session else None)
 
-    def take(self, demand: Demand) -> Lease | None:
+    def take(self, hints: RoutingHints) -> Lease | None:
         """Choose an endpoint, or return None if none is listed. An ejected one is used only if all are ejected."""
         if self.end is not None:
             raise self.end.with_traceback(None)
         now = self._clock()
         for key in self._ejection.due(now):
             self._ejection.probed(key, now, is_reachable=True)  # the next request is the probe
-        choose = partial(self._balancer.choose, demand, is_partial=self._is_partial)
+        choose = partial(self._balancer.choose, hints, is_partial=self._is_partial)
         return choose(self._ejection.excluded) or choose()
 
     def first_byte(self, lease: Lease) -> None:

@@ -10,7 +10,7 @@ import socket
 import ssl
 
 from gpulayer.client.address import Secure
-from gpulayer.client.exchange import CONNECT_SECONDS_MAX, error_in, not_connected
+from gpulayer.client.http_common import CONNECT_SECONDS_MAX, error_in, not_connected
 from gpulayer.model.errors import GpulayerError, Unreachable
 
 PATH = "/v1/ca"

@@ -14,7 +14,7 @@ from typing import Any
 
 import h11
 
-from gpulayer.client.exchange import ANSWER_SECONDS_MAX, encoded, error_in
+from gpulayer.client.http_common import ANSWER_SECONDS_MAX, encoded, error_in
 from gpulayer.client.transport import Transport
 from gpulayer.model.errors import Unreachable
 from gpulayer.model.session import HEARTBEAT_SECONDS, PAYLOAD_BYTES_MAX, WINDOW_BYTES, Frame, FrameReader, Kind
@@ -39,7 +39,7 @@ class Session:
         fields = {**headers, "Content-Type": "application/json", "Transfer-Encoding": "chunked"}
         self._unsent = bytearray(self._http.send(h11.Request(method="POST", target=path, headers=list(fields.items()))))
         self._write(encoded(body) + b"\n")
-        self._heard_at = time.monotonic()
+        self._last_seen_at = time.monotonic()
         try:
             while self._status != 200:
                 self._exchange((), None)
@@ -103,7 +103,7 @@ class Session:
         ready = dict(poll.poll(1000 * min(HEARTBEAT_SECONDS, HEARTBEAT_SECONDS if seconds is None else seconds)))
         if ready.pop(own, 0):
             self._transfer()
-        if time.monotonic() - self._heard_at > SILENCE_SECONDS_MAX:
+        if time.monotonic() - self._last_seen_at > SILENCE_SECONDS_MAX:
             raise _lost(f"the daemon has sent nothing for {SILENCE_SECONDS_MAX:g}s")
         return list(ready)
 
@@ -117,7 +117,7 @@ class Session:
             self._unsent.clear()  # the result may still be waiting to be read
         try:
             self._http.receive_data(self._socket.recv(PAYLOAD_BYTES_MAX))
-            self._heard_at = time.monotonic()
+            self._last_seen_at = time.monotonic()
             while (event := self._http.next_event()) is not h11.NEED_DATA and not self._take(event):
                 pass
         except _WOULD_BLOCK:

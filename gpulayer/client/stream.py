@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gpulayer.client.calls import Feed
-from gpulayer.client.exchange import NoAnswer
+from gpulayer.client.http_common import NoAnswer
 from gpulayer.model.errors import GpulayerError, Unreachable, WaitTimeout
 
 # The daemon sends a keepalive every 15 s. Three missed ones mean that it is gone.

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar
 from gpulayer.client import calls, cluster_calls, job_calls
 from gpulayer.client.calls import Call, Document, Feed, job_path
 from gpulayer.client.discovery import find_address
-from gpulayer.client.exchange import READY_SECONDS_MAX
 from gpulayer.client.exec_result import ExecResult
+from gpulayer.client.http_common import READY_SECONDS_MAX
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.transport import Transport
 from gpulayer.client.waits import UntilEnded, UntilReady, forgotten, seconds_at_most, seconds_to_wait

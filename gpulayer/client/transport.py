@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, TypeVar, assert_never
 from gpulayer.client.address import Address, Loopback, Secure, UnixSocket
 from gpulayer.client.calls import Call, Feed
 from gpulayer.client.connection_routes import Route, Routes, wrong_authority
-from gpulayer.client.exchange import (
+from gpulayer.client.http_common import (
     ANSWER_BYTES_MAX,
     ANSWER_SECONDS_MAX,
     NoAnswer,

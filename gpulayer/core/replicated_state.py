@@ -329,14 +329,14 @@ class ReplicatedState:
                 outputs = _outputs(self.state, applied)
                 self._recent.append(self.state)
                 self.state = applied.state
-                self._look_for_plan(entry)
+                self._record_plan(entry)
                 self._events += outputs
                 # The tip produced the same events. Do not emit them twice.
                 del self._tip_events[: len(outputs)]
             while self._pending and self._pending[0].index <= entry.index:
                 self._answer(self._pending.popleft(), entry.term)
 
-    def _look_for_plan(self, entry: Entry) -> None:
+    def _record_plan(self, entry: Entry) -> None:
         """Record the entry that was just applied if it is a plan whose base state is available."""
         planned_at = self.state.planned_at
         if planned_at == self._recent[-1].planned_at:

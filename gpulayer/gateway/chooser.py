@@ -75,7 +75,7 @@ class _Link(BatchingConnection):
         leases = self._leases
         match message:
             case wire.Choose() if message.ticket not in leases:
-                lease = balancer.choose(message.demand, message.excluded)
+                lease = balancer.choose(message.hints, message.excluded)
                 if lease is None:
                     self.send(wire.Chosen(message.ticket, None, 0))
                 else:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec import Struct
 
-from gpulayer.core.gateway.balancer import Demand, Lease
+from gpulayer.core.gateway.balancer import Lease, RoutingHints
 from gpulayer.gateway.connection import Connection, dial
 from gpulayer.gateway.loop import Loop
 from gpulayer.model.address import Address
@@ -85,7 +85,7 @@ class Dialer:
 
 class ChooserLink(BatchingConnection):
     __slots__ = (
-        *("_context", "_has_timer", "_heard_at", "_on_closed", "_open_tickets", "_questions", "_reader"),
+        *("_context", "_has_timer", "_last_seen_at", "_on_closed", "_open_tickets", "_questions", "_reader"),
         *("_used_at", "is_responsive"),
     )
 
@@ -101,14 +101,14 @@ class ChooserLink(BatchingConnection):
         self._questions: dict[int, tuple[float, Answer]] = {}
         self._open_tickets: set[int] = set()
         self._has_timer = False
-        self._heard_at = self._used_at = loop.now
+        self._last_seen_at = self._used_at = loop.now
         self.send(wire.Open(job))
 
-    def choose(self, demand: Demand, excluded: frozenset[str], answer: Answer) -> int:
+    def choose(self, hints: RoutingHints, excluded: frozenset[str], answer: Answer) -> int:
         """Ask for a replica and return the ticket. `answer` is called later, unless the ticket is released first."""
         ticket = self._new_ticket()
         self._questions[ticket] = self.loop.now + ANSWER_SECONDS, answer
-        self.send(wire.Choose(ticket, demand, excluded))
+        self.send(wire.Choose(ticket, hints, excluded))
         if not self._has_timer:
             self._has_timer = True
             self.loop.later(ANSWER_SECONDS, self._give_up)
@@ -157,7 +157,7 @@ class ChooserLink(BatchingConnection):
         self.deadline = self.loop.now + PING_SECONDS
 
     def received(self, data: bytes) -> None:
-        self._heard_at, self.is_responsive = self.loop.now, True
+        self._last_seen_at, self.is_responsive = self.loop.now, True
         try:
             for message in self._reader.feed(data):
                 if isinstance(message, wire.Chosen) and (question := self._questions.pop(message.ticket, None)):
@@ -168,7 +168,7 @@ class ChooserLink(BatchingConnection):
     def expire(self) -> None:
         now = self.loop.now
         is_unused = not self._open_tickets and now - self._used_at > UNUSED_SECONDS
-        if not self.is_open or now - self._heard_at > SILENCE_SECONDS or is_unused:
+        if not self.is_open or now - self._last_seen_at > SILENCE_SECONDS or is_unused:
             self.close()
         else:
             self.opened()

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
-from gpulayer.core.gateway.demand import demand_of, model_of_json, model_of_multipart
+from gpulayer.core.gateway.request_body import model_of_json, model_of_multipart, routing_hints
 from gpulayer.core.gateway.traffic import Failure, TrafficMeter
 from gpulayer.gateway import rewrite
 from gpulayer.gateway.client import Client
@@ -48,7 +48,7 @@ class Exchange(Call):
             "_was_sent",
             "_is_tunnel",
             "_left",
-            "_look_at",
+            "_check_at",
         ),
         *("_request", "_response", "_response_chunks", "_response_left", "_stripped", "_upstream", "awaits_body"),
     )
@@ -66,7 +66,7 @@ class Exchange(Call):
         self._left = request.length
         self._chunks = ChunkedBody() if request.length == CHUNKED else None
         self._body: list[bytes] = []
-        self._buffered = self._look_at = 0
+        self._buffered = self._check_at = 0
         # The response.
         self._upstream: Upstream | None = None
         self._response: ResponseHead | None = None
@@ -152,7 +152,7 @@ class Exchange(Call):
         self._stripped = b"" if service.spec.keeps_prefix else destination.prefix
         body = b"" if self.awaits_body else self._joined()
         policy = service.spec.policy
-        self.demand = demand_of(policy, body, request.header(b"x-session-id") if policy == "session" else None)
+        self.hints = routing_hints(policy, body, request.header(b"x-session-id") if policy == "session" else None)
         return service.begin(self)
 
     def _route_by_body(self) -> Destination | Reply | None:
@@ -166,8 +166,8 @@ class Exchange(Call):
         if model is None and (content_type := request.header(b"content-type"))[:10].lower() == b"multipart/":
             # A form's model may come before a huge file. Looking at doubling sizes keeps the search linear.
             size = self._buffered
-            if not self.awaits_body or size >= self._look_at:
-                self._look_at = min(2 * size, MODEL_BYTES_MAX)
+            if not self.awaits_body or size >= self._check_at:
+                self._check_at = min(2 * size, MODEL_BYTES_MAX)
                 model = model_of_multipart(self._joined(), content_type)
         if model is None:
             if size > MODEL_BYTES_MAX:

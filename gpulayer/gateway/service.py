@@ -14,7 +14,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from gpulayer.core.gateway.balancer import NO_DEMAND, Balancer, Demand, Lease
+from gpulayer.core.gateway.balancer import NO_HINTS, Balancer, Lease, RoutingHints
 from gpulayer.core.gateway.ejection import Ejection
 from gpulayer.core.gateway.load import LoadMeter
 from gpulayer.core.gateway.traffic import TrafficMeter
@@ -60,12 +60,12 @@ class Context:
 class Call:
     """One HTTP request or TCP connection on its way to a replica."""
 
-    __slots__ = ("arrived_at", "demand", "lease", "model", "replica", "sent_at", "service", "ticket")
+    __slots__ = ("arrived_at", "hints", "lease", "model", "replica", "sent_at", "service", "ticket")
 
     def __init__(self) -> None:
         self.service: Service | None = None
         """Set between `Service.begin` and `Service.end`."""
-        self.demand: Demand = NO_DEMAND
+        self.hints: RoutingHints = NO_HINTS
         self.replica: int | None = None
         """The index of the only replica that may serve it."""
         self.model: str | None = None
@@ -218,12 +218,12 @@ class Service:
             self._hold(call)
             return
         chooser = self._chooser
-        if chooser is not None and may_ask and call.replica is None and self.balancer.needs_global_view(call.demand):
+        if chooser is not None and may_ask and call.replica is None and self.balancer.needs_global_view(call.hints):
             link = self._link or self._connect(chooser)
             if link is not None and link.is_responsive:
-                call.ticket = link.choose(call.demand, excluded, partial(self._chosen, call))
+                call.ticket = link.choose(call.hints, excluded, partial(self._chosen, call))
                 return
-        lease = self.balancer.choose(call.demand, excluded, is_partial=chooser is not None)
+        lease = self.balancer.choose(call.hints, excluded, is_partial=chooser is not None)
         assert lease is not None
         if self._link is not None:
             call.ticket = self._link.placed(lease)

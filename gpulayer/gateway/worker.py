@@ -51,7 +51,7 @@ class Worker:
         chooser: socket.socket | None = None,
     ) -> None:
         """The sockets are listening. The working directory holds the control socket."""
-        self.is_told_to_retire = False
+        self.is_retiring_on_request = False
         self.loop = loop = Loop(lambda text: self._notify("internal_error", traceback=text))
         self._settings, self._index, self._port = settings, index, http.getsockname()[1]
         self._http = http
@@ -159,7 +159,7 @@ class Worker:
             service.tick()
         is_needless = self._daemon is None and self._updates and not self.router.services
         if self._exit_at is None:
-            if self.is_told_to_retire or is_needless or not os.path.exists(self._control_name):
+            if self.is_retiring_on_request or is_needless or not os.path.exists(self._control_name):
                 self._retire()
         elif not self.clients.open or self.loop.now >= self._exit_at:
             self._report()

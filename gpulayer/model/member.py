@@ -56,11 +56,11 @@ class Member(Struct, frozen=True, kw_only=True):
     protocol: tuple[int, int] = (1, 1)
     version: tuple[int, int] = (0, 0)
     """The announced (gc_version, max_version) of its record."""
-    heard_at: float = 0.0
+    last_seen_at: float = 0.0
     """When the last authenticated packet or frame arrived directly from this run; 0.0 if none has."""
     changed_at: float = 0.0
     """When its state last changed on this node."""
-    doubted_at: float = 0.0
+    suspected_at: float = 0.0
     """When it was last suspected. For a suspect or dead member, this is the start of its silence."""
 
     @property

@@ -113,10 +113,10 @@ class Facade:
         self.bundles = BundleFetcher(chunks, config.name, self.table, partial(ask_node, self))
         self.uploads = Uploads()
         self.traffic_totals = TrafficTotals()
-        self.activity, self.replica_gpu_use = monitor.exchange.activity, monitor.replica_gpu_use
+        self.activity, self.replica_gpu_use = monitor.reporter.activity, monitor.replica_gpu_use
         self.measurements = monitor.history
         self.job_series = SeriesCollector(
-            monitor.history, table=self.table, holdings=monitor.exchange.holdings, ask=partial(ask_node, self)
+            monitor.history, table=self.table, holdings=monitor.reporter.holdings, ask=partial(ask_node, self)
         ).job_series
         self.service_counts, self.restart_total = ServiceCounts(lambda: context.orders), RestartTotal()
         self.leader_counts: LeaderCounts = context.raft.counts
@@ -153,10 +153,10 @@ class Facade:
 
     def log_status(self) -> LogStatus | None:
         raft = self._context.raft
-        agreement, store = raft.agreement, raft.store
-        if agreement is None or store is None:
+        replicated, store = raft.replicated, raft.store
+        if replicated is None or store is None:
             return None
-        consensus, stats, now = agreement.consensus, store.stats(), trio.current_time()
+        consensus, stats, now = replicated.consensus, store.stats(), trio.current_time()
         return LogStatus(
             role="failed" if raft.failed is not None else consensus.role,
             last_index=consensus.log.last,
@@ -176,15 +176,15 @@ class Facade:
         )
 
     @property
-    def disowned(self) -> str:
-        return self._context.mesh.disowned if self._context.mesh is not None else ""
+    def removal_notice(self) -> str:
+        return self._context.mesh.removal_notice if self._context.mesh is not None else ""
 
     @property
     def running_here(self) -> int:
         return sum(status.state != "ended" for status in self._agent.statuses().values())
 
     def end_all_here(self) -> None:
-        assert self.disowned, "only a removed node may drop its assignments"
+        assert self.removal_notice, "only a removed node may drop its assignments"
         if self._context.leader_session is not None:
             self._context.leader_session.forget_orders()
 
@@ -241,7 +241,7 @@ class Facade:
                 records={self.node_id: self._own_record.now()},
                 registry={id: node.name for id, node in self.state.nodes.items()},
                 now=trio.current_time(),
-                heard_at=trio.current_time(),
+                last_seen_at=trio.current_time(),
                 is_isolated=False,
                 leader=self.node_id if self._context.leads else None,
             )
@@ -268,7 +268,7 @@ class Facade:
             found.append(f"voter: storage failed: {raft.failed.message}")
         elif raft.leads and raft.store is not None and raft.store.disk_low:
             found.append(f"the disk of {self._data.path} is nearly full: new work is refused until space is freed")
-        elif self._says_of_itself(DISK_LOW):
+        elif self._own_report(DISK_LOW):
             found.append(
                 f"the disk of {self._data.path} is nearly full: this node gets no new replicas until space is freed"
             )
@@ -281,7 +281,7 @@ class Facade:
             found += self._context.mesh.warnings
         return tuple(found)
 
-    def _says_of_itself(self, flag: int) -> bool:
+    def _own_report(self, flag: int) -> bool:
         own = self._context.mesh.gossip.member(self.node_id) if self._context.mesh is not None else None
         return own is not None and bool(own.flags & flag)
 
@@ -290,8 +290,8 @@ class Facade:
         raft = self._context.raft
         if raft.failed is not None and self._is_stuck:
             return f"storage failed: {raft.failed.message}"
-        if (mesh := self._context.mesh) is not None and mesh.disowned:
-            return mesh.disowned
+        if (mesh := self._context.mesh) is not None and mesh.removal_notice:
+            return mesh.removal_notice
         return "" if self.is_ready else "starting"
 
     @property
@@ -416,14 +416,14 @@ class Facade:
 
     async def hand_over(self) -> None:
         raft = self._context.raft
-        agreement = raft.agreement
-        if agreement is None:
+        replicated = raft.replicated
+        if replicated is None:
             return
-        if agreement.consensus.config.electors == {self.node_id}:
-            await self._give_the_vote_away(agreement.consensus.config.learners)
+        if replicated.consensus.config.electors == {self.node_id}:
+            await self._give_the_vote_away(replicated.consensus.config.learners)
         with trio.move_on_after(HAND_OVER_SECONDS):
             while raft.status.value.role == "leader":
-                if self.node_id in agreement.consensus.config.voters:
+                if self.node_id in replicated.consensus.config.voters:
                     raft.hand_over()  # retried: a transfer may be in progress, or the successor busy
                 with trio.move_on_after(HAND_OVER_AGAIN_SECONDS):
                     await raft.status.wait_for(lambda status: status.role != "leader")

@@ -44,7 +44,7 @@ from gpulayer.node.bootstrap import bootstrap, raise_level_if_only_member
 from gpulayer.node.bundle_upkeep import evict_chunks, restore_copies
 from gpulayer.node.config import Config, DeviceOwner
 from gpulayer.node.gateway.catalog_store import CatalogStore
-from gpulayer.node.gateway.supervisor import Gateway
+from gpulayer.node.gateway.manager import Gateway
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.leader.placeable import Placeable
 from gpulayer.node.leader.planning import Planning
@@ -117,7 +117,7 @@ class Daemon:
             data.node_id, raft, to_self=lambda frame: self._router.route_frame(self._run, frame)
         )
         self._placeable = Placeable(self._node, self._context, table=lambda: self.facade.table())
-        self._planning = Planning(raft, tell=lambda text: self._own_events.report_plan_difference(text))
+        self._planning = Planning(raft, report=lambda text: self._own_events.report_plan_difference(text))
         raft.callbacks = replace(
             raft.callbacks,
             on_plan=self._planning.audit,
@@ -129,7 +129,7 @@ class Daemon:
         self._certificates = Certificates(node=self._node, config=config, files=self._trust, context=self._context)
 
         self._agent = Agent(self._node, config.advertise)
-        self._agent_loop = AgentLoop(self._agent, perform=self._perform, on_stepped=lambda: self._own_record.say())
+        self._agent_loop = AgentLoop(self._agent, perform=self._perform, on_stepped=lambda: self._own_record.publish())
         self._reports: list[LogReport] = []
         self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
         cards = pci_gpus()
@@ -148,7 +148,7 @@ class Daemon:
             ),
             locks=DeviceLocks(_lock_directory(), owner.data_dir),
             assigned=self._assigned_devices,
-            changed=lambda: self._own_record.say(),
+            changed=lambda: self._own_record.publish(),
             cards=cards,
             attempts_found=self._attempts_found,
         )
@@ -175,10 +175,10 @@ class Daemon:
             tethered=config.tethered,
             provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
             engine=config.containers,
-            engine_changed=lambda: self._own_record.say(),
+            engine_changed=lambda: self._own_record.publish(),
             # A local run is its user's own process.
             accounts=AccountSettings() if config.tethered else config.accounts,
-            accounts_changed=lambda: self._own_record.say(),
+            accounts_changed=lambda: self._own_record.publish(),
             report=self._report,
             count_check=lambda attempt, outcome: self.facade.service_counts.checked(attempt, outcome),
         )
@@ -196,7 +196,7 @@ class Daemon:
             accounts=self._supervisor.accounts,
             unenforced=self._supervisor.limit_groups.unenforced,
             context=self._context,
-            on_said=self._bump,
+            on_published=self._bump,
         )
         self._own_events = NodeEvents(events, node=self._node, name=config.name, epoch=data.epoch)
         self._catalogs = CatalogStore(data.path)
@@ -255,7 +255,7 @@ class Daemon:
                 self._certificates,
                 self._events,
                 self._take_catalog,
-                self._monitor.exchange,
+                self._monitor.reporter,
                 nursery,
             )
             if sockets.port is not None:
@@ -428,8 +428,8 @@ class Daemon:
     @property
     def _is_alone(self) -> bool:
         """Whether this node is the only voter."""
-        agreement = self._context.raft.agreement
-        return agreement is not None and agreement.consensus.config.voters == {self._node}
+        replicated = self._context.raft.replicated
+        return replicated is not None and replicated.consensus.config.voters == {self._node}
 
     async def _bootstrap(self, *, with_peers: bool) -> None:
         async def detect_devices() -> None:
@@ -480,7 +480,7 @@ class Daemon:
 
     def _leader_changed(self, leader: NodeId | None) -> None:
         self._leadership.leader_changed(leader)
-        self._monitor.exchange.leader_changed()
+        self._monitor.reporter.leader_changed()
 
     def _take_catalog(self, given: CatalogGiven) -> None:
         self._catalogs.take(given)
@@ -518,7 +518,7 @@ class Daemon:
     def _members_changed(self, config: LogConfig, has_log: bool) -> None:
         if self._context.raft_peers is not None:
             self._context.raft_peers.members_changed(config, has_log)
-        self._own_record.say()
+        self._own_record.publish()
 
     # --- assignments and reports ------------------------------------------------------------------------------------
 

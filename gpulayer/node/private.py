@@ -63,7 +63,9 @@ def main(words: Sequence[str]) -> int:
     try:
         _serve(load_config(UpOptions(data_dir=words[0] if words else None), os.environ, uid=os.getuid()))
     except GpulayerError as error:
-        _tell({"error": {"kind": error.default_code, "code": error.code, "message": error.message, "hint": error.hint}})
+        _report(
+            {"error": {"kind": error.default_code, "code": error.code, "message": error.message, "hint": error.hint}}
+        )
         return 1
     return 0
 
@@ -72,7 +74,7 @@ def _serve(config: Config) -> None:
     configure_logs(config.log_format, least=logging.WARNING)
     with open_private_dir(config.data_dir) as data:
         try:
-            _tell({"directory": str(data.path)})
+            _report({"directory": str(data.path)})
             private = replace(
                 config,
                 data_dir=data.path,
@@ -116,7 +118,7 @@ async def _until_the_end(node: Facade, *, data_dir: Path) -> None:
         asked, parent_gone = trio.Event(), trio.Event()
         nursery.start_soon(_wait_for_parent, asked, parent_gone)
         nursery.start_soon(_wait_for_signal, asked)
-        nursery.start_soon(_tell_ready, node, data_dir)
+        nursery.start_soon(_report_ready, node, data_dir)
         await asked.wait()
         try:
             await _stop_all(node)
@@ -145,11 +147,11 @@ async def _wait_for_signal(asked: trio.Event) -> None:
             asked.set()
 
 
-async def _tell_ready(node: Facade, data_dir: Path) -> None:
+async def _report_ready(node: Facade, data_dir: Path) -> None:
     seen = 0
     while node.not_ready:
         seen = await node.wait_for_change(seen)
-    _tell({"ready": True})
+    _report({"ready": True})
     # In the background, so that the job does not wait for the cleanup of earlier runs.
     await trio.to_thread.run_sync(remove_leftovers, data_dir, abandon_on_cancel=True)
 
@@ -165,7 +167,7 @@ async def _stop_all(node: Facade) -> None:
         await node.wait_for_change(seen)
 
 
-def _tell(document: object) -> None:
+def _report(document: object) -> None:
     with suppress(BrokenPipeError):  # the parent has exited, which stdin reports too
         os.write(sys.stdout.fileno(), json.dumps(document).encode() + b"\n")
 

@@ -94,7 +94,7 @@ class Channel:
         connection.unsent += encoded[sent:]
         self._flush(connection)
 
-    def tell_all(self, event: Json) -> None:
+    def broadcast(self, event: Json) -> None:
         for connection in list(self._connections.values()):
             self._send(connection, event)
 

@@ -257,7 +257,7 @@ class Shim:
             self._sweep()
         if self._unkillable_at is not None and now >= self._unkillable_at:
             self._unkillable_at = now + UNKILLABLE_AGAIN_SECONDS
-            self._channel.tell_all({"event": "unkillable", "pids": [stat.pid for stat in self._tree()]})
+            self._channel.broadcast({"event": "unkillable", "pids": [stat.pid for stat in self._tree()]})
 
     def _seconds_to_wait(self) -> float | None:
         """Return the poll timeout: None unless a start or stop is in progress, so that an idle shim never wakes."""
@@ -650,7 +650,7 @@ class Shim:
             engine_error=error,
         )
         assert self._last_exit is not None
-        self._channel.tell_all({"event": "exited", **self._last_exit})
+        self._channel.broadcast({"event": "exited", **self._last_exit})
         if not run.stop_signal:
             container.send(self._attempt.stop_signal)
         self._kill_within(LEFTOVER_GRACE_SECONDS_MAX)  # the engine's helpers are not signalled, as they clean up
@@ -734,7 +734,7 @@ class Shim:
             left=[stat for stat in left if not tree.is_of_session(stat.pid)],
         )
         assert self._last_exit is not None
-        self._channel.tell_all({"event": "exited", **self._last_exit})
+        self._channel.broadcast({"event": "exited", **self._last_exit})
         if left and not self._is_killing:
             # During a stop, the main process's group already got the signal, and a second one may force an exit.
             unsignalled = [stat for stat in left if not run.stop_signal or stat.pgrp != run.pid]
@@ -797,7 +797,7 @@ class Shim:
             self._close_run(run)
         if run is not None or was_stopping or self._owes_gone:
             self._owes_gone = False
-            self._channel.tell_all({"event": "gone", "run": self._last_run})
+            self._channel.broadcast({"event": "gone", "run": self._last_run})
         if self._terminating:
             self._leaving = True
         elif run is not None and not run.is_last:

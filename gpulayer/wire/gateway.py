@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec import Struct
 
-from gpulayer.core.gateway.balancer import Demand
+from gpulayer.core.gateway.balancer import RoutingHints
 from gpulayer.model.gateway import GatewayKey, Route, ServiceLoad
 from gpulayer.model.ids import JobId
 from gpulayer.model.traffic import Traffic
@@ -94,7 +94,7 @@ class Open(_LinkMessage, frozen=True, tag=0):
 
 class Choose(_LinkMessage, frozen=True, tag=1):
     ticket: int
-    demand: Demand
+    hints: RoutingHints
     excluded: frozenset[str]
 
 

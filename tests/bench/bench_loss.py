@@ -45,7 +45,7 @@ AWAY_SECONDS = 20.0
 PAUSED_SECONDS = 2.0
 LEADERS, LEADERS_SECONDS = 5, 60.0
 STUCK_JOBS = 1000
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 KINDS = ("port", "no port", "batch")
 
 Found = dict[str, list[float]]
@@ -96,7 +96,7 @@ def unmoved(cluster: Cluster, work: Work, asked: Node, found: Found) -> Iterator
     least, is_over = [len(before["port"])], threading.Event()
 
     def look() -> None:
-        while not is_over.wait(LOOK_SECONDS):
+        while not is_over.wait(POLL_SECONDS):
             with suppress(Answered, OSError):
                 least[0] = min(least[0], len(asked.endpoints(work.jobs["port"])))
 

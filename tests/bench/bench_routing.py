@@ -5,7 +5,7 @@ and `documents` (single questions about documents of unequal popularity). Each l
 `input_length`, `output_length` and `hash_ids` (one for each 512 prompt tokens). The default is $GPULAYER_MOONCAKE, or
 shared/data/mooncake/conversation_trace.jsonl next to this repository.
 
-Each request becomes a chat completion body, which the product's `demand_of` and `Balancer` route to the replicas of
+Each request becomes a chat completion body, which the product's `routing_hints` and `Balancer` route to the replicas of
 inference_model.py. The balancer is not told the size of their caches. Requests enter at a random gateway. A chooser is
 gateway 0: the others wait a round trip for its choice, and it learns of their first tokens and ends half a trip late.
 """
@@ -24,8 +24,8 @@ from functools import lru_cache
 from pathlib import Path
 from random import Random
 
-from gpulayer.core.gateway.balancer import NO_DEMAND, Balancer, Demand, Lease
-from gpulayer.core.gateway.demand import demand_of
+from gpulayer.core.gateway.balancer import NO_HINTS, Balancer, Lease, RoutingHints
+from gpulayer.core.gateway.request_body import routing_hints
 from gpulayer.model.gateway import Policy, Target
 from gpulayer.model.replica import Endpoint
 from tests.bench.inference_model import BLOCK_TOKENS, BlockCache, Clock, Generation, Replica
@@ -39,7 +39,7 @@ class Request:
     blocks: list[int]
     input_tokens: int
     output_tokens: int
-    demand: Demand = NO_DEMAND
+    hints: RoutingHints = NO_HINTS
 
 
 @dataclass(frozen=True)
@@ -131,7 +131,7 @@ def simulate(
         if isinstance(balancer, Baseline):
             lease = balancer.choose(request)
         else:
-            lease = balancer.choose(request.demand, is_partial=rule.gateways > 1 and not rule.has_chooser)
+            lease = balancer.choose(request.hints, is_partial=rule.gateways > 1 and not rule.has_chooser)
 
         def on_first_token(cached_tokens: int) -> None:
             waits.append(clock.now - request.seconds)
@@ -218,7 +218,7 @@ def prepared(requests: list[Request], speed: float = 1.0) -> list[Request]:
     """Return the requests in order of arrival, each with its demand."""
     for request in requests:
         request.seconds /= speed
-        request.demand = demand_of("prefix", body_of(request), None)
+        request.hints = routing_hints("prefix", body_of(request), None)
     return sorted(requests, key=lambda request: request.seconds)
 
 
@@ -226,15 +226,15 @@ def report_cpu() -> None:
     """Print the CPU time to route distinct prompts of 1 KB that begin with the same 300 bytes."""
     bodies = [b'{"messages": [{"content": "%s"}]}' % (b"s" * 300 + b"%07d" % n * 100) for n in range(20_000)]
     started = time.process_time()
-    demands = [demand_of("prefix", body, None) for body in bodies]
+    hint_lists = [routing_hints("prefix", body, None) for body in bodies]
     print(f"demand_of: {(time.process_time() - started) / len(bodies) * 1e6:.1f} µs")
     for policy, replicas in (("least", 8), ("prefix", 2), ("prefix", 8), ("prefix", 200)):
         balancer = Balancer(policy)
         balancer.set_targets(targets_of(replicas))
         started = time.process_time()
-        for demand in demands:
-            balancer.release(balancer.choose(demand))
-        micros = (time.process_time() - started) / len(demands) * 1e6
+        for hints in hint_lists:
+            balancer.release(balancer.choose(hints))
+        micros = (time.process_time() - started) / len(hint_lists) * 1e6
         print(f"choose and release, {policy}, {replicas} replicas: {micros:.1f} µs")
 
 

@@ -131,7 +131,7 @@ class CrowdedFacade(Facade):
                 records=self._records,
                 registry=names,
                 now=now,
-                heard_at=now,
+                last_seen_at=now,
                 is_isolated=False,
                 leader=first,
             )

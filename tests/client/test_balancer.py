@@ -33,7 +33,7 @@ def pool_of(policy: str = "least", clock: Callable[[], float] = lambda: 0.0) -> 
 
 
 def requested(pool: EndpointPool, body: object = None, error: BaseException | None = None) -> str:
-    lease = pool.take(pool.demand(body, None))
+    lease = pool.take(pool.hints(body, None))
     pool.release(lease, error, None)
     return lease.key
 
@@ -47,7 +47,7 @@ def test_a_body_may_be_a_dict_a_string_or_bytes() -> None:
     pool, text = pool_of("prefix"), str(PROMPT).replace("'", '"')
     assert len({requested(pool, body) for body in (PROMPT, text, text.encode())}) == 1
     with pytest.raises(gl.InvalidRequest) as caught:
-        pool.demand({"messages": object()}, None)
+        pool.hints({"messages": object()}, None)
     assert caught.value.field == "body"
 
 
@@ -67,7 +67,7 @@ def test_a_refused_connection_ejects_the_endpoint_however_the_library_wraps_it(f
 def test_other_errors_eject_nothing_even_in_the_retry_of_a_connection_error() -> None:
     pool, error = pool_of(), ValueError()
     error.__context__ = earlier = ConnectionRefusedError()
-    pool.release(pool.take(pool.demand(None, None)), error, earlier)
+    pool.release(pool.take(pool.hints(None, None)), error, earlier)
     assert {requested(pool) for _ in range(4)} == {"127.0.0.1:1", "[::1]:2"}
 
 
@@ -77,7 +77,7 @@ def test_an_ejected_endpoint_returns_after_a_pause_that_grows_while_it_fails() -
     failed_at = []
     for step in range(50):
         now = step / 20
-        lease = pool.take(pool.demand(None, None))
+        lease = pool.take(pool.hints(None, None))
         if is_failing := lease.key == "[::1]:2":
             failed_at.append(now)
         pool.release(lease, ConnectionRefusedError() if is_failing else None, None)

@@ -9,7 +9,7 @@ import pytest
 
 import gpulayer as gl
 from gpulayer.client.calls import Feed
-from gpulayer.client.exchange import NoAnswer
+from gpulayer.client.http_common import NoAnswer
 from gpulayer.client.stream import LINE_BYTES_MAX, RECONNECT_SECONDS_MAX, Lines, OutageReporter, StreamLost, StreamState
 
 REFUSED = gl.Unreachable("no daemon answers")

@@ -22,7 +22,7 @@ import gpulayer as gl
 from gpulayer.client.address import Secure, Trust, UnixSocket
 from gpulayer.client.connection_routes import Routes
 from gpulayer.client.discovery import find_address
-from gpulayer.client.exchange import CONNECT_SECONDS_MAX, not_connected
+from gpulayer.client.http_common import CONNECT_SECONDS_MAX, not_connected
 from gpulayer.client.logins import Login, fingerprint, logins_directory, read_logins, save
 from gpulayer.core.cluster.commands import RaiseFeatureLevel
 from gpulayer.core.cluster.feature_levels import members_of

@@ -10,7 +10,7 @@ import pytest
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.errors import InvalidRequest, StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
-from gpulayer.node.raft.offline_recovery import look_at_stopped, restore
+from gpulayer.node.raft.offline_recovery import inspect_stopped, restore
 from gpulayer.runtime.storage.data_dir import FORMAT, open_data_dir, pin_level, pinned_level
 from gpulayer.wire.backup import Backup, backup_of, read_backup
 
@@ -35,7 +35,7 @@ def test_a_log_at_a_higher_level_is_refused_even_without_the_pin(tmp_path: Path)
     record = tmp_path / "node.json"
     record.write_text(json.dumps(json.loads(record.read_text()) | {"format": FORMAT}))
     with pytest.raises(StorageFailed, match=rf"log\.db {REASON}"):
-        look_at_stopped(tmp_path)
+        inspect_stopped(tmp_path)
 
 
 def test_a_backup_at_a_higher_level_is_refused() -> None:

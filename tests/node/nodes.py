@@ -80,7 +80,7 @@ class Node:
     not_ready: str = ""
     events: Any = None
     planner: Planner = field(default_factory=Planner)
-    disowned: str = ""
+    removal_notice: str = ""
     running_here: int = 0
     hosts_up: set[NodeId] = field(default_factory=set)
     """Unreachable nodes whose hosts respond."""

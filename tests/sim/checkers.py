@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from gpulayer.core.gossip.departure import TOLD_PER_ROUND
+from gpulayer.core.gossip.departure import NOTIFIED_PER_ROUND
 from gpulayer.core.gossip.messages import (
     Alive,
     Dead,
@@ -280,7 +280,7 @@ class Checks:
             is_own_word = isinstance(message, Alive) and message.run == process.run
             if is_own_word:
                 member = process.gossip.member(to)
-                if member is None or member.heard_at == 0.0:
+                if member is None or member.last_seen_at == 0.0:
                     continue  # a node introduces itself to a peer that does not know it
             key = (process, written(message), period)
             self._sends[key] = count = self._sends.get(key, 0) + 1
@@ -293,7 +293,7 @@ class Checks:
                 most += self._asked.get(process, 0)
             elif isinstance(message, Left) and message.node == process.run.node:
                 rounds = cluster.profile.leave_timeout / cluster.profile.gossip_interval
-                most += int(rounds + 1) * TOLD_PER_ROUND
+                most += int(rounds + 1) * NOTIFIED_PER_ROUND
             elif isinstance(message, Vouch):
                 # A witness repeats this while it holds, and its direct receivers forward each repetition.
                 most += int(RUMOUR_LIFE / VOUCH_INTERVAL) * times

@@ -375,9 +375,9 @@ def _replayed(together: Together, state: ClusterState) -> ClusterState:
         random=random.Random(0),
         now=Instant(0.0),
     )
-    agreement = ReplicatedState(consensus, ClusterState(), write=encode, read=read_entry)
-    agreement.look_ahead(log.last)
-    return agreement.tip
+    replicated = ReplicatedState(consensus, ClusterState(), write=encode, read=read_entry)
+    replicated.look_ahead(log.last)
+    return replicated.tip
 
 
 def main() -> int:

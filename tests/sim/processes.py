@@ -229,7 +229,7 @@ class Process:
 
     def tell(self, event: GossipEvent) -> None:
         """Queue an event from the rest of the daemon."""
-        self._put(self._hear, event)
+        self._put(self._receive, event)
 
     def _put(self, *item: Any) -> None:
         if self.has_ended:
@@ -238,7 +238,7 @@ class Process:
         if not self.is_asleep:
             self._turn()
 
-    def _hear(self, event: GossipEvent) -> None:
+    def _receive(self, event: GossipEvent) -> None:
         if isinstance(event, SetLeader):
             self._leader = event.node
         self._step(event)
@@ -325,7 +325,7 @@ class Process:
     def introduction(self) -> tuple[Message, ...]:
         """Return this node's alive rumour and its record."""
         gossip, node = self.gossip, self.run.node
-        return (gossip._members.word_of(node), *gossip._records.deltas(node, (0, 0), FRAME_ROOM))
+        return (gossip._members.rumour_of(node), *gossip._records.deltas(node, (0, 0), FRAME_ROOM))
 
     def meet(self, other: Process, introduction: Received) -> None:
         """Apply an introduction as if `other` had sent it over a link long ago."""

@@ -63,9 +63,9 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.member import DISK_LOW
 from gpulayer.model.node import Capabilities
 from gpulayer.model.units import NEVER, Instant
-from gpulayer.node.raft.peers import LOOKS_SECONDS, UNHEARD_SECONDS
+from gpulayer.node.raft.peers import POLL_SECONDS, UNHEARD_SECONDS
 from gpulayer.node.raft.proposals import ENDING
-from gpulayer.node.raft.raft_server import DISK_LOOKS_SECONDS, HUNG_SECONDS
+from gpulayer.node.raft.raft_server import DISK_POLL_SECONDS, HUNG_SECONDS
 from gpulayer.wire.codec import decode, encode
 from gpulayer.wire.peer.messages import RaftBatch
 from tests.core.cluster.states import capabilities
@@ -314,7 +314,7 @@ class LogOf:
             return
         if self.kept.is_hung:
             self.together.timeline.after(0.1, self._synced, batch)
-            if self.process.local_now - self.waits_since > HUNG_SECONDS + DISK_LOOKS_SECONDS:
+            if self.process.local_now - self.waits_since > HUNG_SECONDS + DISK_POLL_SECONDS:
                 self.process._put(self._give_up, batch)
             return
         self.kept.write(batch, self._arrived)
@@ -368,7 +368,7 @@ class LogOf:
             if self.machine.is_surplus(was_member=self._was_member, is_unheard=is_unheard):
                 self.together.say(f"{self.process}: has the log no more")
                 self._discard()
-        self.together.timeline.after(LOOKS_SECONDS, self.process._put, self._look)
+        self.together.timeline.after(POLL_SECONDS, self.process._put, self._look)
 
     # --- peers ----------------------------------------------------------------------------------------------------
 
@@ -381,11 +381,11 @@ class LogOf:
                 self.together.carry(self, node, None)
         self.together.timeline.after(GREETS_EVERY, self.process._put, self._greet)
 
-    def hear(self, source: LogOf, data: bytes) -> None:
+    def observe(self, source: LogOf, data: bytes) -> None:
         """Handle data from a peer. The process must be awake."""
         if self.is_over or not self.trusts(source) or data is GREETING:
             return
-        self.process.gossip.heard_elsewhere(source.process.run, self.process.local_now)
+        self.process.gossip.saw_other_traffic(source.process.run, self.process.local_now)
         for message in heard(data).messages:
             self.marks.heard(source.node, source.process.run.epoch, message)
             if isinstance(message, Append):
@@ -589,7 +589,7 @@ class Together(Cluster):
         """Deliver data, unless the sender's log was discarded or created since, which closes its links."""
         log = self.logs.get(process)
         if log is not None and process.host.is_on and source.held is held:
-            process._put(log.hear, source, data)
+            process._put(log.observe, source, data)
 
     def carry_state(self, source: LogOf, wanted: SendSnapshot) -> None:
         assert source.machine is not None

@@ -59,7 +59,7 @@ class Across:
         self._planner = Planner()
         self._planned: set[tuple[int, int, int]] = set()
         self._followed: dict[NodeId, OrderStamp] = {}
-        self._told_to_stop: set[AttemptId] = set()
+        self._ordered_to_stop: set[AttemptId] = set()
         self._executed: dict[ReplicaId, list[tuple[Machine, Execution]]] = defaultdict(list)
         self._tries: dict[NodeId, list[tuple[float, NodeId, bool]]] = defaultdict(list)
         self._losses: dict[tuple[NodeId, int], list[tuple[float, NodeId, int]]] = defaultdict(list)
@@ -89,7 +89,7 @@ class Across:
         state = self._state_at(self._followed[self._working.hosts[machine.index].disk.node])
         job = state.jobs.get(run.attempt.replica.job)
         replica = job.replica(run.attempt.replica.index) if job is not None else Replica(index=0)
-        again = [other for _, other in earlier if other.attempt not in self._told_to_stop or not other.is_gone]
+        again = [other for _, other in earlier if other.attempt not in self._ordered_to_stop or not other.is_gone]
         again = [other for other in again if other.attempt not in self._lost_while_stopping]
         if run.order.spec.nodes is not None:  # a rank that has ended starts again with its gang
             again = [other for other in again if not other.is_gone]
@@ -146,7 +146,7 @@ class Across:
         self._followed[obeying.node] = stamp
         agreed = all_orders(self._state_at(stamp)).get(obeying.node, {})
         own = {order.assignment.id: order for order in orders}
-        self._told_to_stop |= {attempt for attempt, order in own.items() if order.assignment.withdrawn is not None}
+        self._ordered_to_stop |= {attempt for attempt, order in own.items() if order.assignment.withdrawn is not None}
         assert own == agreed, f"{obeying.process} follows what was not agreed at {stamp}"
 
     def orders_say(self, obeying: Obeying, effect: AttemptEffect) -> None:
@@ -159,7 +159,7 @@ class Across:
         # A drain that a leader has ordered ends by the node's own clock.
         is_draining = box is not None and box.last is not None and box.last.draining_since is not None
         if is_order and not is_draining:
-            waited = obeying.working.now - obeying.heard_at
+            waited = obeying.working.now - obeying.last_seen_at
             most = CURRENT_SECONDS * CLOCKS + PAUSE_SECONDS_MAX
             text = f"{obeying.process}: {type(done).__name__} of {effect.attempt}, and no leader for {waited:.1f} s"
             assert waited <= most, text
@@ -196,7 +196,7 @@ class Across:
         if member is not None and member.state != "dead":
             self._look_at_blocked(leading, lost.node, member)
             return
-        quiet = process.local_now - max(member.heard_at, member.doubted_at) if member is not None else 0.0
+        quiet = process.local_now - max(member.last_seen_at, member.suspected_at) if member is not None else 0.0
         specs = [leading.state.jobs[attempt.replica.job].spec for attempt in lost.attempts]
         patience = min((spec.lost_after_seconds for spec in specs), default=LOST_AFTER_SECONDS)
         tries = [has_answered for _, by, has_answered in self._tries[lost.node] if by == leading.obeying.node]
@@ -205,7 +205,7 @@ class Across:
             name = working.at[lost.node].name
             assert is_silent, f"{name} is given up after {quiet:.1f} s, and its host answers: {tries[-5:]}"
             if leading.state.nodes[lost.node].lost_at_utc is None:
-                self._look_at_brake(leading, lost.node)
+                self._check_brake(leading, lost.node)
 
     def _look_at_blocked(self, leading: Leading, lost: NodeId, member: Member) -> None:
         """Check the loss of a node that gossip still hears: its host must have failed the leader's last probes."""
@@ -213,12 +213,12 @@ class Across:
         tries = [(at, has_answered) for at, by, has_answered in self._tries[lost] if by == leading.obeying.node]
         if len(tries) >= BLOCKED_ROUNDS and not any(has_answered for _, has_answered in tries[-BLOCKED_ROUNDS:]):
             if leading.state.nodes[lost].lost_at_utc is None:
-                self._look_at_brake(leading, lost)
+                self._check_brake(leading, lost)
         else:
             probed = self._working.now - tries[0][0]
             assert probed * CLOCKS >= BLOCKED_LOST_AFTER, f"{lost} is marked lost, and its host answers: {tries[-5:]}"
 
-    def _look_at_brake(self, leading: Leading, lost: NodeId) -> None:
+    def _check_brake(self, leading: Leading, lost: NodeId) -> None:
         now, known = self._working.now, self._losses[leading.obeying.node, leading.term]
         nodes = leading.state.nodes
         known.append((now, lost, nodes[lost].generation))

@@ -110,7 +110,7 @@ def views_of(working: Working, host: Host) -> list[NodeView]:
                 records={node: obeying.record(node) for node in members},
                 registry=None,
                 now=process.local_now,
-                heard_at=process.gossip.heard_at,
+                last_seen_at=process.gossip.last_seen_at,
                 is_isolated=process.gossip.is_isolated,
                 leader=led.node,
             )

@@ -37,14 +37,14 @@ def test_without_the_late_wake_rule_a_machine_that_stood_still_accuses_others(mo
 
 
 def test_with_stale_incarnations_applied_an_old_word_of_death_is_believed(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = RumourMerger.hear_accusation
+    right = RumourMerger.receive_accusation
 
     def wrong(self: RumourMerger, word, *rest) -> None:  # type: ignore[no-untyped-def]
         member = self._members.get(word.node)
         held = 0 if member is None else member.incarnation
         right(self, replace(word, incarnation=max(word.incarnation, held)), *rest)
 
-    monkeypatch.setattr(RumourMerger, "hear_accusation", wrong)
+    monkeypatch.setattr(RumourMerger, "receive_accusation", wrong)
     with pytest.raises(AssertionError, match="dead"):
         stories.test_a_word_of_death_about_a_lower_incarnation_is_not_believed()
 

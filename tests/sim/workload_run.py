@@ -82,8 +82,8 @@ from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node import Capabilities
 from gpulayer.model.record import NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.replica import ReplicaStatus
-from gpulayer.node.leader.leader_loop import MARK_LOOKS_SECONDS, PLAN_PAUSE_SECONDS
-from gpulayer.node.leader.placeable import LOOKS_SECONDS
+from gpulayer.node.leader.leader_loop import MARK_POLL_SECONDS, PLAN_PAUSE_SECONDS
+from gpulayer.node.leader.placeable import POLL_SECONDS
 from gpulayer.node.node_context import TRY_SECONDS
 from gpulayer.node.worker.node_record import PUBLISH_SECONDS
 from gpulayer.node.worker.orders import BEAT_SECONDS, LEASE_SECONDS, PERSIST_AGAIN_SECONDS
@@ -190,7 +190,7 @@ class End:
         self.obeying.process._put(self.obeying.take_link, self, link)
 
     def take_frame(self, link: Link, parcel: Parcel) -> None:
-        self.obeying.process._put(self.obeying.hear, self, parcel.frame)
+        self.obeying.process._put(self.obeying.observe, self, parcel.frame)
 
     def take_link_end(self, link: Link, why: str) -> None:
         self.obeying.process._put(self.obeying.lose_link, self)
@@ -217,7 +217,7 @@ class Obeying:
         self.machine, self.kept = working.machines[host.index], working.kept[self.node]
         self.leading: Leading | None = None
         self.orders: dict[AttemptId, Order] = {}
-        self.heard_at = -math.inf
+        self.last_seen_at = -math.inf
         """When the last message from the leader arrived."""
         self.links: dict[NodeId, End] = {}
         self._calling: set[NodeId] = set()
@@ -382,7 +382,7 @@ class Obeying:
             assert end.link is not None
             end.link.send(end, Parcel(frame))  # type: ignore[arg-type]
 
-    def hear(self, end: End, frame: Any) -> None:
+    def observe(self, end: End, frame: Any) -> None:
         self.hear_of(end.to, frame)
 
     def hear_of(self, node: NodeId, frame: Any) -> None:
@@ -405,7 +405,7 @@ class Obeying:
                 | LoadReported()
             ):
                 if self.leading is not None:
-                    self.leading.hear(node, frame)
+                    self.leading.observe(node, frame)
                 elif isinstance(frame, OrdersAsked) and self._standing[0] != "leader":
                     self.send(node, OrdersDenied(serial=frame.serial, leader=self._search.leader))
             case _:
@@ -416,7 +416,7 @@ class Obeying:
             self._look()
         self._look_at_clock()
         if node == self._asked:
-            self.heard_at = self.working.now
+            self.last_seen_at = self.working.now
         self.follower.put(FromLeader(node=node, message=frame))
         if isinstance(frame, ReturnWanted) and node == self._asked:
             found = self.agent.core.found_here()
@@ -589,8 +589,8 @@ class Leading:
             self.look_at_record(node)
         self.hear_self()
         self.follow()
-        self._each(MARK_LOOKS_SECONDS, self._look_at_marks)
-        self._each(LOOKS_SECONDS, self._look_at_places)
+        self._each(MARK_POLL_SECONDS, self._look_at_marks)
+        self._each(POLL_SECONDS, self._look_at_places)
 
     def end(self, leader: NodeId | None) -> None:
         for told in self.book.core.step(LeadershipLost(leader=leader), self.obeying.process.local_now):
@@ -632,14 +632,14 @@ class Leading:
         gossip, record = self.obeying.process.gossip, self.obeying.record(node)
         member = gossip.member(node)
         is_heard = member is not None and member.state == "alive" and not gossip.is_stale(node)
-        self._hear(node, record.facts, {id: said.status for id, said in record.replicas.items()}, is_heard)
+        self._receive(node, record.facts, {id: said.status for id, said in record.replicas.items()}, is_heard)
         self._look_at_places()
 
     def hear_self(self) -> None:
         node = self.obeying.node
-        self._hear(node, self.working.facts(self.obeying.host), self.obeying.agent.core.statuses(), True)
+        self._receive(node, self.working.facts(self.obeying.host), self.obeying.agent.core.statuses(), True)
 
-    def _hear(
+    def _receive(
         self, node: NodeId, facts: NodeFacts | None, said: Mapping[AttemptId, ReplicaStatus], is_heard: bool
     ) -> None:
         report = node_report(node, facts, said, is_heard=is_heard)
@@ -657,7 +657,7 @@ class Leading:
             records={node: obeying.record(node) for node in members},
             registry={node.id: node.name for node in self.state.nodes.values()},
             now=obeying.process.local_now,
-            heard_at=gossip.heard_at,
+            last_seen_at=gossip.last_seen_at,
             is_isolated=gossip.is_isolated,
             leader=obeying.node,
             stale=[node for node in members if gossip.is_stale(node)],
@@ -719,7 +719,7 @@ class Leading:
         for command in (*overdue_drains(self.state, now_utc), *overdue_blocks(self.state, now_utc)):
             self.propose(command)
 
-    def hear(self, node: NodeId, frame: Any) -> None:
+    def observe(self, node: NodeId, frame: Any) -> None:
         match frame:
             case OrdersAsked():
                 self._if_it_leads(partial(self._answer, node, frame))

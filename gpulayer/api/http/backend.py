@@ -141,7 +141,7 @@ class NodeFacade(Protocol):
         ...
 
     @property
-    def disowned(self) -> str:
+    def removal_notice(self) -> str:
         """Why a member reports that this node was removed from the cluster; empty if none does."""
         ...
 

@@ -50,10 +50,10 @@ class Connection:
         self._channel = tls or self._plain
         has_started = False
         while await self._wait_for_request():
-            exchange = _Exchange(self, self.parser.requests.popleft())
-            await app(exchange.scope(state, is_secure=tls is not None), exchange.receive, exchange.send)
-            if not exchange.allows_another:
-                has_started = exchange.has_started
+            cycle = _RequestCycle(self, self.parser.requests.popleft())
+            await app(cycle.scope(state, is_secure=tls is not None), cycle.receive, cycle.send)
+            if not cycle.allows_another:
+                has_started = cycle.has_started
                 break
         if self.parser.error is not None and not has_started:
             await self.write(_malformed(self.parser.error))
@@ -105,7 +105,7 @@ class Connection:
                 left -= len(data)
 
 
-class _Exchange:
+class _RequestCycle:
     """Adapts one request and its response to ASGI."""
 
     def __init__(self, connection: Connection, request: ParsedRequest) -> None:

@@ -52,9 +52,9 @@ async def wait_for_leader(node: NodeFacade, *, beside: NodeId | None = None) -> 
     """Return the leader, other than `beside`, waiting for an election if necessary. Raises NoLeader."""
     with trio.move_on_after(ELECTION_SECONDS):
         while True:
-            if node.disowned:
+            if node.removal_notice:
                 raise NoLeader(
-                    node.disowned,
+                    node.removal_notice,
                     hint=(
                         "run gpulayer leave --stop-all on this host; to rejoin, run the command that gpulayer token "
                         "create --join prints on a member"

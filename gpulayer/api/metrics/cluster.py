@@ -9,7 +9,7 @@ from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.metrics.exposition import Exposition, Labels
 from gpulayer.api.metrics.job_census import JobCensus
 from gpulayer.wire.api.fields import Json
-from gpulayer.wire.api.nodes import gpu_stock, resources_to_json
+from gpulayer.wire.api.nodes import gpu_capacity, resources_to_json
 
 
 def write_cluster(out: Exposition, current: ClusterView, census: JobCensus) -> None:
@@ -23,7 +23,7 @@ def write_cluster(out: Exposition, current: ClusterView, census: JobCensus) -> N
     text = "Restarts of the replicas of all jobs. Prefer gpulayer_restarts_total."
     out.counters("replica_restarts_total", text, (), {(): restarts})
 
-    stock = gpu_stock(current.usage)
+    stock = gpu_capacity(current.usage)
     for which in ("all", "free"):
         counts = {(each["model"],): each[which] for each in stock}
         out.gauges(f"gpus_{which}", f"GPUs by model ({which}); shares count as fractions.", ("model",), counts)

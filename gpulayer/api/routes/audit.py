@@ -1,7 +1,7 @@
 """Compare the processes on a host with its assignments, on this node or on all nodes."""
 
 import json
-from typing import Annotated, Any, TypedDict, cast
+from typing import Annotated, Any, cast
 
 import trio
 from msgspec import Struct
@@ -14,7 +14,8 @@ from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.model.errors import GpulayerError, Unreachable
 from gpulayer.model.node_view import NodeView
-from gpulayer.wire.api.schema import Count, Utc, doc
+from gpulayer.wire.api.responses.diagnosis import AuditDifference, AuditedNode, AuditJson
+from gpulayer.wire.api.schema import doc
 from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/audit"
@@ -25,29 +26,6 @@ NODES_AT_A_TIME_MAX = 32
 
 class _Query(Struct, frozen=True):
     all: Annotated[bool, doc("Audit every node, not only this one.")] = False
-
-
-class _Difference(TypedDict):
-    node: str
-    kind: str
-    text: str
-    pids: list[Count]
-    job: str
-    replica: Count | None
-    hint: str
-
-
-class _Audited(TypedDict):
-    node: str
-    error: Annotated[str | None, doc("Why the node was not audited.")]
-
-
-class AuditJson(TypedDict):
-    checked_at_utc: Utc
-    differences: list[_Difference]
-    replicas_checked: Count
-    processes_seen: Count
-    nodes: list[_Audited]
 
 
 @operation("GET", PATH, role="read", served_by="any_node")
@@ -74,7 +52,9 @@ async def audit(request: Request, query: _Query) -> AuditJson:
 def _of_one(name: str, report: AuditReport) -> AuditJson:
     return {
         "checked_at_utc": report.checked_at_utc,
-        "differences": [cast(_Difference, {"node": name, **asdict(difference)}) for difference in report.differences],
+        "differences": [
+            cast(AuditDifference, {"node": name, **asdict(difference)}) for difference in report.differences
+        ],
         "replicas_checked": report.replicas_checked,
         "processes_seen": report.processes_seen,
         "nodes": [{"node": name, "error": None}],
@@ -105,10 +85,10 @@ def _checked(document: Any) -> AuditJson:
     try:
         return {
             "checked_at_utc": float(document["checked_at_utc"]),
-            "differences": [cast(_Difference, dict(each)) for each in document["differences"]],
+            "differences": [cast(AuditDifference, dict(each)) for each in document["differences"]],
             "replicas_checked": int(document["replicas_checked"]),
             "processes_seen": int(document["processes_seen"]),
-            "nodes": [cast(_Audited, dict(each)) for each in document["nodes"]],
+            "nodes": [cast(AuditedNode, dict(each)) for each in document["nodes"]],
         }
     except (LookupError, TypeError, ValueError) as error:
         raise Unreachable("its audit report is malformed", hint="upgrade the older node") from error

@@ -1,7 +1,5 @@
 """Receive bundles from clients, and serve their chunks to other nodes. model/bundle.py describes the format."""
 
-from typing import Annotated, TypedDict
-
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -17,19 +15,10 @@ from gpulayer.model.job import JobSpec
 from gpulayer.runtime.net.bundle_fetch import CHUNK_PATH
 from gpulayer.runtime.storage.chunk_store import ChunksMissing
 from gpulayer.wire.api.fields import Json
-from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.api.responses.bundles import BundleJson, ChunkJson
 
 NEEDED_PATH = "/v1/local/needed-bundles"
 MISSING_LISTED_MAX = 16384
-
-
-class BundleJson(TypedDict):
-    missing: Annotated[list[str], doc("The chunks to upload before repeating this request.")]
-    durable: Annotated[bool, doc("Enough nodes hold the bundle, and a job may use it.")]
-
-
-class ChunkJson(TypedDict):
-    bytes: Count
 
 
 @operation("POST", "/v1/bundles/{digest}", role="submit", users="all", served_by="any_node", errors=(409, 507))

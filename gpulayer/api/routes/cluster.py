@@ -1,7 +1,7 @@
 """Report the Raft status, and rotate the gossip keys. Responses identify keys by id and never contain a secret."""
 
 import json
-from typing import Annotated, Literal, TypedDict, cast
+from typing import cast
 
 import trio
 from starlette.requests import Request
@@ -16,69 +16,13 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import Table
 from gpulayer.runtime.pki import x509
-from gpulayer.wire.api.jobs import Named
-from gpulayer.wire.api.node_types import VersionGroup
 from gpulayer.wire.api.nodes import versions_to_json
-from gpulayer.wire.api.schema import Count, Utc, doc, one_of
+from gpulayer.wire.api.responses.cluster import ClusterJson, KeysJson, LogMemberState, LogState
 from gpulayer.wire.peer.messages import RequestHead
 
 PATH = "/v1/cluster"
 # A user is waiting, and a healthy leader responds within milliseconds.
 LEADER_SECONDS_MAX = 1.0
-
-
-class _Key(TypedDict):
-    id: str
-    installed_at_utc: Utc
-    seals: Annotated[bool, doc("Outgoing gossip is encrypted with this key.")]
-    exposed: Annotated[bool, doc("A removed host knew this key, so the leader is replacing it.")]
-
-
-class KeysJson(TypedDict):
-    version: Count
-    rotation: Literal["installing", "using"] | None
-    changed_at_utc: Utc
-    ring: list[_Key]
-
-
-class _Member(Named):
-    part: Annotated[str, one_of(("leader", "voter", "standby"))]
-    state: Annotated[str, doc("As in the node list.")]
-    match: Annotated[Count | None, doc("The last entry on its disk. Only the leader knows this for other nodes.")]
-    lag: Annotated[Count | None, doc("The number of entries that it lacks.")]
-    answered_seconds_ago: Annotated[float | None, doc("null for the leader, or if it never responded to this leader.")]
-    remark: Annotated[str, doc("Why its part should change or cannot; normally empty.")]
-
-
-class _Log(TypedDict):
-    node: Annotated[str, doc("The node whose log replica is described.")]
-    role: Annotated[str, one_of(("leader", "follower", "precandidate", "candidate", "failed"))]
-    last_index: Annotated[Count, doc("The last entry, committed or not.")]
-    last_term: Count
-    first_index: Annotated[Count, doc("The oldest retained entry; 0 if there is none.")]
-    snapshot_index: Count
-    last_write_seconds: Annotated[float, doc("The duration of the last disk write.")]
-    waiting_write_seconds: Annotated[float, doc("The age of the oldest pending disk write.")]
-    age_seconds: Annotated[float, doc("An upper bound on how stale the replica is.")]
-
-
-class ClusterJson(TypedDict):
-    cluster_id: Annotated[str | None, doc("null if this node has no log and there is no leader.")]
-    leader: str | None
-    voters: list[str]
-    standbys: Annotated[list[str], doc("Non-voters that replicate the log and can take over a vote.")]
-    term: Count
-    index: Annotated[Count, doc("The last committed entry.")]
-    generation: Annotated[Count, doc("Increases when the cluster is recovered or restored.")]
-    feature_level: Annotated[Count, doc("The committed feature level. Every member supports it.")]
-    versions: Annotated[list[VersionGroup], doc("The members by their last reported version, lowest level first.")]
-    nodes: Count
-    members: list[_Member]
-    others: Annotated[dict[str, str], doc("Why a node has no log replica, by name.")]
-    log: _Log | None
-    authority: Annotated[str | None, doc("The SHA-256 fingerprint of the CA certificate.")]
-    keys: KeysJson
-    log_unknown: Annotated[str | None, doc("Why this comes from one node's log replica and not from the leader.")]
 
 
 @operation("GET", PATH, role="read", users="all", served_by="any_node")
@@ -138,7 +82,7 @@ def _name(table: Table, id: NodeId) -> str:
     return (seen.name if seen is not None else "") or id
 
 
-def _member(node: NodeFacade, table: Table, log: LogStatus | None, id: NodeId) -> _Member:
+def _member(node: NodeFacade, table: Table, log: LogStatus | None, id: NodeId) -> LogMemberState:
     seen = table.nodes.get(id)
     follower = log.members.get(id) if log is not None else None
     has_answered = follower is not None and follower.answered_seconds_ago is not None
@@ -158,7 +102,7 @@ def _member(node: NodeFacade, table: Table, log: LogStatus | None, id: NodeId) -
     }
 
 
-def _log(node: NodeFacade, log: LogStatus | None) -> _Log | None:
+def _log(node: NodeFacade, log: LogStatus | None) -> LogState | None:
     """Describe this node's log replica."""
     if log is None:
         return None

@@ -9,7 +9,7 @@ import json
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Annotated, TypedDict
+from typing import Annotated
 
 import trio
 from msgspec import Meta, Struct
@@ -26,11 +26,10 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.node_view import NodeView
 from gpulayer.runtime.net.tcp_listener import listen_tcp
 from gpulayer.runtime.net.tcp_probe import probe_tcp
-from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.api.responses.diagnosis import PEERS_MAX, ConnectivityJson, PeerPaths, ProbedPaths
 from gpulayer.wire.peer.messages import RequestHead
 
 PROBE_PATH = LOCAL_PREFIX + "probe"
-PEERS_MAX = 32
 # Long enough for one lost SYN, which is sent again after a second.
 PROBE_SECONDS = 2.0
 PEER_SECONDS_MAX = 6.0
@@ -39,33 +38,10 @@ DATAGRAMS = 3
 PORT_TRIES_MAX = 64
 
 
-class _Peer(TypedDict):
-    node: str
-    error: Annotated[str | None, doc("Why the node could not run the test. The results are then null.")]
-    peer_tcp: bool | None
-    peer_udp: bool | None
-    service_ports: Annotated[bool | None, doc("Whether it reached every tested port; null if none was free.")]
-    clock_offset_seconds: Annotated[float | None, doc("How far its clock is at least ahead of this node's.")]
-
-
-class ConnectivityJson(TypedDict):
-    node: str
-    address: Annotated[str | None, doc("The advertised peer address; null if the node has no peer port.")]
-    service_ports: Annotated[str, doc("The configured range, such as 20000-29999.")]
-    service_ports_tested: list[Count]
-    peers: Annotated[list[_Peer], doc(f"The results of at most {PEERS_MAX} other nodes.")]
-
-
 class _ProbeBody(Struct, frozen=True):
     node: str
     ports: Annotated[tuple[Annotated[int, Meta(ge=1, le=65535)], ...], Meta(min_length=0, max_length=2)]
     nonce: Annotated[str, Meta(max_length=64)]
-
-
-class _Probed(TypedDict):
-    peer_tcp: bool
-    service_ports: bool
-    now_utc: float
 
 
 @operation("POST", "/v1/connectivity", role="admin", served_by="any_node")
@@ -76,7 +52,7 @@ async def connectivity(request: Request) -> ConnectivityJson:
     own = nodes[node.node_id].peer_address
     others = [seen for seen in nodes.values() if not seen.is_self and seen.state != "left"]
     others.sort(key=lambda seen: (seen.state != "alive", seen.name))
-    peers: list[_Peer] = []
+    peers: list[PeerPaths] = []
 
     async def ask(seen: NodeView) -> None:
         peers.append(await _probed_by(node, seen, ports))
@@ -109,8 +85,8 @@ def _service_listeners(node: NodeFacade) -> Iterator[list[int]]:
         yield ports
 
 
-async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> _Peer:
-    result = _Peer(
+async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> PeerPaths:
+    result = PeerPaths(
         node=seen.name or str(seen.id),
         error=f"no response within {PEER_SECONDS_MAX:g}s",
         peer_tcp=None,
@@ -144,7 +120,7 @@ async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> _Pee
 
 
 @operation("POST", PROBE_PATH, role="peer", served_by="any_node")
-async def peer_probe(request: Request, body: _ProbeBody) -> _Probed:
+async def peer_probe(request: Request, body: _ProbeBody) -> ProbedPaths:
     """Connect to another node's peer port and service ports, and send `nonce` to its UDP port."""
     node = node_of(request)
     seen = node.table().nodes.get(NodeId(body.node))

@@ -1,6 +1,6 @@
 """Run an ended job again, and remove ended jobs before their retention period is over."""
 
-from typing import Annotated, Literal, TypedDict
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -10,7 +10,7 @@ from gpulayer.api.http.access import not_own
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.routes.explain import resolved
-from gpulayer.api.routes.jobs import SubmittedJson, commit_job
+from gpulayer.api.routes.jobs import commit_job
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.leader.core import FORGET_BATCH
 from gpulayer.core.views.resolve import resolve_job
@@ -20,17 +20,12 @@ from gpulayer.model.errors import Refused
 from gpulayer.model.ids import NAME_PATTERN, JobId
 from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.units import DURATION_MAX
-from gpulayer.wire.api.jobs import Named
-from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.api.responses.job_actions import PrunedJson, RerunJson
+from gpulayer.wire.api.schema import doc
 
 
 class RerunBody(Struct, frozen=True):
     failed: Annotated[bool, doc("For an array: run only the tasks that did not succeed.")] = False
-
-
-class RerunJson(SubmittedJson):
-    rerun_of: Annotated[str, doc("The id of the ended job.")]
-    tasks: Annotated[Count | None, doc("The number of tasks; null unless the job is an array.")]
 
 
 class PruneBody(Struct, frozen=True):
@@ -52,10 +47,6 @@ class PruneBody(Struct, frozen=True):
         Annotated[str, Meta(pattern=f"^{OWNER_PATTERN.pattern}$")] | None, doc("Only the jobs of this owner.")
     ] = None
     dry_run: Annotated[bool, doc("List the jobs without removing them.")] = False
-
-
-class PrunedJson(TypedDict):
-    jobs: list[Named]
 
 
 @operation("POST", "/v1/jobs/{job}/rerun", role="submit", users="own", status=201, errors=(404, 409, 507))

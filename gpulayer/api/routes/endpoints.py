@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from functools import partial
 from time import perf_counter
-from typing import Annotated, Any, NotRequired, TypeAlias, TypedDict
+from typing import Annotated, Any, TypeAlias
 from urllib.parse import quote
 
 import trio
@@ -29,7 +29,8 @@ from gpulayer.model.errors import GpulayerError, NotFound, Unreachable
 from gpulayer.model.ids import JobId
 from gpulayer.model.node_view import NodeView
 from gpulayer.model.replica import Endpoint
-from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
+from gpulayer.wire.api.schema import doc
 from gpulayer.wire.peer.messages import RequestHead
 
 # The daemon checks its listening sockets once a second, so twice that means a missed check.
@@ -48,16 +49,7 @@ class _Query(Struct, frozen=True):
     watch: Annotated[bool, doc("Stream the list now and after every change, until the job has ended.")] = False
 
 
-class _Endpoint(TypedDict):
-    endpoint: Annotated[str, doc("address:port")]
-    replica: Count
-    node: str
-    verified: bool
-    age_seconds: float
-    gpu_percent: NotRequired[Annotated[Count, doc("The utilization of its GPUs, if the service balances on it.")]]
-
-
-Endpoints: TypeAlias = Annotated[list[_Endpoint], Meta(title="Endpoints")]
+Endpoints: TypeAlias = Annotated[list[ReadyEndpoint], Meta(title="Endpoints")]
 
 
 class ReadyReplica(Struct, frozen=True, kw_only=True):
@@ -216,15 +208,15 @@ def _listed(current: ClusterView, job: JobId) -> list[ReadyReplica]:
     return [
         ReadyReplica(replica=index, node=replica.node, endpoint=status.endpoint, ready_since_utc=status.ready_since_utc)
         for index, replica in sorted(known.replicas.items())
-        if (status := replica.said.status).state == "ready" and status.endpoint is not None
+        if (status := replica.reported.status).state == "ready" and status.endpoint is not None
         if replica.node.state != "left"
     ]
 
 
-def _document(current: ClusterView, listed: ReadyReplica) -> _Endpoint:
+def _document(current: ClusterView, listed: ReadyReplica) -> ReadyEndpoint:
     seen = listed.node
     age = current.node.verified_seconds_ago() if seen.is_self else seen.age_seconds
-    document: _Endpoint = {
+    document: ReadyEndpoint = {
         "endpoint": str(listed.endpoint),
         "replica": listed.replica,
         "node": seen.name,

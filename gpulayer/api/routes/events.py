@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
-from typing import Annotated, TypedDict
+from typing import Annotated
 
 from msgspec import Meta, Struct
 from starlette.requests import Request
@@ -25,7 +25,7 @@ from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.event import Event
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.runtime.storage.event_store import EVENTS_LOST, parse_offset
-from gpulayer.wire.api.schema import Count, Utc, doc
+from gpulayer.wire.api.responses.cluster import EventJson
 
 # Events per read. This bounds the memory that a stalled client holds.
 PAGE = 200
@@ -37,20 +37,6 @@ class _Query(Struct, frozen=True):
     after: Annotated[str | None, resume_offset(_OFFSET)] = None
     follow: Follow = False
     limit: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
-
-
-class EventJson(TypedDict):
-    offset: Annotated[str, doc("Pass this as `after` to resume.")]
-    at_utc: Utc
-    source: str
-    kind: Annotated[str, doc("noun.verb")]
-    job: str | None
-    job_name: str | None
-    replica: Count | None
-    node: str | None
-    by: Annotated[str | None, doc("Who caused it; null if the cluster did.")]
-    text: str
-    data: dict[str, str]
 
 
 _HEADERS = resume_headers(_OFFSET)

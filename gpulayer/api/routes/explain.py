@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
-from typing import Annotated, TypedDict
+from typing import Annotated
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -17,7 +17,7 @@ from gpulayer.core.cluster.submission import new_job, obstacle_to_wait
 from gpulayer.core.placement.plan import ReplicaExplained, Verdict
 from gpulayer.core.placement.refusal import Preempting, Refusal, code_of, summary
 from gpulayer.core.placement.refusal import explain as explain_refusal
-from gpulayer.core.placement.score import read, told
+from gpulayer.core.placement.score import describe_score, read
 from gpulayer.core.views.batches import history_of
 from gpulayer.core.views.job_status import ReplicaView
 from gpulayer.core.views.resolve import resolve_job, resolve_job_or_replica
@@ -25,11 +25,21 @@ from gpulayer.model.cluster import ClusterState, Job, Replica
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX, TOGETHER_MAX, JobSpec
-from gpulayer.model.replica import ReplicaState
 from gpulayer.model.units import MILLI, counted
 from gpulayer.wire.api.job_spec import parse_submit
-from gpulayer.wire.api.jobs import HeldDevice, JobState, Named, ReasonJson, devices_to_json, reason_to_json
-from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.api.jobs import devices_to_json, reason_to_json
+from gpulayer.wire.api.responses.explain import (
+    Alternative,
+    DryRunJson,
+    ExplainedReplica,
+    ExplanationJson,
+    FitsJson,
+    HistoryStep,
+    NodeChoice,
+    NodeRefusal,
+    NodeRoom,
+)
+from gpulayer.wire.api.schema import doc
 
 # Each replay recomputes a plan from a state that may be a thousand log entries old.
 REPLAYED_MAX = 8
@@ -37,68 +47,6 @@ REPLAYED_MAX = 8
 
 class _Query(Struct, frozen=True):
     then: Annotated[bool, doc("Also replay the decisions that placed the replicas.")] = False
-
-
-class _Refusal(TypedDict):
-    node: str
-    code: str
-    text: str
-
-
-class _Placement(TypedDict):
-    index: Count
-    node: str | None
-    devices: list[HeldDevice]
-    refusals: list[_Refusal]
-
-
-class DryRunJson(TypedDict):
-    fits: bool
-    replicas: list[_Placement]
-    summary: str
-    warning: ReasonJson | None
-
-
-class _Step(TypedDict):
-    ago_seconds: float
-    text: str
-
-
-class _Alternative(TypedDict):
-    node: str
-    price: float
-
-
-class _Choice(TypedDict):
-    price: Annotated[float, doc("The placement score: its cost to other jobs, in GPUs. Lower is better.")]
-    text: str
-    next_best: list[_Alternative]
-
-
-class _Explained(_Placement):
-    state: ReplicaState
-    reason: ReasonJson | None
-    why: list[str]
-    history: list[_Step]
-    choice: Annotated[_Choice | None, doc("The scores at the time of placement.")]
-    then: Annotated[list[_Refusal] | None, doc("With `then`: the refusals at that time, unless the log was compacted.")]
-
-
-class ExplanationJson(Named):
-    state: JobState
-    reason: ReasonJson | None
-    replicas: list[_Explained]
-
-
-class _NodeRoom(TypedDict):
-    node: str
-    replicas: Count
-    refusal: Annotated[_Refusal | None, doc("Why no replica could start on the node.")]
-
-
-class FitsJson(TypedDict):
-    replicas: Annotated[Count, doc("How many replicas could start now, up to the most that one job can have.")]
-    nodes: list[_NodeRoom]
 
 
 def require_pinned_node(state: ClusterState, spec: JobSpec) -> None:
@@ -142,7 +90,7 @@ async def resources_fits(request: Request) -> FitsJson:
     require_pinned_node(node.state, spec)
     caller = caller_of_request(request)
     job = _as_submitted(node.state, for_user(replace(spec, after=()), caller.user), caller.name)
-    nodes: list[_NodeRoom] = [
+    nodes: list[NodeRoom] = [
         {"node": name, "replicas": found, "refusal": None}
         if isinstance(found, int)
         else {"node": name, "replicas": 0, "refusal": _refusal(found)}
@@ -220,7 +168,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     for attempt in list(placed)[:REPLAYED_MAX] if query.then else ():
         verdicts = await current.node.when_placed(attempt)
         then[attempt.replica.index] = None if verdicts is None else _refusals(verdicts)
-    replicas: list[_Explained] = [
+    replicas: list[ExplainedReplica] = [
         {
             "index": replica.index,
             "state": replica.state,
@@ -244,9 +192,9 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     }
 
 
-def _history(details: AttemptDetails) -> list[_Step]:
-    told = details.history or (((0.0, details.missing),) if details.missing else ())
-    return [{"ago_seconds": round(ago, 3), "text": text} for ago, text in told]
+def _history(details: AttemptDetails) -> list[HistoryStep]:
+    describe_score = details.history or (((0.0, details.missing),) if details.missing else ())
+    return [{"ago_seconds": round(ago, 3), "text": text} for ago, text in describe_score]
 
 
 def _why(replica: ReplicaView, explained: ReplicaExplained | None) -> Iterable[str]:
@@ -266,7 +214,7 @@ def _why(replica: ReplicaView, explained: ReplicaExplained | None) -> Iterable[s
         fitting = [verdict.node_name for verdict in explained.verdicts if verdict.refusal is None]
         scores = [each.score for each in explained.verdicts if each.node == explained.node and each.score is not None]
         if not explained.is_placed:  # otherwise `choice` has the score at the time of placement
-            yield from (told(score) for score in scores)
+            yield from (describe_score(score) for score in scores)
         if fitting:
             yield f"fits on {', '.join(fitting[:5])}" + (f" and {len(fitting) - 5} more" if len(fitting) > 5 else "")
     if replica.warning is not None:
@@ -275,20 +223,20 @@ def _why(replica: ReplicaView, explained: ReplicaExplained | None) -> Iterable[s
         yield replica.next
 
 
-def _choice(replica: Replica, names: Mapping[NodeId, str]) -> _Choice | None:
+def _choice(replica: Replica, names: Mapping[NodeId, str]) -> NodeChoice | None:
     """Return the scores that the leader compared when it placed the current attempt."""
     if not replica.weighed or replica.assignment is None or replica.assignment.attempt != replica.attempts:
         return None
     score, next_best = read(replica.weighed)
-    others: list[_Alternative] = [{"node": names.get(node, node), "price": milli / MILLI} for node, milli in next_best]
-    return {"price": score.loss_milli / MILLI, "text": told(score), "next_best": others}
+    others: list[Alternative] = [{"node": names.get(node, node), "price": milli / MILLI} for node, milli in next_best]
+    return {"price": score.loss_milli / MILLI, "text": describe_score(score), "next_best": others}
 
 
-def _refusals(verdicts: Iterable[Verdict]) -> list[_Refusal]:
+def _refusals(verdicts: Iterable[Verdict]) -> list[NodeRefusal]:
     return [_refusal(verdict.refusal) for verdict in verdicts if verdict.refusal is not None]
 
 
-def _refusal(refusal: Refusal) -> _Refusal:
+def _refusal(refusal: Refusal) -> NodeRefusal:
     return {"node": refusal.node, "code": code_of(refusal), "text": explain_refusal(refusal)}
 
 

@@ -12,8 +12,8 @@ from gpulayer.core.cluster.holds import obstacle_to_hold
 from gpulayer.core.views.resolve import check_replica, resolve_job
 from gpulayer.model.errors import Refused
 from gpulayer.model.job import REPLICAS_MAX
-from gpulayer.wire.api.jobs import Named
-from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.api.responses.job_actions import HeldJson
+from gpulayer.wire.api.schema import doc
 
 
 class HoldBody(Struct, frozen=True):
@@ -21,10 +21,6 @@ class HoldBody(Struct, frozen=True):
         Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | None,
         doc("Default: hold the lowest index that has been placed; release every held replica."),
     ] = None
-
-
-class HeldJson(Named):
-    replicas: list[Count]
 
 
 @operation("POST", "/v1/jobs/{job}/hold", role="submit", users="own", status=202, errors=(404, 409, 507))

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from time import perf_counter
-from typing import Annotated, Literal, NotRequired, TypeAlias, TypedDict
+from typing import Annotated, Literal, TypeAlias
 
 import trio
 from msgspec import Meta, Struct
@@ -28,7 +28,7 @@ from gpulayer.api.http.request_context import (
 )
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.remote.replica_owner import AttemptDetails
-from gpulayer.api.routes.explain import DryRunJson, dry_run, resolved
+from gpulayer.api.routes.explain import dry_run, resolved
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.applied import name_in_use
@@ -45,13 +45,10 @@ from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import REPLICAS_MAX, JobSpec
 from gpulayer.model.owners import OWNER_PATTERN
 from gpulayer.model.replica import Reason
-from gpulayer.wire.api.fields import Json, shown
+from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.job_spec import IDEMPOTENCY_KEY, checked_idempotency_key, parse_submit, spec_to_json
 from gpulayer.wire.api.jobs import (
-    JobJson,
-    JobState,
     JobStatusJson,
-    Named,
     ReasonJson,
     autoscaling_to_json,
     full_status,
@@ -61,7 +58,17 @@ from gpulayer.wire.api.jobs import (
     without_private,
 )
 from gpulayer.wire.api.request_structs import hint
-from gpulayer.wire.api.schema import Count, Positive, doc, ref
+from gpulayer.wire.api.responses.explain import DryRunJson
+from gpulayer.wire.api.responses.job_actions import (
+    CancelledJson,
+    JobsJson,
+    RestartedJson,
+    ScaledJson,
+    SpecificationInForce,
+    StoppedJson,
+    SubmittedJson,
+)
+from gpulayer.wire.api.schema import doc
 
 # A status shows the last output of at most this many replicas, because each needs a read of log files.
 REPLICAS_WITH_LINES_MAX = 16
@@ -73,17 +80,10 @@ ARRAY_PAUSE_SECONDS = 0.1
 TASKS_WITH_LINES_MAX = 3
 
 _Index: TypeAlias = Annotated[int, Meta(ge=0, le=COMPLETIONS_MAX - 1)]
-SpecificationInForce: TypeAlias = Annotated[Json, Meta(extra_json_schema=ref("SpecificationInForce"))]
 
 
 class _SubmitQuery(Struct, frozen=True):
     dry_run: Annotated[bool, doc("Report the placement without submitting.")] = False
-
-
-class SubmittedJson(Named):
-    revision: Positive
-    replayed: Annotated[bool, doc("The idempotency key was used before, and this is that request's result.")]
-    warning: Annotated[ReasonJson | None, doc("Why the job cannot be placed until a user intervenes.")]
 
 
 _KEY = {
@@ -119,15 +119,6 @@ class _StatusQuery(Struct, frozen=True):
     task: Annotated[_Index | None, doc("For an array: include this task in `replicas`, whatever its state.")] = None
 
 
-class JobsJson(TypedDict):
-    jobs: list[JobJson]
-    next: Annotated[str | None, doc("The cursor for the next page.")]
-
-
-class CancelledJson(Named):
-    state: JobState
-
-
 class RestartBody(Struct, frozen=True):
     replicas: Annotated[
         Annotated[tuple[_Index, ...], Meta(min_length=1, max_length=REPLICAS_MAX)] | None,
@@ -135,30 +126,13 @@ class RestartBody(Struct, frozen=True):
     ] = None
 
 
-class RestartedJson(Named):
-    replicas: list[Count]
-    skipped: NotRequired[Annotated[list[str], doc("The replicas that were not restarted, and why.")]]
-
-
 class ScaleBody(Struct, frozen=True):
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX), hint(f"use 1 to {REPLICAS_MAX}, or 0 to park the service")]
-
-
-class ScaledJson(Named):
-    replicas: Count
-    added: list[Count]
-    stopped: list[Count]
-    warning: ReasonJson | None
 
 
 class StopBody(Struct, frozen=True):
     replica: Annotated[_Index, hint('give an index, as in {"replica": 0}; gpulayer job cancel stops all replicas')]
     shrink: Annotated[bool, doc("Do not replace it.")] = False
-
-
-class StoppedJson(Named):
-    replicas: Positive
-    stopped: list[Count]
 
 
 @operation(

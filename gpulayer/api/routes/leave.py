@@ -68,10 +68,10 @@ async def leave(request: Request, body: LeaveBody) -> Response:
     """Take this node out of the cluster and end its daemon."""
     node = node_of(request)
     stop_all = body.stop_all
-    if node.disowned:
+    if node.removal_notice:
         if node.running_here and not stop_all:
             raise Refused(
-                f"{node.disowned}; {counted(node.running_here, 'replica')} still running here",
+                f"{node.removal_notice}; {counted(node.running_here, 'replica')} still running here",
                 hint="gpulayer leave --stop-all stops them and the daemon; replicas on other nodes are not affected",
             )
         node.end_all_here()
@@ -141,7 +141,7 @@ async def _leave_as_removed(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
 
 async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncGenerator[Sequence[Item]]:
     progress, step = _Progress(), first
-    heard_at = trio.current_time()
+    last_seen_at = trio.current_time()
     while step["state"] != "left":
         yield progress.items(step["left"])
         if not _has_others(node):
@@ -150,9 +150,9 @@ async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncG
                 yield items
             return
         try:
-            step, heard_at = await _step(node, stop_all), trio.current_time()
+            step, last_seen_at = await _step(node, stop_all), trio.current_time()
         except (Refused, Unreachable):  # there is no successor or no leader at the moment
-            if trio.current_time() - heard_at > WITHOUT_LEADER_SECONDS_MAX:
+            if trio.current_time() - last_seen_at > WITHOUT_LEADER_SECONDS_MAX:
                 raise
             await trio.sleep(WAIT_SECONDS)
 

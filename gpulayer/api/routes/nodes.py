@@ -1,6 +1,6 @@
 """Node maintenance: cordon, uncordon, drain, block, unblock and remove."""
 
-from typing import Annotated, TypedDict
+from typing import Annotated
 
 import trio
 from msgspec import Meta, Struct
@@ -18,10 +18,10 @@ from gpulayer.model.node import BLOCK_REASON_CHARS_MAX, BLOCK_SECONDS, BLOCK_SEC
 from gpulayer.model.node_view import NodeView, Table
 from gpulayer.model.replica import Reason
 from gpulayer.model.units import DURATION_MAX, counted
-from gpulayer.wire.api.jobs import Named, ReasonJson, reason_to_json
-from gpulayer.wire.api.node_types import Block, Marks
+from gpulayer.wire.api.jobs import reason_to_json
 from gpulayer.wire.api.nodes import blocks_to_json
-from gpulayer.wire.api.schema import Count, Kind, Utc, doc
+from gpulayer.wire.api.responses.cluster import NodeCareJson, RemainingReplica, RemovedJson
+from gpulayer.wire.api.schema import doc
 
 # How long a removal waits for another node to take over the vote.
 VOTE_SECONDS = 10.0
@@ -49,27 +49,6 @@ class RemovalBody(Struct, frozen=True):
     abandon_replicas: Annotated[
         bool, doc("Treat its replicas as lost even if the host is up. Any that still run there may then run twice.")
     ] = False
-
-
-class _Remaining(TypedDict):
-    job: str
-    name: str
-    replica: Count
-    kind: Kind
-    stopping: bool
-    waits_for: ReasonJson | None
-
-
-class NodeCareJson(Named):
-    gpu: Annotated[str | None, doc("The UUID of the GPU that the request named, or null for the whole node.")]
-    marks: Marks
-    blocks: list[Block]
-    stops_at_utc: Utc | None
-    left: list[_Remaining]
-
-
-class RemovedJson(Named):
-    """The node that was removed."""
 
 
 def _named(node: NodeFacade, request: Request) -> NodeId:
@@ -214,7 +193,7 @@ def _resolve(request: Request) -> tuple[NodeFacade, NodeId]:
 def _document(current: ClusterView, named: NodeId, gpu: str = "") -> NodeCareJson:
     """Describe a node's restrictions and the replicas that remain on it."""
     node = current.state.nodes[named]
-    left: list[_Remaining] = []
+    left: list[RemainingReplica] = []
     for job in current.state.job_table.active.values():
         here: dict[int, bool] = {}
         for copy in (copy for replica in job.replicas for copy in replica.copies if copy.node == named):

@@ -5,7 +5,7 @@ Nodes and replicas are separate lists: a scrape job sends its token to all of it
 
 import re
 from ipaddress import ip_address
-from typing import Annotated, Literal, TypeAlias, TypedDict
+from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 from starlette.requests import Request
@@ -15,6 +15,7 @@ from gpulayer.api.http.request_context import views_of
 from gpulayer.api.routes.endpoints import wait_for_first_records
 from gpulayer.model.node_view import NodeView
 from gpulayer.model.replica import Endpoint
+from gpulayer.wire.api.responses.endpoints import TargetGroup
 from gpulayer.wire.api.schema import doc
 
 _META = "__meta_gpulayer_"
@@ -27,12 +28,7 @@ class _Query(Struct, frozen=True):
     ] = "nodes"
 
 
-class _Group(TypedDict):
-    targets: Annotated[list[str], doc("One address:port.")]
-    labels: dict[str, str]
-
-
-TargetGroups: TypeAlias = Annotated[list[_Group], Meta(title="TargetGroups")]
+TargetGroups: TypeAlias = Annotated[list[TargetGroup], Meta(title="TargetGroups")]
 
 
 @operation("GET", "/v1/discovery/prometheus", role="read", users="all", served_by="any_node")

@@ -1,7 +1,7 @@
 """List, set and remove the owners' GPU quotas."""
 
 from collections import Counter
-from typing import Annotated, TypeAlias, TypedDict
+from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 from starlette.requests import Request
@@ -18,23 +18,13 @@ from gpulayer.model.units import MILLI
 from gpulayer.wire.api.fields import shown
 from gpulayer.wire.api.job_spec import share
 from gpulayer.wire.api.request_structs import hint
-from gpulayer.wire.api.schema import Share, doc
+from gpulayer.wire.api.responses.access import QuotaJson, QuotasJson
 
 Gpus: TypeAlias = Annotated[float, Meta(ge=0, le=QUOTA_GPUS_MAX)]
 
 
 class QuotaRequestBody(Struct, frozen=True):
     max_gpus: Annotated[Gpus, hint("use a number of GPUs, such as 4 or 0.5")]
-
-
-class QuotaJson(TypedDict):
-    owner: str
-    max_gpus: Annotated[Share | None, doc("Null if the owner has no quota.")]
-    held_gpus: Share
-
-
-class QuotasJson(TypedDict):
-    quotas: list[QuotaJson]
 
 
 def quota_of(state: ClusterState, owner: str) -> float | None:

@@ -4,7 +4,7 @@ A node refuses to recover while there is a leader, or while a reachable node has
 """
 
 import json
-from typing import Annotated, TypedDict
+from typing import Annotated
 
 import trio
 from msgspec import Struct
@@ -18,7 +18,8 @@ from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.routes import cluster
 from gpulayer.model.errors import GpulayerError, Refused, Unreachable
 from gpulayer.model.ids import NodeId
-from gpulayer.wire.api.schema import Count, Utc, doc
+from gpulayer.wire.api.responses.cluster import RecoveredJson
+from gpulayer.wire.api.schema import doc
 from gpulayer.wire.backup import BackupJson, backup_of
 from gpulayer.wire.peer.messages import RequestHead
 
@@ -29,17 +30,6 @@ LEADS_SECONDS_MAX = 10.0
 
 class RecoverBody(Struct, frozen=True):
     confirmed: Annotated[bool, doc("Perform the recovery.")] = False
-
-
-class RecoveredJson(TypedDict):
-    node: Annotated[str, doc("The node whose log is kept.")]
-    last_index: Count
-    last_term: Count
-    last_change_utc: Utc
-    generation: Annotated[Count, doc("Increased by the recovery.")]
-    missing: Annotated[dict[str, str], doc("Unreachable voters and standbys. Entries that only they have are lost.")]
-    giving_up: Annotated[list[str], doc("The nodes that discard their log.")]
-    is_recovered: bool
 
 
 class _PeerLog(Struct, frozen=True, kw_only=True):

@@ -1,6 +1,6 @@
 """Set, list and remove secrets. No operation returns a value, and the leader encrypts a value before it proposes it."""
 
-from typing import Annotated, ClassVar, TypedDict
+from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct
 from starlette.requests import Request
@@ -17,8 +17,8 @@ from gpulayer.model.errors import BY_CODE, PermissionDenied, Refused
 from gpulayer.model.job import JobSpec
 from gpulayer.model.redaction import WithSecrets
 from gpulayer.model.secret import VALUE_BYTES_MAX, Secret, checked_secret_name, checked_value
-from gpulayer.wire.api.jobs import Named
-from gpulayer.wire.api.schema import Positive, Utc, doc
+from gpulayer.wire.api.responses.access import SecretJson, SecretsJson
+from gpulayer.wire.api.schema import doc
 
 _VALUE_SCHEMA = {"minLength": 1, "maxLength": VALUE_BYTES_MAX, "pattern": r"^[^\u0000]*$"}
 
@@ -37,24 +37,6 @@ class _OwnerQuery(Struct, frozen=True):
 
 class _ListQuery(_OwnerQuery, frozen=True):
     all: Annotated[bool, doc("Without `owner`: list the secrets of all owners. Needs the role admin.")] = False
-
-
-class _SecretUse(Named):
-    version: Annotated[Positive, doc("The oldest version that the job uses.")]
-
-
-class SecretJson(TypedDict):
-    name: str
-    owner: str
-    version: Positive
-    created_at_utc: Utc
-    set_at_utc: Utc
-    key: Annotated[str, doc("The key that encrypts it: `cluster`, or the id of a key in the nodes' key file.")]
-    jobs: Annotated[list[_SecretUse], doc("The live jobs that use it.")]
-
-
-class SecretsJson(TypedDict):
-    secrets: list[SecretJson]
 
 
 @operation("GET", "/v1/secrets", role="submit", users="all")

@@ -1,7 +1,7 @@
 """The last hour of a job or a node, for plots. Each node keeps its own measurements (core/activity/history.py)."""
 
 import math
-from typing import Annotated, Any, TypeAlias, TypedDict, TypeVar, cast
+from typing import Annotated, Any, TypeVar, cast
 
 import msgspec
 import trio
@@ -21,16 +21,17 @@ from gpulayer.core.views.resolve import resolve_job, resolve_node
 from gpulayer.model.errors import InvalidRequest, Refused, Unreachable
 from gpulayer.model.features import level_of
 from gpulayer.wire.api.fields import Json
-from gpulayer.wire.api.schema import Positive, doc
+from gpulayer.wire.api.responses.usage import (
+    JobSeriesJson,
+    NodeSeriesJson,
+    SeriesSteps,
+)
 
 T = TypeVar("T")
 
 JOB_ROWS_PATH = LOCAL_PREFIX + "job-rows"
 NODE_SERIES_PATH = LOCAL_PREFIX + "node-series"
 NODE_SECONDS_MAX = 4.0
-
-_Series: TypeAlias = list[float | None]
-_Counts: TypeAlias = list[int | None]
 
 
 class _Query(Struct, frozen=True):
@@ -45,36 +46,6 @@ class _Query(Struct, frozen=True):
 
 class _NodeSeriesWanted(Struct, frozen=True):
     of: _Query
-
-
-class _Steps(TypedDict):
-    start_utc: Annotated[float, doc("When the first step began. Each array has one value per step, null for a gap.")]
-    step_seconds: Positive
-
-
-class JobSeriesJson(_Steps):
-    requests_per_second: Annotated[_Series, doc("At the gateways of all nodes.")]
-    errors_per_second: Annotated[_Series, doc("5xx responses, and responses that were cut off.")]
-    latency_p50_seconds: _Series
-    latency_p95_seconds: _Series
-    first_byte_p50_seconds: _Series
-    replicas: Annotated[_Counts, doc("The replica instances on nodes at the end of the step.")]
-    ready_replicas: _Counts
-    gpu_percent: Annotated[_Series, doc("The mean utilization of the job's GPUs.")]
-    gpu_memory_mib: Annotated[_Counts, doc("The sum over the job's replicas.")]
-    missing: Annotated[list[str], doc("The nodes that may have data, but did not respond or run an older version.")]
-
-
-class _GpuSeries(TypedDict):
-    uuid: str
-    gpu_percent: _Series
-    gpu_memory_mib: _Series
-
-
-class NodeSeriesJson(_Steps):
-    cpu_percent: _Series
-    memory_percent: _Series
-    gpus: list[_GpuSeries]
 
 
 @operation("GET", "/v1/jobs/{job}/series", role="read", users="all", errors=(404,))
@@ -110,7 +81,7 @@ async def node_series(request: Request, query: _Query) -> NodeSeriesJson:
     return cast(NodeSeriesJson, {**_steps(end_utc, query), **found})
 
 
-def _steps(end_utc: float, query: _Query) -> _Steps:
+def _steps(end_utc: float, query: _Query) -> SeriesSteps:
     return {"start_utc": round(end_utc - query.steps * STEP_SECONDS, 1), "step_seconds": STEP_SECONDS}
 
 

@@ -2,7 +2,7 @@
 
 import json
 from collections import Counter
-from typing import Annotated, TypedDict, cast
+from typing import cast
 
 import structlog
 import trio
@@ -16,10 +16,10 @@ from gpulayer.core.views.addresses import gateway_of, serving_nodes
 from gpulayer.core.views.job_status import is_waiting
 from gpulayer.core.views.resolve import resolve_node
 from gpulayer.model.errors import GpulayerError
-from gpulayer.wire.api.jobs import JobJson, Named, ReasonJson, job_summary, reason_to_json
-from gpulayer.wire.api.node_types import AwayNodeJson, GpuCount, NodeJson, NodeStatusJson, ResourcesJson
-from gpulayer.wire.api.nodes import away_to_json, gpu_stock, node_status, nodes_by_state, resources_to_json
-from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.api.jobs import job_summary, reason_to_json
+from gpulayer.wire.api.node_types import NodeJson, NodeStatusJson, ResourcesJson
+from gpulayer.wire.api.nodes import away_to_json, gpu_capacity, node_status, nodes_by_state, resources_to_json
+from gpulayer.wire.api.responses.cluster import JobCounts, QueuedJob, StatusJson
 from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()
@@ -29,35 +29,6 @@ PATH = "/v1/status"
 SHOWN_MAX = 100
 # A user is waiting, and a healthy leader responds within milliseconds.
 LEADER_SECONDS_MAX = 1.0
-
-
-class _Queued(Named):
-    reason: ReasonJson | None
-
-
-class _Jobs(TypedDict):
-    """The part of the status that comes from the replicated state."""
-
-    cluster_id: str
-    index: Count
-    jobs: Annotated[dict[str, Count], doc("Counts by state.")]
-    queued: list[_Queued]
-    services: Annotated[list[JobJson], doc("The services whose replicas are all ready.")]
-    unhealthy: list[JobJson]
-    log_unknown: Annotated[str | None, doc("Why jobs are counted from gossip, without the queue; normally null.")]
-
-
-class StatusJson(_Jobs):
-    leader: str | None
-    version: str
-    node: Annotated[str, doc("The responding node.")]
-    gateway_url: Annotated[str | None, doc("Of the responding node, or else of another one; null if none listens.")]
-    uptime_seconds: float
-    nodes_by_state: dict[str, Count]
-    away: list[AwayNodeJson]
-    nodes: list[NodeJson]
-    gpus: list[GpuCount]
-    warnings: list[str]
 
 
 @operation("GET", PATH, role="read", users="all", served_by="any_node")
@@ -78,7 +49,7 @@ async def status(request: Request) -> StatusJson:
         "nodes_by_state": nodes_by_state(usage),
         "away": away_to_json(usage),
         "nodes": current.node_documents,
-        "gpus": gpu_stock(usage),
+        "gpus": gpu_capacity(usage),
         "warnings": list(node.warnings),
         **jobs,
     }
@@ -90,7 +61,7 @@ async def resources(request: Request) -> ResourcesJson:
     return resources_to_json(views_of(request).recent().usage)
 
 
-def _jobs_of_log(current: ClusterView) -> _Jobs:
+def _jobs_of_log(current: ClusterView) -> JobCounts:
     state = current.state
     live = sorted((job for job in state.jobs.values() if job.is_live), key=lambda job: job.submitted_at_index)
     by_state: Counter[str] = Counter(job.outcome.result for job in state.jobs.values() if job.outcome is not None)
@@ -98,7 +69,7 @@ def _jobs_of_log(current: ClusterView) -> _Jobs:
     by_state.update(waiting=len(waiting))
     # Thousands of jobs may be queued, so views are built only for those that are shown.
     shown = ((job, current.view(job).reason) for job in waiting[:SHOWN_MAX])
-    queued: list[_Queued] = [
+    queued: list[QueuedJob] = [
         {"id": job.id, "name": job.name, "reason": reason_to_json(reason)} for job, reason in shown
     ]
     views = [(job, current.view(job)) for job in live if not is_waiting(job)]
@@ -120,7 +91,7 @@ def _jobs_of_log(current: ClusterView) -> _Jobs:
     }
 
 
-async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> _Jobs:
+async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> JobCounts:
     """Return the leader's job summary or, if it does not respond in time, one built from gossip records."""
     why = f"{current.node.node_name} is not the leader"
     if may_ask:
@@ -129,7 +100,7 @@ async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> _Jobs:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 # A leader of release 0.1.0 lists no services.
                 told = {"services": []} | json.loads(await ask_leader(current.node, head))
-            return cast(_Jobs, {key: told[key] for key in _Jobs.__annotations__})
+            return cast(JobCounts, {key: told[key] for key in JobCounts.__annotations__})
         except trio.TooSlowError:
             why = why_no_answer(current.node.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:

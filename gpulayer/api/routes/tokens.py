@@ -3,7 +3,7 @@
 import os
 import re
 from ipaddress import ip_address
-from typing import Annotated, ClassVar, TypedDict
+from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct, field
 from starlette.requests import Request
@@ -26,7 +26,8 @@ from gpulayer.model.units import DURATION_MAX, MILLI
 from gpulayer.runtime.pki import x509
 from gpulayer.wire.api.fields import Json, invalid, shown
 from gpulayer.wire.api.request_structs import hint
-from gpulayer.wire.api.schema import Count, Share, Utc, doc, one_of
+from gpulayer.wire.api.responses.access import CallerJson, ListedToken, NewJoinTokenJson, NewTokenJson, TokensJson
+from gpulayer.wire.api.schema import doc
 from gpulayer.wire.peer.join_token import JoinTokenText
 
 # One line, without control characters or characters that change the text direction.
@@ -103,52 +104,6 @@ class JoinTokenRequestBody(Struct, frozen=True):
             )
 
 
-class _Token(TypedDict):
-    id: str
-    role: Annotated[str, one_of((*ROLES, "join"))]
-    label: str
-    job: Annotated[str | None, doc("The only service that an invoke token may call; null for all.")]
-    user: str | None
-    max_gpus: Annotated[Share | None, doc("The quota of its owner.")]
-    created_at_utc: Utc
-    uses_left: Annotated[Count | None, doc("For a join token.")]
-    expires_at_utc: Utc | None
-    node: Annotated[str | None, doc("The member that a join token readmits; null if it admits new hosts.")]
-
-
-class TokensJson(TypedDict):
-    tokens: list[_Token]
-
-
-class NewTokenJson(TypedDict):
-    id: str
-    role: Role
-    label: str
-    job: str | None
-    user: str | None
-    max_gpus: Annotated[Share | None, doc("The quota of its owner.")]
-    expires_at_utc: Utc | None
-    token: Annotated[str, doc("The secret. It is not shown again.")]
-
-
-class NewJoinTokenJson(TypedDict):
-    id: str
-    token: Annotated[str, doc("The secret. It is not shown again.")]
-    uses_left: Count
-    expires_at_utc: Utc
-    seed: Annotated[str, doc("The HOST:PORT to join through.")]
-    bind: Annotated[str | None, doc("The address that the joining host must bind; null for loopback.")]
-    node: Annotated[str | None, doc("The member that it readmits; null if it admits new hosts.")]
-
-
-class CallerJson(TypedDict):
-    role: Role
-    name: Annotated[str, doc("The owner of the caller's jobs and secrets.")]
-    expires_at_utc: Utc | None
-    token: Annotated[str | None, doc("The token's id; null on the unix socket.")]
-    node: Annotated[str, doc("The responding node.")]
-
-
 @operation("GET", "/v1/whoami", role="read", users="all", served_by="any_node")
 async def whoami(request: Request) -> CallerJson:
     """Show the caller's name and role."""
@@ -166,7 +121,7 @@ async def whoami(request: Request) -> CallerJson:
 async def tokens(request: Request) -> TokensJson:
     """List the API tokens and join tokens, without their secrets."""
     state = node_of(request).state
-    found: list[_Token] = [
+    found: list[ListedToken] = [
         {
             "id": token.id,
             "role": token.role,

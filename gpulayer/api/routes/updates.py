@@ -1,7 +1,7 @@
 """Update a running service, roll it back, and list its revisions."""
 
 from collections.abc import Mapping
-from typing import Annotated, TypeAlias, TypedDict
+from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -13,7 +13,7 @@ from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.remote.bundle_copies import require_stored
 from gpulayer.api.routes.explain import require_pinned_node
-from gpulayer.api.routes.jobs import SpecificationInForce, warning_of
+from gpulayer.api.routes.jobs import warning_of
 from gpulayer.api.routes.secrets import require_secrets
 from gpulayer.api.routes.user_jobs import check_bundle, check_options, for_user
 from gpulayer.core.cluster.commands import UpdateBatch, UpdateJob
@@ -24,29 +24,11 @@ from gpulayer.model.errors import NotFound, Refused
 from gpulayer.model.job import JobSpec
 from gpulayer.wire.api.fields import Json, merged
 from gpulayer.wire.api.job_spec import spec_from_json, spec_to_json
-from gpulayer.wire.api.jobs import Named, ReasonJson, image_digest, reason_to_json
-from gpulayer.wire.api.schema import Positive, Utc, doc, one_of
+from gpulayer.wire.api.jobs import image_digest, reason_to_json
+from gpulayer.wire.api.responses.job_actions import ListedRevision, UpdatedJson
 from gpulayer.wire.api.updates import Pace, RollbackBody, UpdateBody
 
-
-class UpdatedJson(Named):
-    revision: Positive
-    was: Annotated[Positive, doc("The revision before this request.")]
-    changed: Annotated[list[str], doc("The changed keys. Variables and labels are listed individually: env.MODEL.")]
-    warning: ReasonJson | None
-
-
-class _Revision(TypedDict):
-    revision: Positive
-    since_utc: Utc
-    state: Annotated[str, one_of(("current", "updating", "replaced", "unfinished", "failed"))]
-    reason: Annotated[ReasonJson | None, doc("Why it failed.")]
-    changed: Annotated[list[str], doc("The keys that differ from the previous revision.")]
-    image_digest: Annotated[str | None, doc("What its image resolved to.")]
-    specification: SpecificationInForce
-
-
-_History: TypeAlias = Annotated[list[_Revision], Meta(title="History")]
+_History: TypeAlias = Annotated[list[ListedRevision], Meta(title="History")]
 
 
 @operation("POST", "/v1/jobs/{job}/update", role="submit", users="own", status=202, errors=(404, 409, 507))
@@ -176,7 +158,7 @@ async def history(request: Request) -> _History:
     return told[::-1]
 
 
-def _revision(job: Job, each: PastRevision, before: JobSpec | None) -> _Revision:
+def _revision(job: Job, each: PastRevision, before: JobSpec | None) -> ListedRevision:
     state = "failed" if each.failed is not None else "replaced" if each.was_complete else "unfinished"
     if each.number == job.revision:
         state = "updating" if job.rollout is not None else "current"

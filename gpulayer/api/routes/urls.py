@@ -1,6 +1,6 @@
 """Report the gateway addresses of an exposed service. Any node responds; without a leader, it uses its catalog."""
 
-from typing import Annotated, TypedDict
+from typing import Annotated
 
 import trio
 from msgspec import Meta, Struct
@@ -15,8 +15,9 @@ from gpulayer.core.views.resolve import resolve_job
 from gpulayer.model.errors import InvalidRequest, NotFound, Refused, Unreachable
 from gpulayer.model.job import REPLICAS_MAX
 from gpulayer.model.node_view import NodeView
-from gpulayer.wire.api.jobs import Named, full_status
-from gpulayer.wire.api.schema import Count, doc
+from gpulayer.wire.api.jobs import full_status
+from gpulayer.wire.api.responses.endpoints import NodeUrl, UrlJson
+from gpulayer.wire.api.schema import doc
 
 # The gateways start when the first service is exposed, which takes about a second on an idle host.
 GATEWAY_START_SECONDS = 10.0
@@ -27,22 +28,6 @@ class _Query(Struct, frozen=True):
     wait: Annotated[bool, doc("Wait a few seconds for a gateway that is still starting.")] = True
 
 
-class _NodeUrl(TypedDict):
-    node: str
-    url: str
-    tcp: str | None
-
-
-class UrlJson(Named):
-    replica: Count | None
-    url: Annotated[str, doc("On the responding node if its gateway listens. tcp://host:port if only TCP is exposed.")]
-    public: Annotated[bool, doc("HTTP requests need no key.")]
-    models: list[str]
-    base_url: Annotated[str | None, doc("For OpenAI clients; null if the service has no model.")]
-    tcp: Annotated[str | None, doc("host:port of the TCP relay; null without expose_port.")]
-    nodes: Annotated[list[_NodeUrl], doc("The addresses on every node whose gateway listens.")]
-
-
 class _Service(Struct, frozen=True, kw_only=True):
     id: str
     name: str
@@ -51,7 +36,7 @@ class _Service(Struct, frozen=True, kw_only=True):
     models: list[str]
     tcp_port: int | None
 
-    def addresses(self, node: NodeView, replica: int | None, *, by_domain: bool = False) -> _NodeUrl:
+    def addresses(self, node: NodeView, replica: int | None, *, by_domain: bool = False) -> NodeUrl:
         gateway = gateway_of(node)
         tcp = tcp_address(gateway, self.tcp_port) if self.tcp_port is not None else None
         url = http_url(gateway, self.name, replica, by_domain=by_domain) if self.is_http else f"tcp://{tcp}"

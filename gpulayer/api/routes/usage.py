@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Literal, TypedDict, cast
+from typing import Annotated, cast
 
 import msgspec
 import trio
@@ -19,7 +19,8 @@ from gpulayer.model.units import MILLI
 from gpulayer.runtime.storage.usage_db import HOUR_MS, Totals
 from gpulayer.wire.api.fields import invalid, shown
 from gpulayer.wire.api.request_structs import hint
-from gpulayer.wire.api.schema import Count, Utc, doc
+from gpulayer.wire.api.responses.usage import UsageGap, UsageJson, UsageRow
+from gpulayer.wire.api.schema import doc
 
 # The fields of Account that each dimension selects. Every report has the model.
 DIMENSIONS: Mapping[str, tuple[str, ...]] = {
@@ -50,33 +51,6 @@ class _Query(Struct, frozen=True):
     ] = "job,node"
 
 
-class _Row(TypedDict):
-    job_id: Annotated[str | None, doc("Null unless grouped by job. Empty if old records of several jobs were merged.")]
-    job: Annotated[str | None, doc("The name. Null unless grouped by job or name.")]
-    owner: Annotated[str | None, doc("Null unless grouped by owner. Empty for jobs without a recorded owner.")]
-    node: Annotated[str | None, doc("Null unless grouped by node.")]
-    model: str
-    gpu_hours: float
-
-
-class _Gap(TypedDict):
-    since_utc: Utc
-    until_utc: Utc
-    reason: Literal["expired", "not_recorded"]
-
-
-class UsageJson(TypedDict):
-    since_utc: Utc
-    until_utc: Utc
-    columns: Annotated[list[str], doc("The keys by which the rows are grouped.")]
-    rows: Annotated[list[_Row], doc("The largest first.")]
-    gpu_hours: Annotated[float, doc("The total, including omitted rows.")]
-    omitted_rows: Annotated[Count, doc("How many of the smallest rows exceed the limit of a response.")]
-    gaps: Annotated[list[_Gap], doc("The periods for which there are no records.")]
-    is_complete: Annotated[bool, doc("False if there are gaps or omitted rows.")]
-    is_exact: Annotated[bool, doc("False if the window cuts merged records, which then count in proportion.")]
-
-
 @operation("GET", "/v1/usage", role="read", users="all", responses={200: Content(json=UsageJson)})
 async def usage(request: Request, query: _Query) -> Response:
     """Report the GPU-hours that jobs held in a window of time."""
@@ -100,7 +74,7 @@ async def usage(request: Request, query: _Query) -> Response:
 def report(totals: Totals, window: Period, fields: Sequence[str], rows_max: int = ROWS_MAX) -> UsageJson:
     blank = dict.fromkeys(Account.__struct_fields__)
     largest = sorted(totals.milli_ms.items(), key=lambda item: (-item[1], item[0]))
-    gaps: list[_Gap] = []
+    gaps: list[UsageGap] = []
     for since, until in totals.gaps:
         if since < (end := min(until, totals.horizon_ms)):
             gaps.append({"since_utc": since / 1000, "until_utc": end / 1000, "reason": "expired"})
@@ -111,7 +85,7 @@ def report(totals: Totals, window: Period, fields: Sequence[str], rows_max: int 
         "until_utc": window[1] / 1000,
         "columns": list(fields),
         "rows": [
-            cast(_Row, {**blank, **dict(zip(fields, key, strict=True)), "gpu_hours": _hours(milli_ms)})
+            cast(UsageRow, {**blank, **dict(zip(fields, key, strict=True)), "gpu_hours": _hours(milli_ms)})
             for key, milli_ms in largest[:rows_max]
         ],
         "gpu_hours": _hours(math.fsum(totals.milli_ms.values())),

@@ -82,12 +82,12 @@ def _stopped(connection: Connection, error: Unreachable) -> Path:
 
 
 def _recover_stopped(path: Path, *, is_confirmed: bool, as_json: bool) -> None:
-    from gpulayer.node.raft.offline_recovery import look_at_stopped, recover_stopped
+    from gpulayer.node.raft.offline_recovery import inspect_stopped, recover_stopped
     from gpulayer.runtime.observe.logging_setup import configure_logs
 
     configure_logs("auto", least=logging.ERROR)  # this command reports the progress itself
     if not is_confirmed:
-        found = look_at_stopped(path)
+        found = inspect_stopped(path)
         note(
             f"the daemon of {path} is not running, so its log cannot be compared with those of other nodes; it "
             f"ends at entry {found.state.index}, written at {utc(found.state.time_utc)}"

@@ -145,22 +145,22 @@ class Agent:
 
     def statuses(self) -> dict[AttemptId, ReplicaStatus]:
         """Return the status of every attempt, for the node's record."""
-        told = {attempt_id: lifecycle.status(attempt.life) for attempt_id, attempt in self._attempts.items()}
+        emitted = {attempt_id: lifecycle.status(attempt.life) for attempt_id, attempt in self._attempts.items()}
         for attempt_id, leftover in self._leftovers.items():
             stuck = unkillable(leftover.pids_unkillable) if leftover.pids_unkillable else None
-            told[attempt_id] = ReplicaStatus(
+            emitted[attempt_id] = ReplicaStatus(
                 attempt=attempt_id, state="stopping", reason=stuck or _NO_ORDER, run=leftover.run, pid=leftover.pid
             )
         for attempt_id, found in (self._found or {}).items() if self.has_begun else ():
             if (last := found.attempt.last) is not None and not last.gone:
-                told[attempt_id] = ReplicaStatus(
+                emitted[attempt_id] = ReplicaStatus(
                     attempt=attempt_id,
                     state="stopping" if last.stopping else "unready",
                     reason=_NOT_CURRENT,
                     run=last.run,
                     pid=last.pid if last.alive else None,
                 )
-        return dict(sorted(told.items()))
+        return dict(sorted(emitted.items()))
 
     def found_here(self) -> tuple[AttemptId, ...] | None:
         """Return the attempts that are running or ended by themselves, to reconcile a node that was declared lost.
@@ -299,25 +299,25 @@ class Agent:
 
     def _deliver(self, attempt: _Attempt, event: msg.ReplicaEvent, now: Instant) -> list[msg.AgentEffect]:
         attempt.life, effects = lifecycle.step(attempt.life, event, now)
-        told = self._emit(attempt, effects, now)
+        emitted = self._emit(attempt, effects, now)
         if not attempt.is_ordered and lifecycle.is_over(attempt.life):
             self._close(attempt.life.order.assignment.id, attempt.life.history)
-        return told
+        return emitted
 
     def _emit(self, attempt: _Attempt, effects: Iterable[msg.ReplicaEffect], now: Instant) -> list[msg.AgentEffect]:
         attempt_id = attempt.life.order.assignment.id
-        told: list[msg.AgentEffect] = []
+        emitted: list[msg.AgentEffect] = []
         for effect in effects:
             if isinstance(effect, msg.Report | msg.ReportReleased | msg.ReportRefused | msg.ReportAccepted):
                 if not attempt.is_ordered:
                     continue  # no assignment is left to report on
                 attempt.reported = now
-            told.append(
+            emitted.append(
                 msg.AttemptEffect(
                     attempt=attempt_id, order=attempt.order if attempt.is_ordered else None, effect=effect
                 )
             )
-        return told
+        return emitted
 
     def _tick(self, now: Instant) -> list[msg.AgentEffect]:
         effects: list[msg.AgentEffect] = []

@@ -356,7 +356,7 @@ class Inventory:
             return None
         return frozenset(self._found[uuid].gone_since) if uuid in self._found else None
 
-    def can_tell(self, uuid: str) -> bool:
+    def lists_processes(self, uuid: str) -> bool:
         """Return whether the driver can list a device's processes. It cannot for a declared device."""
         if uuid not in self._found:
             return False
@@ -504,15 +504,15 @@ class Inventory:
                 device.elsewhere, device.lock_trouble = declared.elsewhere, declared.lock_trouble
         elif facts.memory_mib and facts.model:  # otherwise keep the earlier, more complete facts
             device.facts = facts
-        self._look_at_processes(device, seen, event, now)
+        self._check_processes(device, seen, event, now)
         problems = list(seen.problems)
         if seen.memory_mib < 0:
             problems.append(f"the driver reports {seen.memory_mib} MiB of memory")
         stuck = [pid for pid, since in device.gone_since.items() if now - since >= CONFIRM_SECONDS]
         if stuck:
             listed = [process for process in _listed(seen) if process.pid in stuck]
-            told = ", ".join(_describe(process, event.processes) for process in listed[:PROCESSES_NAMED])
-            problems.append(f"{NOT_CONFIRMED}: the driver still reports {told}")
+            described = ", ".join(_describe(process, event.processes) for process in listed[:PROCESSES_NAMED])
+            problems.append(f"{NOT_CONFIRMED}: the driver still reports {described}")
         if problems:
             fault: Fault = "lost" if seen.is_lost else "errors" if seen.problems else ""
             _mark_unhealthy(device, "; ".join(problems), fault, is_unconfirmed=bool(stuck))
@@ -521,7 +521,7 @@ class Inventory:
         else:
             _count_good_reading(device)
 
-    def _look_at_processes(self, device: _Device, seen: DeviceReading, event: DevicesRead, now: Instant) -> None:
+    def _check_processes(self, device: _Device, seen: DeviceReading, event: DevicesRead, now: Instant) -> None:
         processes, listed = event.processes, _listed(seen)
         gone = [process for process in listed if _kind_of(processes, process.pid) == "gone"]
         device.gone_since = {process.pid: device.gone_since.get(process.pid, now) for process in gone}
@@ -538,9 +538,9 @@ class Inventory:
         if not now_mib:
             device.foreign, device.reported_mib = "", {}
         elif _has_changed(device.reported_mib, now_mib, device.facts.memory_mib):
-            told = [_describe(process, processes) for process in others[:PROCESSES_NAMED]]
+            described = [_describe(process, processes) for process in others[:PROCESSES_NAMED]]
             more = f" and {len(others) - PROCESSES_NAMED} more" if len(others) > PROCESSES_NAMED else ""
-            device.foreign, device.reported_mib = ", ".join(told) + more, now_mib
+            device.foreign, device.reported_mib = ", ".join(described) + more, now_mib
 
     def _not_reported(
         self, uuid: str, named: Mapping[str, DeviceReading], instead: DeviceReading | None, *, is_held: bool
@@ -669,7 +669,7 @@ def _describe(process: DeviceProcess, processes: Mapping[int, SeenProcess]) -> s
     return named if process.memory_mib is None else f"{named} holds {format_size(process.memory_mib)}"
 
 
-def _has_changed(told: Mapping[int, int | None], now: Mapping[int, int | None], memory_mib: int) -> bool:
-    if told.keys() != now.keys():
+def _has_changed(described: Mapping[int, int | None], now: Mapping[int, int | None], memory_mib: int) -> bool:
+    if described.keys() != now.keys():
         return True
-    return any(abs((told[pid] or 0) - (mib or 0)) > memory_mib * NEWS_PART for pid, mib in now.items())
+    return any(abs((described[pid] or 0) - (mib or 0)) > memory_mib * NEWS_PART for pid, mib in now.items())

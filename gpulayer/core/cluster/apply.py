@@ -40,10 +40,10 @@ from gpulayer.core.cluster import (
 from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.instances import (
-    begun_anew,
     describe_outcome,
     node_name,
     released_event,
+    reset_replica,
     stopped,
     with_copy,
     with_job,
@@ -236,7 +236,7 @@ def _restart_replicas(state: ClusterState, command: cmd.RestartReplicas) -> Appl
     replicas = list(job.replicas)
     for index in chosen:
         has_ended = replicas[index].outcome is not None
-        replicas[index] = begun_anew(replicas[index]) if has_ended else _with_new_serial(replicas[index])
+        replicas[index] = reset_replica(replicas[index]) if has_ended else _with_new_serial(replicas[index])
     restarted = replace(job, replicas=tuple(replicas))
     events = tuple(
         event_of(

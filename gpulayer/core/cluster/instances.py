@@ -75,7 +75,7 @@ def without_drains(job: Job, why: Reason) -> Job:
     return replace(job, replicas=tuple(replicas))
 
 
-def begun_anew(replica: Replica) -> Replica:
+def reset_replica(replica: Replica) -> Replica:
     """Requeue an ended replica. Its old instance holds its resources until released."""
     assert replica.outcome is not None
     own = replica.assignment
@@ -85,7 +85,9 @@ def begun_anew(replica: Replica) -> Replica:
 
 def withdraw_all(state: ClusterState, job: Job, outcome: Outcome, why: Reason) -> tuple[Job, tuple[Event, ...]]:
     """Withdraw all of a job's instances. Replicas that are not placed end immediately."""
-    told = replace(job, stopping=outcome, replicas=tuple(_told_to_stop(replica, why) for replica in job.replicas))
+    stopping = replace(
+        job, stopping=outcome, replicas=tuple(_ordered_to_stop(replica, why) for replica in job.replicas)
+    )
     event = event_of(
         state,
         "job.stopping",
@@ -93,10 +95,10 @@ def withdraw_all(state: ClusterState, job: Job, outcome: Outcome, why: Reason) -
         job=job.id,
         data=(("result", outcome.result), ("reason", outcome.reason.code)),
     )
-    return without_drains(told, why), (event,)
+    return without_drains(stopping, why), (event,)
 
 
-def _told_to_stop(replica: Replica, why: Reason) -> Replica:
+def _ordered_to_stop(replica: Replica, why: Reason) -> Replica:
     replica = with_others_stopped(replica, why)
     if replica.outcome is not None:
         return replica

@@ -78,22 +78,22 @@ def _lose(state: ClusterState, job: Job, node: Node, attempts: set[AttemptId], r
             was_own = copy is replica.assignment
             replica = without_copy(replica, copy.attempt)
             replica = replace(replica, losses=most_losses) if job.starts_together else _remembered(replica, copy)
-            told = f"{job.name}.{replica.index} lost with node {node.name}"
+            summary = f"{job.name}.{replica.index} lost with node {node.name}"
             if was_own and replica.assignment is None and replica.outcome is None:
                 outcome = _outcome_of_loss(job, replica, copy, reason)
                 if outcome is None:
                     replica = replace(replica, losses=replica.losses + 1, lost_at_utc=now_utc if is_service else 0.0)
                     is_moved = True
-                    told += "; rescheduling"
+                    summary += "; rescheduling"
                 else:
                     replica = replace(replica, outcome=outcome)
                     ended.append((replica.index, outcome))
-                    told += "" if replica.retries < job.spec.retries else f"; ended ({outcome.result})"
+                    summary += "" if replica.retries < job.spec.retries else f"; ended ({outcome.result})"
             events += (
                 event_of(
                     state,
                     "replica.lost",
-                    told,
+                    summary,
                     job=job.id,
                     replica=replica.index,
                     node=node.name,

@@ -348,29 +348,31 @@ def _what_changed_in_devices(old: Capabilities, new: Capabilities) -> list[str]:
     """Describe which devices changed and why, up to DEVICES_LISTED_MAX."""
     before = {device.uuid: device for device in old.accelerators}
     after = {device.uuid: device for device in new.accelerators}
-    told = []
+    changes = []
     if _detection(old) != _detection(new):
-        told.append(_detection(new))
+        changes.append(_detection(new))
     if before.keys() != after.keys():
-        told.append(f"{counted(len(after), 'accelerator')}, was {len(before)}")
+        changes.append(f"{counted(len(after), 'accelerator')}, was {len(before)}")
     for uuid, device in sorted(after.items()):
         was = before.get(uuid)
         name = _device_name(device)
         if device.unhealthy != (was.unhealthy if was is not None else ""):
-            told.append(f"{name} is unhealthy: {device.unhealthy}" if device.unhealthy else f"{name} is healthy again")
+            changes.append(
+                f"{name} is unhealthy: {device.unhealthy}" if device.unhealthy else f"{name} is healthy again"
+            )
         if device.foreign != (was.foreign if was is not None else ""):
-            told.append(
+            changes.append(
                 f"{name} is in use externally: {device.foreign}"
                 if device.foreign
                 else f"{name} is no longer in use externally"
             )
-    if not told and old.accelerators != new.accelerators:
+    if not changes and old.accelerators != new.accelerators:
         facts = {uuid: _what_changed_in_facts(before[uuid], device) for uuid, device in sorted(after.items())}
-        told = [f"{_device_name(after[uuid])} has {text}" for uuid, text in facts.items() if text]
-        told = told or ["other accelerator details"]
-    if len(told) > DEVICES_LISTED_MAX:
-        told = [*told[:DEVICES_LISTED_MAX], f"and {len(told) - DEVICES_LISTED_MAX} more"]
-    return told
+        changes = [f"{_device_name(after[uuid])} has {text}" for uuid, text in facts.items() if text]
+        changes = changes or ["other accelerator details"]
+    if len(changes) > DEVICES_LISTED_MAX:
+        changes = [*changes[:DEVICES_LISTED_MAX], f"and {len(changes) - DEVICES_LISTED_MAX} more"]
+    return changes
 
 
 def _device_name(device: Accelerator) -> str:

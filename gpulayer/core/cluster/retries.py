@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import EndBackoff
-from gpulayer.core.cluster.instances import begun_anew, describe_outcome, failed_on, with_job, with_replica
+from gpulayer.core.cluster.instances import describe_outcome, failed_on, reset_replica, with_job, with_replica
 from gpulayer.model import backoff
 from gpulayer.model.cluster import ClusterState, Job
 from gpulayer.model.event import Event
@@ -32,7 +32,7 @@ def retried(state: ClusterState, job: Job) -> tuple[Job, tuple[Event, ...]]:
             counted = replace(replica.assignment, withdrawn=Reason(code="retrying", text=cause), recalled=None)
             again = replace(replica, assignment=counted)
         again = replace(
-            begun_anew(again),
+            reset_replica(again),
             losses=replica.losses,
             retries=number,
             retry_at_utc=state.time_utc + delay,

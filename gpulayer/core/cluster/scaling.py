@@ -125,7 +125,7 @@ def stop_replica(state: ClusterState, command: StopReplica) -> Applied:
             f"{job.name}.{replica.index} {is_how}, so there is nothing to stop",
             f"remove it with gpulayer job stop --shrink {job.name}.{replica.index}",
         )
-    return _placed_anew(state, job, replica)
+    return _placed_again(state, job, replica)
 
 
 def _cancel_task(state: ClusterState, job: Job, index: int) -> Applied:
@@ -231,7 +231,7 @@ def _scaled(state: ClusterState, before: Job, job: Job, changed: Collection[int]
     return replace(finished, result=Accepted(job=job.id, name=job.name, replicas=indexes))
 
 
-def _placed_anew(state: ClusterState, job: Job, replica: Replica) -> Applied:
+def _placed_again(state: ClusterState, job: Job, replica: Replica) -> Applied:
     assert replica.assignment is not None
     node = node_name(state, replica.assignment.node)
     why = Reason(code="moved", text=f"{job.name}.{replica.index} was stopped by a user, and is being replaced")

@@ -49,12 +49,12 @@ def by_policy(state: ClusterState, job: Job, index: int, outcome: Outcome) -> tu
 
 def _by_on_replica_end(state: ClusterState, job: Job, index: int, outcome: Outcome) -> tuple[Job, tuple[Event, ...]]:
     if _ends_the_job(job, outcome):
-        told = _describe_end(index, outcome)
-        whole = replace(outcome, reason=replace(outcome.reason, text=told))
+        summary = _describe_end(index, outcome)
+        whole = replace(outcome, reason=replace(outcome.reason, text=summary))
         if all(replica.outcome is not None for replica in job.replicas):
             return replace(job, stopping=whole), ()  # nothing is left to stop
         hint = "check the replica that ended first; --retries starts a failed gang again" if job.spec.nodes else ""
-        return withdraw_all(state, job, whole, Reason(code="replica_ended", text=told, hint=hint))
+        return withdraw_all(state, job, whole, Reason(code="replica_ended", text=summary, hint=hint))
     if all(replica.outcome is not None for replica in job.replicas):
         return replace(job, stopping=overall(job)), ()
     return job, ()

@@ -17,9 +17,9 @@ from gpulayer.core.cluster.commands import EndRollout, ReplaceReplicas, ReplicaE
 from gpulayer.core.cluster.eviction import judged
 from gpulayer.core.cluster.exposure import exposure_conflict
 from gpulayer.core.cluster.instances import (
-    begun_anew,
     describe_outcome,
     node_name,
+    reset_replica,
     stopped,
     stopped_there,
     with_replica,
@@ -261,7 +261,7 @@ def _with_revision(replica: Replica, job: Job, alike: Collection[int], proven_up
     if replica.retired or (replica.outcome is not None and job.revision - 1 in alike):
         return replace(replica, others=others)
     if replica.outcome is not None:
-        return begun_anew(replace(replica, assignment=own, others=others))
+        return reset_replica(replace(replica, assignment=own, others=others))
     return replace(replica, assignment=own, others=others)
 
 

@@ -418,21 +418,23 @@ class Consensus:
 
     # --- following ------------------------------------------------------------------------------------------------
 
-    def _on_append(self, source: NodeId, told: msg.Append) -> None:
-        if told.term < self.term:
+    def _on_append(self, source: NodeId, append: msg.Append) -> None:
+        if append.term < self.term:
             # The rejection carries the higher term, which makes the stale leader step down.
-            refused = msg.Appended(term=self.term, session=told.session, round=told.round, rejected=told.prev_index)
+            refused = msg.Appended(
+                term=self.term, session=append.session, round=append.round, rejected=append.prev_index
+            )
             self._promise(source, refused)
             return
-        assert told.term > self.term or self._leading is None, f"two leaders in term {told.term}"
-        self._on_leader(source, told.term, told.session, told.quorum_age)
-        self._round = max(self._round, told.round)
-        if told.prev_index > self.commit and self.log.term_at(told.prev_index) != told.prev_term:
-            self._refuse_append(source, told)
+        assert append.term > self.term or self._leading is None, f"two leaders in term {append.term}"
+        self._on_leader(source, append.term, append.session, append.quorum_age)
+        self._round = max(self._round, append.round)
+        if append.prev_index > self.commit and self.log.term_at(append.prev_index) != append.prev_term:
+            self._refuse_append(source, append)
             return
-        self._take(told)
-        self._commit_to(min(told.commit, self._match))
-        if self._durable.upto >= self._match or not told.entries:
+        self._take(append)
+        self._commit_to(min(append.commit, self._match))
+        if self._durable.upto >= self._match or not append.entries:
             self._answer_leader()
 
     def _on_leader(self, leader: NodeId, term: int, session: int, quorum_age: float) -> None:
@@ -448,9 +450,9 @@ class Consensus:
         if self._known_leader.holds(self._now):
             self._timer.restart(self._now)
 
-    def _take(self, told: msg.Append) -> None:
-        upto = told.prev_index + len(told.entries)
-        for entry in told.entries:
+    def _take(self, append: msg.Append) -> None:
+        upto = append.prev_index + len(append.entries)
+        for entry in append.entries:
             if entry.index <= self.commit or self.log.term_at(entry.index) == entry.term:
                 continue
             if entry.index <= self.log.last:
@@ -458,10 +460,10 @@ class Consensus:
             self._append(entry)
         self._match = max(self._match, upto)
 
-    def _refuse_append(self, source: NodeId, told: msg.Append) -> None:
+    def _refuse_append(self, source: NodeId, append: msg.Append) -> None:
         """Reject an append, with a hint: the last local entry whose term is at most the leader's `prev_term`."""
-        index = min(told.prev_index - 1, self.log.last)
-        while index > self.commit and (self.log.term_at(index) or 0) > told.prev_term:
+        index = min(append.prev_index - 1, self.log.last)
+        while index > self.commit and (self.log.term_at(index) or 0) > append.prev_term:
             index -= 1
         answer = msg.Appended(
             term=self.term,
@@ -469,7 +471,7 @@ class Consensus:
             round=self._round,
             match=self._match,
             durable=min(self._match, self._durable.upto),
-            rejected=told.prev_index,
+            rejected=append.prev_index,
             hint_index=index,
             hint_term=self.log.term_at(index) or 0,
         )

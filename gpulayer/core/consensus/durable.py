@@ -56,10 +56,10 @@ class Durable:
         while self._writes and self._writes[0].seq <= seq:
             write = self._writes.popleft()
             self.term, self.upto = write.term, max(self.upto, write.upto)
-        said = []
+        released = []
         while self._held and self._held[0][0] <= seq:
-            said.append(self._held.popleft()[1])
-        return said
+            released.append(self._held.popleft()[1])
+        return released
 
     def overdue_at(self, seconds: float) -> Instant:
         """Return when the oldest pending write will be `seconds` old."""

@@ -22,13 +22,13 @@ class KnownLeader:
     def __init__(self, profile: Profile) -> None:
         self._profile = profile
         self.leader: NodeId | None = None
-        self._heard_at: Instant = Instant(float("-inf"))
+        self._last_seen_at: Instant = Instant(float("-inf"))
         self._quorum_at: Instant = Instant(float("-inf"))
         """When a quorum last responded to the leader, as the leader reports it."""
         self._is_refused = False
 
     def heard(self, leader: NodeId, quorum_age: float, now: Instant) -> None:
-        self.leader, self._heard_at, self._is_refused = leader, now, False
+        self.leader, self._last_seen_at, self._is_refused = leader, now, False
         self._quorum_at = Instant(now - quorum_age)
 
     def refused(self) -> None:
@@ -40,13 +40,13 @@ class KnownLeader:
 
     def silence(self, now: Instant) -> float:
         """Return the seconds since the last message from a leader; infinite before the first."""
-        return now - self._heard_at
+        return now - self._last_seen_at
 
     def holds(self, now: Instant) -> bool:
         """Return whether the leader is alive and has a quorum, so that no election is needed."""
         if self.leader is None or self._is_refused:
             return False
-        return now < min(self._heard_at, self._quorum_at) + self._profile.election_min
+        return now < min(self._last_seen_at, self._quorum_at) + self._profile.election_min
 
 
 class Ballot:

@@ -123,7 +123,7 @@ class LeaderState:
     def restarted(self, node: NodeId) -> None:
         """Start a new session with a restarted follower, whose log may have changed."""
         if node in self.progress:
-            self.progress[node].begins_anew(self._new_session(), self._log.last + 1)
+            self.progress[node].start_session(self._new_session(), self._log.last + 1)
 
     def feed(self, now: Instant, *, is_settled: bool) -> None:
         """Send everything that can be sent now."""
@@ -131,7 +131,7 @@ class LeaderState:
             self._broadcast(now)
         for node, progress in self.progress.items():
             self._feed(node, progress, now)
-            if progress.is_idle and progress.told_commit < self._commit and progress.state != "snapshot":
+            if progress.is_idle and progress.sent_commit < self._commit and progress.state != "snapshot":
                 self._append_to(node, progress, (), now)
         transfer = self.transfer
         if transfer is not None and not transfer.is_told:
@@ -200,7 +200,7 @@ class LeaderState:
         prev_term = self._log.term_at(prev_index)
         if prev_term is None or progress.state == "snapshot":
             prev_index, prev_term = 0, 0
-        progress.told_commit = self._commit
+        progress.sent_commit = self._commit
         append = Append(
             term=self._term,
             session=progress.session,

@@ -34,7 +34,7 @@ class Progress:
         self.acked_at: Instant | None = None
         """When the follower last responded in this session."""
         self.acked_round = 0
-        self.told_commit = 0
+        self.sent_commit = 0
         self.caught_up_since: Instant | None = None
         self.since = now
         self._waits = False
@@ -43,11 +43,11 @@ class Progress:
         """The (last index, bytes) of each unacknowledged message."""
         self._inflight_bytes = 0
 
-    def begins_anew(self, session: int, next_index: int) -> None:
+    def start_session(self, session: int, next_index: int) -> None:
         """Start a new session in which the follower's position is unknown."""
         self._become("probe")
         self.session, self.next = session, next_index
-        self.match = self.durable = self.told_commit = 0
+        self.match = self.durable = self.sent_commit = 0
         self.caught_up_since = None
 
     @property

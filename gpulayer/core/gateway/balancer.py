@@ -38,7 +38,7 @@ _CHOSEN_AT: Final = attrgetter("chosen_at")
 _MASK: Final = (1 << 64) - 1
 
 
-class Demand(Struct, frozen=True, array_like=True):
+class RoutingHints(Struct, frozen=True, array_like=True):
     """What a balancer knows about a request. It contains no user text, and is sent to the node that chooses."""
 
     blocks: tuple[int, ...] = ()
@@ -49,7 +49,7 @@ class Demand(Struct, frozen=True, array_like=True):
     """A hash of the session key."""
 
 
-NO_DEMAND = Demand()
+NO_HINTS = RoutingHints()
 
 
 class Lease(Struct):
@@ -109,11 +109,11 @@ class Balancer:
             replica.salt = int.from_bytes(blake2b(name.encode(), digest_size=8).digest())
             replica.sent.trim(self._blocks_max)
 
-    def needs_global_view(self, demand: Demand) -> bool:
+    def needs_global_view(self, hints: RoutingHints) -> bool:
         """Return whether this choice is better made by the one balancer that sees the requests of all gateways."""
-        return len(self._listed) > 1 and self.policy != "round-robin" and demand.session is None
+        return len(self._listed) > 1 and self.policy != "round-robin" and hints.session is None
 
-    def choose(self, demand: Demand, excluded: Collection[str] = (), *, is_partial: bool = False) -> Lease | None:
+    def choose(self, hints: RoutingHints, excluded: Collection[str] = (), *, is_partial: bool = False) -> Lease | None:
         """Choose a replica, or return None if there is none. `is_partial`: other balancers also send requests."""
         order = [replica for replica in self._listed if replica.key not in excluded] if excluded else self._listed
         if not order:
@@ -122,11 +122,11 @@ class Balancer:
         start = self._turn % len(order)
         order = order[start:] + order[:start]
         if self.policy == "prefix":
-            return self._choose_by_prefix(order, demand, is_partial)
+            return self._choose_by_prefix(order, hints, is_partial)
         if self.policy == "round-robin":
             return self._lease(order[0], 0)
-        if self.policy == "session" and demand.session is not None:
-            return self._lease(_home(order, demand.session), 0)
+        if self.policy == "session" and hints.session is not None:
+            return self._lease(_home(order, hints.session), 0)
         if self.policy == "gpu":
             return self._lease(_cheapest(order, [(each.load + 1) * each.gpu_weight for each in order]), 0)
         return self._lease(_cheapest(order, [each.load for each in order]), 0)
@@ -155,10 +155,10 @@ class Balancer:
         replica = self._replicas.get(key)
         return 0 if replica is None else replica.load
 
-    def _choose_by_prefix(self, order: list[_Replica], demand: Demand, is_partial: bool) -> Lease:
+    def _choose_by_prefix(self, order: list[_Replica], hints: RoutingHints, is_partial: bool) -> Lease:
         # Ties go to the replica that has waited longest: a rotation could give every new conversation to one replica.
         order.sort(key=_CHOSEN_AT)
-        blocks = demand.blocks[: len(BLOCK_ENDS) - 1]
+        blocks = hints.blocks[: len(BLOCK_ENDS) - 1]
         matches = [each.sent.match(blocks) for each in order]
         longest = max(matches)
         is_shared = self._shared.note(blocks, longest)
@@ -173,7 +173,7 @@ class Balancer:
             ]
         costs = [each.pending + REQUEST_TOKENS * each.load - saved for each, saved in zip(order, savings, strict=True)]
         index = costs.index(min(costs))
-        uncached = max(0, demand.tokens - BLOCK_ENDS[matches[index]])
+        uncached = max(0, hints.tokens - BLOCK_ENDS[matches[index]])
         order[index].sent.add(blocks, uncached, self._blocks_max)
         return self._lease(order[index], uncached)
 

@@ -67,15 +67,15 @@ def _route(service: ExposedService, job: KnownJob | None, chooser: Address | Non
         endpoint: Target(
             endpoint=endpoint,
             replica=index,
-            revision=replica.said.revision,
-            gpu_percent=replica.said.gpu_percent,
+            revision=replica.reported.revision,
+            gpu_percent=replica.reported.gpu_percent,
             is_suspect=replica.node.state in ("suspect", "silent"),
         )
         for index, replica in replicas
-        if replica.said.status.state == "ready" and (endpoint := replica.said.status.endpoint) is not None
+        if replica.reported.status.state == "ready" and (endpoint := replica.reported.status.endpoint) is not None
     }
     is_starting = any(
-        replica.node.is_verified and replica.said.status.state in ("starting", "unready", "backing_off")
+        replica.node.is_verified and replica.reported.status.state in ("starting", "unready", "backing_off")
         for _, replica in replicas
     )
     return Route(service=service, targets=tuple(targets.values()), is_starting=is_starting, chooser=chooser)

@@ -18,7 +18,7 @@ from gpulayer.model.units import Instant
 
 # A conflicting member that has been silent for this long is down. In a very large cluster, members may hear from each
 # other less often than that, which causes occasional suspicions that are refuted.
-HEARD_WITHIN = 60.0
+SEEN_WITHIN = 60.0
 
 
 class AddressConflicts:
@@ -32,7 +32,7 @@ class AddressConflicts:
 
     def heard(self, node: NodeId, now: Instant) -> None:
         """Record direct traffic from `node`. There is a conflict if another member at its address is also heard."""
-        twins = self._members.twins_of(node)
+        twins = self._members.address_rivals_of(node)
         if node in self._flagged and not twins:
             self._flagged.discard(node)
             before = self._members.all[node]
@@ -45,7 +45,7 @@ class AddressConflicts:
     def excuse(self, node: NodeId, now: Instant) -> bool:
         """Return whether an address conflict explains a failed probe of `node`."""
         own = self._members.own.id
-        for ours in self._members.twins_of(own):
+        for ours in self._members.address_rivals_of(own):
             # We cannot hear a member with our own address, because its packets to us never leave its host. If it were
             # our former id, the other members would have declared it dead by now.
             _, longest = self._profile.suspicion_bounds(self._members.count)
@@ -56,8 +56,8 @@ class AddressConflicts:
         return any(
             twin != own
             and self._both_live(node, twin)
-            and min(self._members.all[node].heard_at, self._members.all[twin].heard_at) + HEARD_WITHIN > now
-            for twin in self._members.twins_of(node)
+            and min(self._members.all[node].last_seen_at, self._members.all[twin].last_seen_at) + SEEN_WITHIN > now
+            for twin in self._members.address_rivals_of(node)
         )
 
     def forget(self, node: NodeId) -> None:
@@ -68,7 +68,7 @@ class AddressConflicts:
         """Return whether both members were heard after the second one claimed the address."""
         since = max(self._members.claimed_at(one), self._members.claimed_at(other))
         own = self._members.own.id
-        return all(node == own or self._members.all[node].heard_at > since for node in (one, other))
+        return all(node == own or self._members.all[node].last_seen_at > since for node in (one, other))
 
     def _flag(self, one: NodeId, other: NodeId, now: Instant) -> None:
         first, second = sorted((one, other))

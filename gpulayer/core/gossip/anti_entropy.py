@@ -83,31 +83,31 @@ def digest_messages(
     for digest in sorted(digests, key=lambda digest: digest.node):
         if (bucket := bucket_of(digest.node)) in by_bucket:
             by_bucket[bucket].append(digest)
-    told: list[tuple[list[int], list[Digest]]] = [([], [])]
+    listed: list[tuple[list[int], list[Digest]]] = [([], [])]
     for bucket, found in by_bucket.items():
         pieces = [found[begin : begin + DIGESTS_MAX] for begin in range(0, len(found), DIGESTS_MAX)] or [[]]
         for piece in pieces:
-            if len(told[-1][1]) + len(piece) > DIGESTS_MAX:
-                told.append(([], []))
-            told[-1][1].extend(piece)
+            if len(listed[-1][1]) + len(piece) > DIGESTS_MAX:
+                listed.append(([], []))
+            listed[-1][1].extend(piece)
         if len(pieces) == 1:
-            told[-1][0].append(bucket)
+            listed[-1][0].append(bucket)
     return [
         SyncDigests(seq=seq, buckets=tuple(named), digests=tuple(found), is_answer=is_answer)
-        for named, found in told
+        for named, found in listed
         if named or found
     ]
 
 
 def compare(mine: Mapping[NodeId, Digest], theirs: Iterable[Digest], buckets: Iterable[int]) -> Difference:
     """Compare our whole table with a peer's digests. `buckets` are those that the peer sent completely."""
-    told = {digest.node: digest for digest in theirs}
+    listed = {digest.node: digest for digest in theirs}
     complete = frozenset(buckets)
     members_lacking, members_wanted = [], []
     records_lacking, records_wanted = [], []
-    nodes = set(told) | {node for node in mine if bucket_of(node) in complete}
+    nodes = set(listed) | {node for node in mine if bucket_of(node) in complete}
     for node in sorted(nodes):
-        ours, other = mine.get(node), told.get(node)
+        ours, other = mine.get(node), listed.get(node)
         if _is_newer(ours, other):
             members_lacking.append(node)
         if _is_newer(other, ours):
@@ -147,8 +147,8 @@ def frames(
 
 @lru_cache(maxsize=8192)
 def _hash_of(digest: Digest) -> int:
-    told = f"{digest.node} {digest.epoch} {digest.incarnation} {digest.state} {digest.gc_version} {digest.version}"
-    return int.from_bytes(sha256(told.encode()).digest()[:8], "big")
+    listed = f"{digest.node} {digest.epoch} {digest.incarnation} {digest.state} {digest.gc_version} {digest.version}"
+    return int.from_bytes(sha256(listed.encode()).digest()[:8], "big")
 
 
 def _is_newer(one: Digest | None, other: Digest | None) -> bool:

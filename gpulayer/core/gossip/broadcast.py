@@ -38,7 +38,7 @@ class _Item:
 
     message: Rumour
     size: int
-    told: int
+    sent: int
     """How often it has been sent."""
     is_urgent: bool
     times: int
@@ -85,11 +85,11 @@ class RumourQueue:
         self._subjects.setdefault(key[0], set()).add(key)
         self._fresh.add(key)
 
-    def heard_again(self, rumour: Rumour, members: int) -> None:
+    def received_again(self, rumour: Rumour, members: int) -> None:
         """Count a received duplicate as a transmission, unless the rumour is urgent."""
         item = self._items.get(_key(rumour))
         if item is not None and not item.is_urgent and item.message == rumour:
-            self._told(_key(rumour), item, members)
+            self._sent(_key(rumour), item, members)
 
     def forget(self, node: NodeId) -> None:
         for key in list(self._subjects.get(node, ())):
@@ -111,7 +111,7 @@ class RumourQueue:
         """
         if not self._items:
             return []
-        told = [message for message in without if isinstance(message, _RUMOURS)]
+        sent = [message for message in without if isinstance(message, _RUMOURS)]
         picked: list[tuple[_Key, _Item]] = []
         misfits = 0
         for tier in self._tiers:
@@ -123,12 +123,12 @@ class RumourQueue:
                     self._remove(key)
                 elif item.size > room:
                     misfits += 1
-                elif not told or item.message not in told:
+                elif not sent or item.message not in sent:
                     room -= item.size
                     picked.append((key, item))
         if is_heard:
             for key, item in picked:
-                self._told(key, item, members)
+                self._sent(key, item, members)
         return [item.message for _, item in picked]
 
     def check(self) -> None:
@@ -137,18 +137,18 @@ class RumourQueue:
         assert sum(map(len, self._subjects.values())) == len(self._items), "the subject index is out of sync"
         assert self._fresh <= self._items.keys(), self._fresh - self._items.keys()
         for key, item in self._items.items():
-            assert key in self._tiers[item.told], (key, item)
+            assert key in self._tiers[item.sent], (key, item)
 
-    def _told(self, key: _Key, item: _Item, members: int) -> None:
-        if item.told + 1 >= self._limit(item, members):
+    def _sent(self, key: _Key, item: _Item, members: int) -> None:
+        if item.sent + 1 >= self._limit(item, members):
             self._remove(key)
             return
-        del self._tiers[item.told][key]
-        item.told += 1
-        if item.told == len(self._tiers):
+        del self._tiers[item.sent][key]
+        item.sent += 1
+        if item.sent == len(self._tiers):
             self._tiers.append({})
-        self._tiers[item.told][key] = None
-        if not item.is_urgent and item.told >= ROUTINE_PACKETS:
+        self._tiers[item.sent][key] = None
+        if not item.is_urgent and item.sent >= ROUTINE_PACKETS:
             self._fresh.discard(key)
 
     def _limit(self, item: _Item, members: int) -> int:
@@ -156,7 +156,7 @@ class RumourQueue:
 
     def _remove(self, key: _Key) -> None:
         item = self._items.pop(key)
-        del self._tiers[item.told][key]
+        del self._tiers[item.sent][key]
         self._fresh.discard(key)
         of_subject = self._subjects[key[0]]
         of_subject.discard(key)

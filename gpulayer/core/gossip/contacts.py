@@ -107,7 +107,7 @@ class Contacts:
             if self._wants_leader and self._leader is not None:
                 self._leader_at = Instant(now + self._leader_delay)
                 self._leader_delay = min(self._leader_delay * 2, LEADER_DELAY_MAX)
-                self._outbox.frame(self._leader, [self._members.word_of(self._members.own.id)])
+                self._outbox.frame(self._leader, [self._members.rumour_of(self._members.own.id)])
         idle = self._longest_idle
         if idle is not None and idle[1] + self._profile.link_idle <= now:
             self.close(idle[0])
@@ -155,7 +155,7 @@ class Contacts:
     @property
     def _silent_from(self) -> Instant:
         """The time by which some live member should have been heard again."""
-        return Instant(self._members.heard_anybody_at + self._profile.suspicion_min + self._profile.probe_interval)
+        return Instant(self._members.any_member_seen_at + self._profile.suspicion_min + self._profile.probe_interval)
 
     @property
     def _wants_leader(self) -> bool:

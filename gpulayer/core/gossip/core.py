@@ -39,7 +39,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Member, Run
 from gpulayer.model.units import NEVER, Instant
 
-_HEARD_AGAIN = (msg.Alive, msg.Delta, msg.Newer)
+_RECEIVED_AGAIN = (msg.Alive, msg.Delta, msg.Newer)
 
 
 class Gossip:
@@ -123,9 +123,9 @@ class Gossip:
         return self._health.score
 
     @property
-    def heard_at(self) -> Instant:
+    def last_seen_at(self) -> Instant:
         """When the last packet or frame arrived from any peer, or 0.0 if none has."""
-        return self._members.heard_anybody_at
+        return self._members.any_member_seen_at
 
     @property
     def is_isolated(self) -> bool:
@@ -178,12 +178,12 @@ class Gossip:
         ):
             part.check()
 
-    def heard_elsewhere(self, run: Run, now: Instant) -> None:
+    def saw_other_traffic(self, run: Run, now: Instant) -> None:
         """Count non-gossip traffic from `run` as proof of life. This is frequent, so it bypasses step()."""
         member = self._members.get(run.node)
         if member is not None and member.run == run and member.state == "alive":
             self._members.heard(run.node, now)
-            self._detection.heard_anybody(now)
+            self._detection.saw_any_member(now)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -228,7 +228,7 @@ class Gossip:
             self._contacts.noticed(now)
             for effect in effects:
                 if isinstance(effect, msg.MemberChanged) and effect.after.state == "dead":
-                    self._record_sync.tell_held_version(effect.after.id, now)
+                    self._record_sync.announce_held_version(effect.after.id, now)
         if msg.SendFrame in kinds or msg.CloseLink in kinds:
             for effect in effects:
                 if isinstance(effect, msg.SendFrame):
@@ -274,11 +274,11 @@ class Gossip:
     def _paused(self, seconds: float, now: Instant, *, is_clock_stopped: bool) -> None:
         self._awake_at = now
         self._outbox.counters["pauses"] += 1
-        self._outbox.tell(self.own.id, f"this process was stalled for {seconds:.1f} s", now)
+        self._outbox.note(self.own.id, f"this process was stalled for {seconds:.1f} s", now)
         self._detection.paused(seconds, now, is_clock_stopped=is_clock_stopped)
         least, _ = self._profile.suspicion_bounds(self._members.count)
         if seconds > least and self.own.state == "alive" and self._members.live:
-            self._refuter.speak(self.own, now)
+            self._refuter.announce(self.own, now)
             self._record_sync.open_sync(self._outbox.some_live(1)[0], now)
 
     # --- packets ------------------------------------------------------------------------------------------------------
@@ -292,7 +292,7 @@ class Gossip:
             if source != self.own.run:
                 self._refuter.notice_double(source, now)
             return
-        self._detection.heard_anybody(now)
+        self._detection.saw_any_member(now)
         if at is None:
             self._contacts.used(source.node, now)
         else:
@@ -301,19 +301,19 @@ class Gossip:
         if member is not None and source.epoch < member.run.epoch:
             self._outbox.counters["packets_of_old_runs"] += 1
             if any(isinstance(message, msg.Ping) for message in event.messages):
-                self._outbox.send(source.node, [self._members.word_of(source.node)], now, at)
+                self._outbox.send(source.node, [self._members.rumour_of(source.node)], now, at)
             return
         self._heard(source, at, now)
         joined = 0
         for message in event.messages:
-            if isinstance(message, _HEARD_AGAIN):
-                self._spread.heard_again(message, self._members.count)
+            if isinstance(message, _RECEIVED_AGAIN):
+                self._spread.received_again(message, self._members.count)
             if at is not None and isinstance(message, msg.Alive) and self._members.get(message.run.node) is None:
                 joined += 1
                 if joined > self._profile.new_members_per_packet:
                     self._outbox.counters["newcomers_dropped"] += 1
                     continue
-            self._hear(message, source, at, now)
+            self._receive_message(message, source, at, now)
         if member is None or member.run != source:
             self._heard(source, at, now)
 
@@ -326,41 +326,41 @@ class Gossip:
         self._detection.heard(source.node, now)
         if member.state != "alive":
             # Do not reopen the link to a member that is leaving.
-            self._merger.tell_subject(member, at, now, by_link=at is None and member.state != "left")
+            self._merger.notify_subject(member, at, now, by_link=at is None and member.state != "left")
 
-    def _hear(self, message: msg.Message, source: Run, at: Address | None, now: Instant) -> None:
+    def _receive_message(self, message: msg.Message, source: Run, at: Address | None, now: Instant) -> None:
         match message:
             case msg.Ping():
                 self._headline(source, message.version, source, now)
-                self._detection.hear_ping(message, source, at, now)
+                self._detection.receive_ping(message, source, at, now)
             case msg.Ack():
                 self._headline(Run(message.node, message.epoch, 0), message.version, source, now)
-                self._departure.hear_ack(message, source, now)
-                self._detection.hear_ack(message, source, at, now)
+                self._departure.receive_ack(message, source, now)
+                self._detection.receive_ack(message, source, at, now)
             case msg.PingRequest():
-                self._detection.hear_ping_request(message, source, now)
+                self._detection.receive_ping_request(message, source, now)
             case msg.Nack():
-                self._detection.hear_nack(message, source)
+                self._detection.receive_nack(message, source)
             case msg.Alive():
-                self._merger.hear_alive(message, source, now)
+                self._merger.receive_alive(message, source, now)
             case msg.Suspect() | msg.Dead() | msg.Left():
-                self._merger.hear_accusation(message, source, at, now)
+                self._merger.receive_accusation(message, source, at, now)
             case msg.Vouch():
-                self._detection.hear_vouch(message, source, now)
+                self._detection.receive_vouch(message, source, now)
             case msg.Delta():
                 if not self._is_copy(source, of=message.node):
-                    self._record_sync.hear_delta(message, source.node, now)
+                    self._record_sync.receive_delta(message, source.node, now)
             case msg.Newer():
                 if not self._is_copy(source, of=message.node):
-                    self._record_sync.hear_newer(message, source.node, now)
+                    self._record_sync.receive_newer(message, source.node, now)
             case msg.Pull():
-                self._record_sync.hear_pull(message, source.node, at, now)
+                self._record_sync.receive_pull(message, source.node, at, now)
             case msg.SyncBuckets():
-                self._record_sync.hear_buckets(message, source.node, at, now)
+                self._record_sync.receive_buckets(message, source.node, at, now)
             case msg.SyncDigests():
-                self._record_sync.hear_digests(message, source.node, at, now)
+                self._record_sync.receive_digests(message, source.node, at, now)
             case msg.SyncMembers():
-                self._merger.hear_members(message, source, now)
+                self._merger.receive_members(message, source, now)
             case _:
                 assert_never(message)
 
@@ -374,7 +374,7 @@ class Gossip:
         if member is None or member.run.epoch != run.epoch or version <= member.version[1]:
             return
         if not self._is_copy(source, of=run.node):
-            self._record_sync.hear_version(run.node, run.epoch, (member.version[0], version), source.node, now)
+            self._record_sync.receive_version(run.node, run.epoch, (member.version[0], version), source.node, now)
 
     # --- this node ----------------------------------------------------------------------------------------------------
 
@@ -385,10 +385,10 @@ class Gossip:
         self._members.leave(own.id, own.incarnation, now)
         self._outbox.changed(own, own.id, "leaving", now)
         self._spread.forget(own.id)
-        word = msg.Left(node=own.id, epoch=own.run.epoch, incarnation=own.incarnation)
-        self._spread.add(word, now)
+        rumour = msg.Left(node=own.id, epoch=own.run.epoch, incarnation=own.incarnation)
+        self._spread.add(rumour, now)
         self._detection.stop()
-        self._departure.begin(word, now, self._detection.probes.next_seq)
+        self._departure.begin(rumour, now, self._detection.probes.next_seq)
 
     # --- links and registry -------------------------------------------------------------------------------------------
 
@@ -401,24 +401,24 @@ class Gossip:
             if event.run != self.own.run:
                 self._refuter.notice_double(event.run, now)
             return
-        self._detection.heard_anybody(now)
-        said = self._members.admit(node)
+        self._detection.saw_any_member(now)
+        rumour = self._members.admit(node)
         member = self._members.get(node)
-        if said is not None and said.run == event.run:
-            self._merger.hear_alive(said, event.run, now)
+        if rumour is not None and rumour.run == event.run:
+            self._merger.receive_alive(rumour, event.run, now)
         elif member is None or member.run.epoch < event.run.epoch:
             # This is enough for a provisional member. The rest arrives with its first Alive.
             alive = msg.Alive(run=event.run, incarnation=0, addresses=event.addresses)
             if self._members.meet(alive, now) is MergeResult.JOINED:
                 self._merger.joined(member, node, now)
-                self._record_sync.hear_version(node, event.run.epoch, (0, 0), node, now)
+                self._record_sync.receive_version(node, event.run.epoch, (0, 0), node, now)
         self._contacts.link_up(node, now, is_ours=event.is_ours)
         self._tcp_health.opened(now)
         self._heard(event.run, None, now)
         if event.is_ours:
             self._record_sync.meet(event.run, now)
         else:
-            self._outbox.frame(node, [self._members.word_of(self.own.id)])
+            self._outbox.frame(node, [self._members.rumour_of(self.own.id)])
 
     def _link_down(self, event: msg.LinkDown, now: Instant) -> None:
         if event.node is None:
@@ -435,13 +435,13 @@ class Gossip:
             self._tcp_health.failed(event.node, now)
 
     def _set_registry(self, event: msg.SetRegistry, now: Instant) -> None:
-        dropped, admitted = self._members.set_registry(event.nodes, event.parting)
+        dropped, admitted = self._members.set_registry(event.nodes, event.in_leave_grace)
         for node in dropped:
             self._members.forget(node)
             self._outbox.do(msg.CloseLink(node=node))
             self._forget(node, "removed from the cluster", now)
         for alive in admitted:
-            self._merger.hear_alive(alive, alive.run, now)
+            self._merger.receive_alive(alive, alive.run, now)
 
     def _forget(self, node: NodeId, why: str, now: Instant) -> None:
         """Clean up after a member that was dropped from the table."""

@@ -18,7 +18,7 @@ from gpulayer.model.member import Run
 from gpulayer.model.units import NEVER, Instant
 
 # Twice the required acks, so that a lost packet causes no delay.
-TOLD_PER_ROUND = 6
+NOTIFIED_PER_ROUND = 6
 # Gossip rounds that a rumour needs to spread, per power of ten of members.
 SPREAD_ROUNDS = 2
 
@@ -30,7 +30,7 @@ class Departure:
         self._members = members
         self._outbox = outbox
         self._profile = profile
-        self._word: Left | None = None
+        self._rumour: Left | None = None
         self._next_seq: Callable[[], int] | None = None
         self._asked: dict[int, NodeId] = {}
         self._heard: set[NodeId] = set()
@@ -41,31 +41,31 @@ class Departure:
     def deadline(self) -> Instant:
         return min(self._next_at, self._ends_at)
 
-    def begin(self, word: Left, now: Instant, next_seq: Callable[[], int]) -> None:
-        self._word, self._next_seq = word, next_seq
+    def begin(self, rumour: Left, now: Instant, next_seq: Callable[[], int]) -> None:
+        self._rumour, self._next_seq = rumour, next_seq
         self._ends_at = Instant(now + self._profile.leave_timeout)
         self.tick(now, is_first=True)
 
-    def hear_ack(self, ack: Ack, source: Run, now: Instant) -> None:
-        if self._word is not None and self._asked.pop(ack.seq, None) == source.node == ack.node:
+    def receive_ack(self, ack: Ack, source: Run, now: Instant) -> None:
+        if self._rumour is not None and self._asked.pop(ack.seq, None) == source.node == ack.node:
             self._heard.add(source.node)
             self._leave_it_to_others(now)
 
     def tick(self, now: Instant, *, is_first: bool = False) -> None:
-        if self._word is None or self._next_seq is None or self._ends_at == NEVER:
+        if self._rumour is None or self._next_seq is None or self._ends_at == NEVER:
             return
         if self._ends_at <= now or not self._members.live:
             self._finish()
         elif is_first or (self._next_at <= now and not self._leave_it_to_others(now)):
             self._next_at = Instant(now + self._profile.gossip_interval)
-            for node in self._outbox.some_live(TOLD_PER_ROUND, without=self._heard):
+            for node in self._outbox.some_live(NOTIFIED_PER_ROUND, without=self._heard):
                 seq = self._next_seq()
                 self._asked[seq] = node
                 ping = self._members.ping_of(seq, self._members.all[node].run)
-                self._outbox.datagram(node, [self._word, ping], now)
+                self._outbox.datagram(node, [self._rumour, ping], now)
                 if not is_first:
                     # The first round was not enough, so datagrams may be blocked.
-                    self._outbox.frame(node, [self._word, ping])
+                    self._outbox.frame(node, [self._rumour, ping])
 
     def _leave_it_to_others(self, now: Instant) -> bool:
         """Stop announcing if enough members have acknowledged, and return whether that happened."""
@@ -82,5 +82,5 @@ class Departure:
         self._outbox.do(Departed(acknowledged=len(self._heard)))
 
     def check(self) -> None:
-        assert (self._word is None) == (self._members.own.state != "left")
-        assert self._word is not None or not self._asked
+        assert (self._rumour is None) == (self._members.own.state != "left")
+        assert self._rumour is not None or not self._asked

@@ -142,13 +142,17 @@ class Detection:
 
     def _is_known_to_live(self, node: NodeId, now: Instant) -> bool:
         member = self._members.all[node]
-        if member.state != "alive" or now - member.heard_at >= self._profile.probe_interval:
+        if member.state != "alive" or now - member.last_seen_at >= self._profile.probe_interval:
             return False
         return self.probes.has_proof(node, self._members.own.version[1], now)
 
     def _begin(self, member: Member, now: Instant, *, is_in_turn: bool) -> Round | None:
         round_ = self.probes.begin(
-            member, now, self._health.probe_interval, told_version=self._members.own.version[1], is_in_turn=is_in_turn
+            member,
+            now,
+            self._health.probe_interval,
+            announced_version=self._members.own.version[1],
+            is_in_turn=is_in_turn,
         )
         if round_ is not None:
             self._outbox.counters["probes"] += 1
@@ -188,12 +192,12 @@ class Detection:
             self._hold_until = max(self._hold_until, Instant(now + HELD_PROBES * self._health.probe_interval))
             self._outbox.warn("cannot_send", "", "cannot send to any member: no route, or not permitted", now)
             return
-        if self._members.well > 2 and self._members.heard_anybody_at < round_.asked_at:
+        if self._members.well > 2 and self._members.any_member_seen_at < round_.asked_at:
             self._health.worse()
             self._outbox.counters["rounds_deaf"] += 1
             if self._deaf_from == NEVER:
-                self._deaf_from = self._members.heard_anybody_at
-                self._outbox.tell(self._members.own.id, "no member is reachable; suspending failure detection", now)
+                self._deaf_from = self._members.any_member_seen_at
+                self._outbox.note(self._members.own.id, "no member is reachable; suspending failure detection", now)
             return
         if not self._conflicts.excuse(member.id, now):
             self._health.worse(self._missing_nacks(round_))
@@ -204,13 +208,13 @@ class Detection:
         """Whether several members should be alive but none was heard during a round, which points to a local fault."""
         return self._deaf_from != NEVER and self._members.well > 2
 
-    def heard_anybody(self, now: Instant) -> None:
+    def saw_any_member(self, now: Instant) -> None:
         """Record a packet or frame from any member."""
         if self._deaf_from != NEVER:
             self._suspicions.shift(now - self._deaf_from)
             self._deaf_from = NEVER
             self._hold_until = max(self._hold_until, Instant(now + self._profile.probe_interval))
-        self._members.heard_anybody_at = now
+        self._members.any_member_seen_at = now
 
     def _missing_nacks(self, round_: Round) -> int:
         """Return a failed round's penalty to local health: one for each healthy relay that sent no nack (Lifeguard).
@@ -223,20 +227,20 @@ class Detection:
 
     # --- responses --------------------------------------------------------------------------------------------------
 
-    def hear_ping(self, ping: Ping, source: Run, at: Address | None, now: Instant) -> None:
+    def receive_ping(self, ping: Ping, source: Run, at: Address | None, now: Instant) -> None:
         own = self._members.own
         if (ping.target, ping.epoch) != (own.id, own.run.epoch):
             # The ping is for a previous node or run at this address. Tell the sender who is here now.
             self._outbox.counters["pings_for_others"] += 1
-            self._answer(source.node, [self._members.word_of(own.id)], at, now)
+            self._answer(source.node, [self._members.rumour_of(own.id)], at, now)
             return
         ack = Ack(seq=ping.seq, node=own.id, epoch=own.run.epoch, incarnation=own.incarnation, version=own.version[1])
         self._answer(source.node, [ack], at, now)
 
-    def hear_ping_request(self, request: PingRequest, source: Run, now: Instant) -> None:
-        self._relaying.hear_request(request, source, now)
+    def receive_ping_request(self, request: PingRequest, source: Run, now: Instant) -> None:
+        self._relaying.receive_request(request, source, now)
 
-    def hear_ack(self, ack: Ack, source: Run, at: Address | None, now: Instant) -> None:
+    def receive_ack(self, ack: Ack, source: Run, at: Address | None, now: Instant) -> None:
         if self._relaying.pass_on(ack, source, now):
             return
         round_ = self.probes.get(ack.seq)
@@ -249,13 +253,13 @@ class Detection:
         elif source.node in round_.relays:
             self._paths.answered(ack.node, now, by_stream=False)
             # The relay has just heard from the target.
-            self._hear_vouch(ack.node, source.node, now, is_direct=True)
+            self._receive_vouch(ack.node, source.node, now, is_direct=True)
         else:
             return
         self.probes.end(round_)
         self._health.better()
 
-    def hear_nack(self, nack: Nack, source: Run) -> None:
+    def receive_nack(self, nack: Nack, source: Run) -> None:
         round_ = self.probes.get(nack.seq)
         if round_ is not None and source.node in round_.relays:
             round_.relays[source.node] = True
@@ -268,7 +272,7 @@ class Detection:
         if suspicion is None:
             return
         is_refused = bool(suspicion.refused)
-        if not self._hear_vouch(node, self._members.own.id, now, is_direct=True):
+        if not self._receive_vouch(node, self._members.own.id, now, is_direct=True):
             return
         vouch = Vouch(
             node=node, epoch=suspicion.run.epoch, incarnation=suspicion.incarnation, witness=self._members.own.id
@@ -337,53 +341,53 @@ class Detection:
                 self._health.worst()
                 return
             self._suspicions.begun(now)
-        self.hear_suspect(self._suspect(member, cause), now)
+        self.receive_suspect(self._suspect(member, cause), now)
 
-    def hear_suspect(self, word: Suspect, now: Instant, *, merged: MemberState | None = None) -> None:
+    def receive_suspect(self, rumour: Suspect, now: Instant, *, merged: MemberState | None = None) -> None:
         """Apply a suspicion of a live member's current run, at its incarnation or a higher one.
 
         `merged` is its state in a peer's table. That is not an observation, and is not gossiped.
         """
-        before = self._members.all[word.node]
+        before = self._members.all[rumour.node]
         own = self._members.own.id
         needed = min(2, self._members.count - 1)
-        said = self._suspicions.hear(word, before.run, needed, now, merged=merged)
-        if said == "nothing":
+        change = self._suspicions.observe(rumour, before.run, needed, now, merged=merged)
+        if change == "nothing":
             return
-        suspicion = self._suspicions.get(word.node)
+        suspicion = self._suspicions.get(rumour.node)
         assert suspicion is not None
-        self._members.suspect(word.node, word.incarnation, now)
+        self._members.suspect(rumour.node, rumour.incarnation, now)
         if merged is None:
-            self._spread.add(word, now)
-        if said == "confirmed":
-            self._outbox.tell(word.node, f"suspicion confirmed by {word.reporter} ({word.cause})", now)
+            self._spread.add(rumour, now)
+        if change == "confirmed":
+            self._outbox.note(rumour.node, f"suspicion confirmed by {rumour.reporter} ({rumour.cause})", now)
             return
         self._outbox.counters["suspicions"] += 1
-        why = {"refused": "refused by its host", "timeout": "no response"}[word.cause]
+        why = {"refused": "refused by its host", "timeout": "no response"}[rumour.cause]
         if merged is not None:
             why = f"{merged} in that member's table"
-        self._outbox.changed(before, word.node, f"suspected by {word.reporter}: {why}", now)
+        self._outbox.changed(before, rumour.node, f"suspected by {rumour.reporter}: {why}", now)
         # A merged suspicion is not gossiped, so no other member would act as witness.
-        if word.reporter == own or merged or self._random.random() < self._profile.witnesses / self._members.count:
+        if rumour.reporter == own or merged or self._random.random() < self._profile.witnesses / self._members.count:
             least, _ = self._profile.suspicion_bounds(self._members.count)
             suspicion.pings.extend(Instant(now + least * part / 3) for part in range(3))
 
-    def hear_vouch(self, word: Vouch, source: Run, now: Instant) -> None:
-        if word.witness in (self._members.own.id, word.node) or word.witness not in self._members.all:
+    def receive_vouch(self, rumour: Vouch, source: Run, now: Instant) -> None:
+        if rumour.witness in (self._members.own.id, rumour.node) or rumour.witness not in self._members.all:
             return
-        suspicion = self._suspicions.get(word.node)
-        if suspicion is None or suspicion.run.epoch != word.epoch or word.incarnation < suspicion.incarnation:
+        suspicion = self._suspicions.get(rumour.node)
+        if suspicion is None or suspicion.run.epoch != rumour.epoch or rumour.incarnation < suspicion.incarnation:
             return
-        if self._hear_vouch(word.node, word.witness, now, is_direct=source.node == word.witness):
-            self._spread.add(word, now)
+        if self._receive_vouch(rumour.node, rumour.witness, now, is_direct=source.node == rumour.witness):
+            self._spread.add(rumour, now)
 
-    def _hear_vouch(self, node: NodeId, witness: NodeId, now: Instant, *, is_direct: bool) -> bool:
+    def _receive_vouch(self, node: NodeId, witness: NodeId, now: Instant, *, is_direct: bool) -> bool:
         suspicion = self._suspicions.get(node)
         if suspicion is None:
             return False
         news = self._suspicions.vouch(node, suspicion.incarnation, witness, now, is_direct=is_direct)
         if news:
-            self._outbox.tell(node, f"vouched for by {witness}", now)
+            self._outbox.note(node, f"vouched for by {witness}", now)
         return news
 
     def _ping_as_witness(self, node: NodeId, now: Instant) -> None:
@@ -407,28 +411,28 @@ class Detection:
         # enough, new members do not change that.
         is_refused = suspicion.refused_at != NEVER or len(suspicion.refused) >= min(2, self._members.well)
         cause: DeathCause = "daemon" if is_refused else "silent"
-        word = Dead(
+        rumour = Dead(
             node=member.id,
             epoch=member.run.epoch,
             incarnation=member.incarnation,
             cause=cause,
             reporter=self._members.own.id,
         )
-        self.hear_dead(word, now)
+        self.receive_dead(rumour, now)
 
-    def hear_dead(self, word: Dead, now: Instant) -> None:
+    def receive_dead(self, rumour: Dead, now: Instant) -> None:
         """Apply the death of a live member's current run, at its incarnation or a higher one."""
-        before = self._members.all[word.node]
-        self._suspicions.end(word.node)
-        self.probes.forget(word.node)
-        self._members.bury(word.node, word.incarnation, word.cause, now)
-        self._spread.add(word, now)
+        before = self._members.all[rumour.node]
+        self._suspicions.end(rumour.node)
+        self.probes.forget(rumour.node)
+        self._members.bury(rumour.node, rumour.incarnation, rumour.cause, now)
+        self._spread.add(rumour, now)
         self._outbox.counters["deaths"] += 1
-        self._paths.forget(word.node)
-        self._conflicts.forget(word.node)
-        why = {"daemon": "its host is up, but its daemon is down", "silent": "no response"}[word.cause]
-        self._outbox.changed(before, word.node, f"declared dead by {word.reporter}: {why}", now)
-        self._outbox.do(CloseLink(node=word.node))
+        self._paths.forget(rumour.node)
+        self._conflicts.forget(rumour.node)
+        why = {"daemon": "its host is up, but its daemon is down", "silent": "no response"}[rumour.cause]
+        self._outbox.changed(before, rumour.node, f"declared dead by {rumour.reporter}: {why}", now)
+        self._outbox.do(CloseLink(node=rumour.node))
 
     def alive_again(self, node: NodeId) -> None:
         """End the suspicion of a member that refuted it or restarted."""

@@ -172,13 +172,13 @@ class Outbox:
     def changed(self, before: Member | None, node: NodeId, text: str, now: Instant) -> None:
         after = self._members.get(node)
         assert after is not None, node
-        self.tell(node, text, now)
+        self.note(node, text, now)
         self.do(MemberChanged(before=before, after=after, text=text))
 
     def forgotten(self, node: NodeId, text: str, now: Instant) -> None:
         self._observed.pop(node, None)
         self.over_stream.discard(node)
-        self.tell(node, text, now)
+        self.note(node, text, now)
         self.do(MemberForgotten(node=node))
 
     def warn(self, code: str, subject: str, text: str, now: Instant) -> None:
@@ -190,7 +190,7 @@ class Outbox:
             del self._warned[next(iter(self._warned))]
         self.do(Warned(code=code, text=text))
 
-    def tell(self, node: NodeId, text: str, now: Instant) -> None:
+    def note(self, node: NodeId, text: str, now: Instant) -> None:
         """Append a line to a member's history."""
         story = self._stories.pop(node, None)
         if story is None:
@@ -207,8 +207,8 @@ class Outbox:
         """Prepend any accusation against the recipient (Lifeguard's buddy system), and our Alive on first contact."""
         member = self._members.get(to)
         packed = list(messages)
-        if member is None or member.heard_at == 0.0:
-            own = self._members.word_of(self._members.own.id)
+        if member is None or member.last_seen_at == 0.0:
+            own = self._members.rumour_of(self._members.own.id)
             if self._members.own.state == "alive" and not any(
                 isinstance(m, Alive) and m.run == own.run for m in packed
             ):

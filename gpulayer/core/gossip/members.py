@@ -55,7 +55,7 @@ class Members:
         self._profile = profile
         self._own = own.id
         self._members: dict[NodeId, Member] = {own.id: own}
-        self._words: dict[NodeId, Alive] = {}
+        self._rumours: dict[NodeId, Alive] = {}
         """Each peer's latest Alive, to forward in its name. An accusation may have a higher incarnation."""
         self._live: dict[NodeId, None] = {}
         """Peers that are alive or suspect."""
@@ -69,7 +69,7 @@ class Members:
         self._linked: set[NodeId] = set()
         """Nodes whose certificate proved that they were admitted."""
         self._removed: dict[NodeId, None] = {}
-        self._parting: dict[NodeId, int] = {}
+        self._in_leave_grace: dict[NodeId, int] = {}
         """Recently removed nodes in their leave grace period, with the epoch that is still accepted."""
         self._reap_at: Instant = NEVER
         self._claims: dict[NodeId, tuple[tuple[Address, ...], Instant]] = {}
@@ -77,7 +77,7 @@ class Members:
         self._claimants: dict[tuple[Address, ...], set[NodeId]] = {}
         self._is_shared = False
         """Whether any address is claimed twice. Cached, because every packet checks it."""
-        self.heard_anybody_at: Instant = Instant(0.0)
+        self.any_member_seen_at: Instant = Instant(0.0)
         """When the last authenticated packet or frame arrived, or 0.0 if none has."""
         self.revision = 0
         """Increases whenever a member's run, incarnation or state changes."""
@@ -118,7 +118,7 @@ class Members:
     def get(self, node: NodeId) -> Member | None:
         return self._members.get(node)
 
-    def word_of(self, node: NodeId) -> Alive:
+    def rumour_of(self, node: NodeId) -> Alive:
         """Return the Alive to gossip for a member, with the latest known version of its record."""
         member = self._members[node]
         if node == self._own:
@@ -132,10 +132,10 @@ class Members:
                 key_ids=member.key_ids,
                 protocol=member.protocol,
             )
-        word = self._words[node]
-        if (word.gc_version, word.version) != member.version:
-            word = self._words[node] = replace(word, gc_version=member.version[0], version=member.version[1])
-        return word
+        rumour = self._rumours[node]
+        if (rumour.gc_version, rumour.version) != member.version:
+            rumour = self._rumours[node] = replace(rumour, gc_version=member.version[0], version=member.version[1])
+        return rumour
 
     def ping_of(self, seq: int, target: Run) -> Ping:
         """Return a ping for `target` that carries our incarnation and record version."""
@@ -153,7 +153,7 @@ class Members:
     def is_live(self, node: NodeId) -> bool:
         return node in self._live
 
-    def twins_of(self, node: NodeId) -> list[NodeId]:
+    def address_rivals_of(self, node: NodeId) -> list[NodeId]:
         """Return the other live members that claim this member's address, sorted."""
         if not self._is_shared:
             return []
@@ -174,11 +174,11 @@ class Members:
 
     def is_let_go(self, run: Run) -> bool:
         """Return whether a run was removed, so that messages from or about it are ignored."""
-        return run.node in self._removed or self._parting.get(run.node, run.epoch) != run.epoch
+        return run.node in self._removed or self._in_leave_grace.get(run.node, run.epoch) != run.epoch
 
     def is_admitted(self, node: NodeId) -> bool:
         """Return whether a rumour may add this unknown node to the table."""
-        if node in self._removed or node in self._parting:
+        if node in self._removed or node in self._in_leave_grace:
             return False
         return self._registry is None or node in self._registry or node in self._linked
 
@@ -196,34 +196,34 @@ class Members:
         assert all(node in self._claimants[address] for node, (address, _) in self._claims.items())
         assert sum(map(len, self._claimants.values())) == len(self._claims)
         assert self._gone.keys() == self._members.keys() - self._live.keys() - {self._own}
-        assert self._words.keys() == self._members.keys() - {self._own}
+        assert self._rumours.keys() == self._members.keys() - {self._own}
         for node, member in self._members.items():
             assert member.id == node, member
             assert (node in self._live) == (node != self._own and member.state in ("alive", "suspect")), member
             assert (member.cause is not None) == (member.state == "dead"), member
             assert len(member.addresses) <= 4, member
             if node != self._own:
-                word = self._words[node]
-                assert word.run == member.run, (word, member)
-                assert word.incarnation <= member.incarnation, (word, member)
+                rumour = self._rumours[node]
+                assert rumour.run == member.run, (rumour, member)
+                assert rumour.incarnation <= member.incarnation, (rumour, member)
 
     # --- admission --------------------------------------------------------------------------------------------------
 
     def set_registry(
-        self, nodes: frozenset[NodeId] | None, parting: frozenset[NodeId] = frozenset()
+        self, nodes: frozenset[NodeId] | None, in_leave_grace: frozenset[NodeId] = frozenset()
     ) -> tuple[list[NodeId], list[Alive]]:
         """Set the registry. Return the members to forget, and the Alives of pending nodes that it now admits."""
-        before = {*(self._registry or ()), *self._parting}
+        before = {*(self._registry or ()), *self._in_leave_grace}
         self._registry = nodes
         if nodes is None:
             return [], []
         for node in nodes.intersection(self._removed):
             del self._removed[node]
-        self._parting = {
-            node: self._parting.get(node) or (self._members[node].run.epoch if node in self._members else 0)
-            for node in parting - nodes - {self._own}
+        self._in_leave_grace = {
+            node: self._in_leave_grace.get(node) or (self._members[node].run.epoch if node in self._members else 0)
+            for node in in_leave_grace - nodes - {self._own}
         }
-        dropped = sorted(before - nodes - self._parting.keys() - {self._own})
+        dropped = sorted(before - nodes - self._in_leave_grace.keys() - {self._own})
         for node in dropped:
             self._linked.discard(node)
             self._removed[node] = None
@@ -240,13 +240,13 @@ class Members:
 
     # --- rumours about peers ----------------------------------------------------------------------------------------
 
-    def hear_alive(self, alive: Alive, now: Instant) -> MergeResult:
+    def receive_alive(self, alive: Alive, now: Instant) -> MergeResult:
         """Merge a peer's Alive into the table."""
         node = alive.run.node
         assert node != self._own, alive
         held = self._members.get(node)
         if held is None:
-            return self._hear_of_unknown(alive, now)
+            return self._receive_unknown(alive, now)
         if self.is_let_go(alive.run):
             return MergeResult.PENDING
         if alive.run.epoch < held.run.epoch:
@@ -258,12 +258,12 @@ class Members:
         if alive.run.run_id != held.run.run_id:
             return MergeResult.CLONE
         is_provisional = node in self._provisional
-        if alive.incarnation < self._words[node].incarnation + (not is_provisional):
+        if alive.incarnation < self._rumours[node].incarnation + (not is_provisional):
             stale = held.state in ("suspect", "dead") and alive.incarnation <= held.incarnation
             return MergeResult.STALE if stale else MergeResult.KNOWN
-        self._words[node] = alive
+        self._rumours[node] = alive
         self._provisional.discard(node)
-        said = replace(
+        claimed = replace(
             held,
             addresses=alive.addresses[:4],
             flags=alive.flags,
@@ -274,13 +274,15 @@ class Members:
         if held.state != "alive" and alive.incarnation <= held.incarnation:
             if held.state == "left":
                 return MergeResult.KNOWN
-            self._put(said, now)
+            self._put(claimed, now)
             return MergeResult.STALE
         changed_at = held.changed_at if held.state == "alive" else now
-        self._put(replace(said, incarnation=alive.incarnation, state="alive", cause=None, changed_at=changed_at), now)
+        self._put(
+            replace(claimed, incarnation=alive.incarnation, state="alive", cause=None, changed_at=changed_at), now
+        )
         return MergeResult.CHANGED
 
-    def hear_version(self, node: NodeId, epoch: int, version: tuple[int, int]) -> bool:
+    def receive_version(self, node: NodeId, epoch: int, version: tuple[int, int]) -> bool:
         """Record the announced version of a member's record. Return whether it is newer."""
         held = self._members.get(node)
         if held is None or held.run.epoch != epoch or version <= held.version:
@@ -290,25 +292,25 @@ class Members:
 
     def meet(self, alive: Alive, now: Instant) -> MergeResult:
         """Add a provisional member from a new link. `alive` has only what the handshake shows."""
-        news = self.hear_alive(alive, now)
+        news = self.receive_alive(alive, now)
         if news is MergeResult.JOINED:
             self._provisional.add(alive.run.node)
         return news
 
-    def accuses_too_far(self, word: Accusation, held: Member) -> bool:
+    def accuses_too_far(self, rumour: Accusation, held: Member) -> bool:
         """Return whether an accusation's incarnation is implausibly high, such as an irrefutable 2^64 - 1.
 
         The reference is the member's own incarnation, so that accusations cannot build on each other.
         """
-        said = held.incarnation if held.id == self._own else self._words[held.id].incarnation
-        return word.incarnation > said + self._profile.incarnation_jump_max
+        claimed = held.incarnation if held.id == self._own else self._rumours[held.id].incarnation
+        return rumour.incarnation > claimed + self._profile.incarnation_jump_max
 
     def suspect(self, node: NodeId, incarnation: int, now: Instant) -> None:
         held = self._members[node]
         assert node in self._live, held
         assert incarnation >= held.incarnation, (held, incarnation)
         if held.state != "suspect":
-            held = replace(held, changed_at=now, doubted_at=now)
+            held = replace(held, changed_at=now, suspected_at=now)
         self._put(replace(held, state="suspect", incarnation=incarnation), now)
 
     def bury(self, node: NodeId, incarnation: int, cause: DeathCause, now: Instant) -> None:
@@ -316,7 +318,7 @@ class Members:
         assert node in self._live, held
         assert incarnation >= held.incarnation, (held, incarnation)
         if held.state != "suspect":
-            held = replace(held, doubted_at=now)
+            held = replace(held, suspected_at=now)
         self._put(replace(held, state="dead", incarnation=incarnation, cause=cause, changed_at=now), now)
 
     def leave(self, node: NodeId, incarnation: int, now: Instant) -> None:
@@ -329,7 +331,7 @@ class Members:
             self._put(left, now)
 
     def heard(self, node: NodeId, now: Instant) -> None:
-        self._members[node] = replace(self._members[node], heard_at=now)
+        self._members[node] = replace(self._members[node], last_seen_at=now)
 
     def mark(self, node: NodeId, flags: int) -> bool:
         """Set local flags on a member until its next Alive. Return whether any flag is new."""
@@ -342,8 +344,8 @@ class Members:
     def unmark(self, node: NodeId, flags: int) -> bool:
         """Clear local flags, except those that the member sets itself. Return whether any was cleared."""
         held = self._members[node]
-        own_word = self._words[node].flags
-        after = held.flags & ~flags | own_word & flags
+        own_rumour = self._rumours[node].flags
+        after = held.flags & ~flags | own_rumour & flags
         self._members[node] = replace(held, flags=after)
         return after != held.flags
 
@@ -356,7 +358,7 @@ class Members:
         self._note_shared()
         self.revision += 1
 
-    def hear_own_version(self, version: tuple[int, int]) -> None:
+    def receive_own_version(self, version: tuple[int, int]) -> None:
         assert version >= self.own.version, (version, self.own.version)
         self._members[self._own] = replace(self.own, version=version)
 
@@ -364,7 +366,7 @@ class Members:
         assert node != self._own
         self.revision += 1
         del self._members[node]
-        del self._words[node]
+        del self._rumours[node]
         self._live.pop(node, None)
         self.suspects.discard(node)
         self._unclaim(node)
@@ -388,7 +390,7 @@ class Members:
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def _hear_of_unknown(self, alive: Alive, now: Instant) -> MergeResult:
+    def _receive_unknown(self, alive: Alive, now: Instant) -> MergeResult:
         node = alive.run.node
         if not self.is_admitted(node):
             if not self.is_let_go(alive.run) and (node in self._pending or len(self._pending) < PENDING_MAX):
@@ -403,7 +405,7 @@ class Members:
         return MergeResult.JOINED
 
     def _join(self, alive: Alive, now: Instant) -> None:
-        self._words[alive.run.node] = alive
+        self._rumours[alive.run.node] = alive
         self._put(
             Member(
                 run=alive.run,

@@ -25,7 +25,7 @@ from gpulayer.model.units import Instant
 # How many accusations of unknown nodes are kept until those nodes join. The oldest is dropped first.
 UNKNOWN_ACCUSED_MAX = 64
 # The minimum interval between unsolicited notices to an accused member.
-TELL_INTERVAL = 0.2
+NOTIFY_INTERVAL = 0.2
 
 
 class RumourMerger:
@@ -47,16 +47,16 @@ class RumourMerger:
         self._outbox = outbox
         self._own = own
         self._strangers: OrderedDict[NodeId, Accusation] = OrderedDict()
-        self._told: dict[NodeId, Instant] = {}
+        self._notified_at: dict[NodeId, Instant] = {}
         """When each member was last notified of an accusation."""
 
-    def hear_alive(self, alive: Alive, source: Run, now: Instant, *, is_passed_on: bool = True) -> None:
+    def receive_alive(self, alive: Alive, source: Run, now: Instant, *, is_passed_on: bool = True) -> None:
         node = alive.run.node
         if node == self._members.own.id:
-            self._own.hear_alive(alive, now)
+            self._own.receive_alive(alive, now)
             return
         before = self._members.get(node)
-        news = self._members.hear_alive(alive, now)
+        news = self._members.receive_alive(alive, now)
         match news:
             case MergeResult.JOINED:
                 self.joined(before, node, now)
@@ -70,7 +70,7 @@ class RumourMerger:
             case MergeResult.STALE:
                 member = self._members.all[node]
                 if source != alive.run:
-                    self.tell_subject(member, None, now)
+                    self.notify_subject(member, None, now)
             case MergeResult.CLONE:
                 assert before is not None
                 self._notice_clone(before, alive, now)
@@ -86,10 +86,10 @@ class RumourMerger:
             case _:
                 assert_never(news)
         if news in (MergeResult.JOINED, MergeResult.CHANGED) and is_passed_on:
-            self._spread.add(self._members.word_of(node), now)
-        self._record_sync.hear_version(node, alive.run.epoch, (alive.gc_version, alive.version), source.node, now)
-        if news is MergeResult.JOINED and (stranger := self._strangers.pop(node, None)):
-            self.hear_accusation(stranger, source, None, now)
+            self._spread.add(self._members.rumour_of(node), now)
+        self._record_sync.receive_version(node, alive.run.epoch, (alive.gc_version, alive.version), source.node, now)
+        if news is MergeResult.JOINED and (unknown := self._strangers.pop(node, None)):
+            self.receive_accusation(unknown, source, None, now)
 
     def joined(self, before: Member | None, node: NodeId, now: Instant) -> None:
         """Handle a new member, or a new run, which replaces the old one in any state."""
@@ -97,69 +97,69 @@ class RumourMerger:
         if before is not None:
             self._detection.gone(node)
             self._spread.forget(node)
-            self._told.pop(node, None)
+            self._notified_at.pop(node, None)
             if before.state in ("alive", "suspect"):
                 text = f"restarted with epoch {after.run.epoch}"
-                self._outbox.tell(node, text, now)
+                self._outbox.note(node, text, now)
                 self._outbox.do(MemberChanged(before=before, after=replace(before, state="left"), text=text))
         self._outbox.changed(None, node, f"joined (epoch {after.run.epoch})", now)
         self._detection.joined(node, now)
         self._record_sync.joined(now)
 
-    def hear_accusation(self, word: Accusation, source: Run, at: Address | None, now: Instant) -> None:
-        if word.node == self._members.own.id:
-            self._own.hear_accusation(word, source, at, now)
+    def receive_accusation(self, rumour: Accusation, source: Run, at: Address | None, now: Instant) -> None:
+        if rumour.node == self._members.own.id:
+            self._own.receive_accusation(rumour, source, at, now)
             return
-        if isinstance(word, Suspect) and word.reporter not in self._members.all:
+        if isinstance(rumour, Suspect) and rumour.reporter not in self._members.all:
             self._outbox.counters["accusations_refused"] += 1
             return
-        member = self._members.get(word.node)
+        member = self._members.get(rumour.node)
         if member is None:
-            self._keep_stranger(word, now)
+            self._keep_unknown_peer(rumour, now)
             return
-        if word.epoch != member.run.epoch or self._members.accuses_too_far(word, member):
-            self._outbox.counters["accusations_refused"] += word.epoch >= member.run.epoch
+        if rumour.epoch != member.run.epoch or self._members.accuses_too_far(rumour, member):
+            self._outbox.counters["accusations_refused"] += rumour.epoch >= member.run.epoch
             return
-        if isinstance(word, Left):
+        if isinstance(rumour, Left):
             # A departed member sends nothing more, so a higher incarnation disproves the rumour.
-            if member.state != "left" and word.incarnation >= member.incarnation:
-                self._left(member, word, now)
-        elif self._members.is_live(word.node) and word.incarnation >= member.incarnation:
-            if isinstance(word, Dead):
-                self._detection.hear_dead(word, now)
+            if member.state != "left" and rumour.incarnation >= member.incarnation:
+                self._left(member, rumour, now)
+        elif self._members.is_live(rumour.node) and rumour.incarnation >= member.incarnation:
+            if isinstance(rumour, Dead):
+                self._detection.receive_dead(rumour, now)
             else:
-                self._detection.hear_suspect(word, now)
+                self._detection.receive_suspect(rumour, now)
 
-    def _left(self, before: Member, word: Left, now: Instant) -> None:
+    def _left(self, before: Member, rumour: Left, now: Instant) -> None:
         self._detection.gone(before.id)
-        self._members.leave(before.id, word.incarnation, now)
-        self._spread.add(word, now)
+        self._members.leave(before.id, rumour.incarnation, now)
+        self._spread.add(rumour, now)
         self._outbox.changed(before, before.id, "left voluntarily", now)
         self._outbox.do(CloseLink(node=before.id))
 
-    def _keep_stranger(self, word: Accusation, now: Instant) -> None:
+    def _keep_unknown_peer(self, rumour: Accusation, now: Instant) -> None:
         """Keep an accusation of an unknown node, and forward it once so that it can reach the node and be refuted."""
-        if not self._members.is_admitted(word.node) or self._strangers.get(word.node) == word:
+        if not self._members.is_admitted(rumour.node) or self._strangers.get(rumour.node) == rumour:
             return
-        is_first = word.node not in self._strangers
-        self._strangers[word.node] = word
+        is_first = rumour.node not in self._strangers
+        self._strangers[rumour.node] = rumour
         if len(self._strangers) > UNKNOWN_ACCUSED_MAX:
             self._strangers.popitem(last=False)
         if is_first:
             for node in self._outbox.some_live(1):
-                self._outbox.datagram(node, [word], now)
+                self._outbox.datagram(node, [rumour], now)
 
-    def hear_members(self, told: SyncMembers, source: Run, now: Instant) -> None:
+    def receive_members(self, table: SyncMembers, source: Run, now: Instant) -> None:
         """Merge a peer's table. A member that is dead there only becomes suspect here, so that it can refute."""
-        for alive, state, _ in told.members:
-            self.hear_alive(alive, source, now, is_passed_on=state == "alive")
+        for alive, state, _ in table.members:
+            self.receive_alive(alive, source, now, is_passed_on=state == "alive")
             member = self._members.get(alive.run.node)
             if member is None or member.run != alive.run or state == "alive" or member.id == self._members.own.id:
                 continue
             if state == "left":
                 # The peer's entry is the newer one, but we may have a later Alive, so use our incarnation.
-                word = Left(node=member.id, epoch=member.run.epoch, incarnation=member.incarnation)
-                self.hear_accusation(word, source, None, now)
+                rumour = Left(node=member.id, epoch=member.run.epoch, incarnation=member.incarnation)
+                self.receive_accusation(rumour, source, None, now)
             elif self._members.is_live(member.id) and alive.incarnation >= member.incarnation:
                 suspect = Suspect(
                     node=member.id,
@@ -168,13 +168,13 @@ class RumourMerger:
                     cause="timeout",
                     reporter=source.node,
                 )
-                self._detection.hear_suspect(suspect, now, merged=state)
+                self._detection.receive_suspect(suspect, now, merged=state)
 
-    def tell_subject(self, member: Member, at: Address | None, now: Instant, *, by_link: bool = False) -> None:
+    def notify_subject(self, member: Member, at: Address | None, now: Instant, *, by_link: bool = False) -> None:
         """Notify a member that seems unaware of being suspect or gone."""
-        if now < self._told.get(member.id, Instant(-TELL_INTERVAL)) + TELL_INTERVAL:
+        if now < self._notified_at.get(member.id, Instant(-NOTIFY_INTERVAL)) + NOTIFY_INTERVAL:
             return
-        self._told[member.id] = now
+        self._notified_at[member.id] = now
         if by_link:
             self._outbox.frame(member.id, [])
         else:
@@ -185,18 +185,18 @@ class RumourMerger:
         if self._members.mark(held.id, DUPLICATE):
             self._outbox.changed(held, held.id, "two daemons claim its id", now)
         self._outbox.warn("duplicate_id", held.id, f"two daemons claim to be {held.id}", now)
-        if now < self._told.get(held.id, Instant(-TELL_INTERVAL)) + TELL_INTERVAL:
+        if now < self._notified_at.get(held.id, Instant(-NOTIFY_INTERVAL)) + NOTIFY_INTERVAL:
             return
-        self._told[held.id] = now
+        self._notified_at[held.id] = now
         self._outbox.datagram(held.id, [alive], now)
         for address in alive.addresses[:1]:
-            self._outbox.datagram(held.id, [self._members.word_of(held.id)], now, address)
+            self._outbox.datagram(held.id, [self._members.rumour_of(held.id)], now, address)
 
     def forget(self, node: NodeId) -> None:
         """Clean up after a member that was dropped from the table."""
-        self._told.pop(node, None)
+        self._notified_at.pop(node, None)
 
     def check(self) -> None:
         assert len(self._strangers) <= UNKNOWN_ACCUSED_MAX
         assert not self._strangers.keys() & self._members.all.keys()
-        assert self._told.keys() <= self._members.all.keys(), self._told.keys() - self._members.all.keys()
+        assert self._notified_at.keys() <= self._members.all.keys(), self._notified_at.keys() - self._members.all.keys()

@@ -262,7 +262,7 @@ class SetRegistry(Struct, frozen=True, kw_only=True):
     """
 
     nodes: frozenset[NodeId] | None
-    parting: frozenset[NodeId] = frozenset()
+    in_leave_grace: frozenset[NodeId] = frozenset()
 
 
 class SetLeader(Struct, frozen=True, kw_only=True):

@@ -35,7 +35,7 @@ class Round:
     is_in_turn: bool
     indirect_at: Instant
     ends_at: Instant
-    told_version: int
+    announced_version: int
     """The version of our record that the ping announced."""
     asked_at: Instant = NEVER
     """When the indirect probes started, or NEVER."""
@@ -128,7 +128,7 @@ class Probes:
         return self._seq
 
     def begin(
-        self, target: Member, now: Instant, interval: float, *, is_in_turn: bool, told_version: int = 0
+        self, target: Member, now: Instant, interval: float, *, is_in_turn: bool, announced_version: int = 0
     ) -> Round | None:
         """Start a round. Return None if the member is already being probed, or too many rounds are running."""
         if len(self._rounds) >= ROUNDS_MAX or self.of(target.id) is not None:
@@ -140,7 +140,7 @@ class Probes:
             is_in_turn,
             indirect_at=Instant(now + min(self._profile.direct_timeout, interval)),
             ends_at=Instant(now + interval),
-            told_version=told_version,
+            announced_version=announced_version,
         )
         self._rounds[seq] = round_
         return round_
@@ -156,12 +156,12 @@ class Probes:
 
     def proved(self, round_: Round, now: Instant) -> None:
         """Record that the target acknowledged directly over UDP."""
-        self._proofs[round_.target.node] = round_.told_version, now
+        self._proofs[round_.target.node] = round_.announced_version, now
 
     def has_proof(self, node: NodeId, version: int, now: Instant) -> bool:
         """Return whether UDP recently worked in both directions, and the member knows of our record at `version`."""
-        told, at = self._proofs.get(node, (-1, Instant(0.0)))
-        return told == version and now - at < self._profile.proof_life
+        announced, at = self._proofs.get(node, (-1, Instant(0.0)))
+        return announced == version and now - at < self._profile.proof_life
 
     def forget(self, node: NodeId) -> None:
         """Clear the state of a member that is no longer live or has restarted."""

@@ -112,7 +112,7 @@ class RecordSync:
 
     def tick(self, now: Instant) -> None:
         if self._records.deadline <= now and self._records.tick(now):
-            self._tell_own_version(now)
+            self._announce_own_version(now)
         due = [node for node, pull in self._pulls.items() if pull.due <= now]
         for node in due[:PULLS_PER_STEP]:
             self._ask(node, now)
@@ -135,10 +135,10 @@ class RecordSync:
         if not keys:
             return
         self._outbox.do(RecordChanged(node=own.id, keys=keys, is_complete=True))
-        self._tell_own_version(now)
+        self._announce_own_version(now)
         deltas = self._records.deltas(own.id, before, FRAME_ROOM)
-        for node in self._told_first():
-            self._outbox.frame(node, [self._members.word_of(own.id), *deltas])
+        for node in self._first_recipients():
+            self._outbox.frame(node, [self._members.rumour_of(own.id), *deltas])
         # Extend a delta that is still being gossiped, or members that missed it could not apply the new one.
         pending = self._spread.pending(own.id, Delta)
         if isinstance(pending, Delta):
@@ -148,7 +148,7 @@ class RecordSync:
         if self._rides_along(deltas):
             self._spread.add(deltas[0], now, is_urgent=False, times=self._profile.delta_owner_transmissions)
 
-    def _told_first(self) -> list[NodeId]:
+    def _first_recipients(self) -> list[NodeId]:
         """Return the members that get our changes immediately, so that the changes outlive this daemon.
 
         The choice is stable, because each delta builds on the previous one.
@@ -161,10 +161,10 @@ class RecordSync:
     def outbid(self, version: tuple[int, int], now: Instant) -> None:
         """Handle a peer that has a newer version of our own record."""
         if self._records.outbid(version):
-            self._tell_own_version(now)
+            self._announce_own_version(now)
 
-    def _tell_own_version(self, now: Instant) -> None:
-        self._members.hear_own_version(self._records.own_version)
+    def _announce_own_version(self, now: Instant) -> None:
+        self._members.receive_own_version(self._records.own_version)
         self._spread.add(self._members.newer_of(self._members.own.id), now, is_urgent=False)
 
     def _rides_along(self, deltas: Sequence[Delta]) -> bool:
@@ -172,19 +172,19 @@ class RecordSync:
 
     # --- peers' records -----------------------------------------------------------------------------------------------
 
-    def hear_newer(self, newer: Newer, source: NodeId, now: Instant) -> None:
+    def receive_newer(self, newer: Newer, source: NodeId, now: Instant) -> None:
         version = newer.gc_version, newer.version
         if newer.node != self._members.own.id:
-            self.hear_version(newer.node, newer.epoch, version, source, now)
+            self.receive_version(newer.node, newer.epoch, version, source, now)
         elif newer.epoch == self._members.own.run.epoch:
             self.outbid(version, now)
 
-    def hear_version(self, node: NodeId, epoch: int, version: tuple[int, int], source: NodeId, now: Instant) -> None:
+    def receive_version(self, node: NodeId, epoch: int, version: tuple[int, int], source: NodeId, now: Instant) -> None:
         """Handle `source`'s announcement of a member's record version."""
         member = self._members.get(node)
         if member is None or member.run.epoch != epoch or node == self._members.own.id:
             return
-        if self._members.hear_version(node, epoch, version):
+        if self._members.receive_version(node, epoch, version):
             self._untold.add(node)
         applied = self._records.announced(node, epoch, version)
         pull = self._pulls.get(node)
@@ -194,11 +194,11 @@ class RecordSync:
             self._pulls[node] = _Pull(source, Instant(now + self._jitter(node, source)))
         self._settle(node, applied, now)
 
-    def hear_delta(self, delta: Delta, source: NodeId, now: Instant) -> None:
+    def receive_delta(self, delta: Delta, source: NodeId, now: Instant) -> None:
         member = self._members.get(delta.node)
         if member is None or member.run.epoch != delta.epoch or delta.node == self._members.own.id:
             return
-        if self._members.hear_version(delta.node, delta.epoch, (delta.gc_version, delta.max_version)):
+        if self._members.receive_version(delta.node, delta.epoch, (delta.gc_version, delta.max_version)):
             self._untold.add(delta.node)
         was_asked = delta.node in self._pulls and self._pulls[delta.node].tries > 0
         applied = self._records.apply(delta, now)
@@ -216,10 +216,10 @@ class RecordSync:
             pull.due = max(pull.due, Instant(now + PULL_RETRY))
         self._settle(delta.node, applied, now)
 
-    def hear_pull(self, pull: Pull, source: NodeId, at: Address | None, now: Instant) -> None:
+    def receive_pull(self, pull: Pull, source: NodeId, at: Address | None, now: Instant) -> None:
         self._give(source, self._records.answer(pull, FRAME_ROOM), at, now)
 
-    def tell_held_version(self, node: NodeId, now: Instant) -> None:
+    def announce_held_version(self, node: NodeId, now: Instant) -> None:
         """Announce the version that we hold. Repeated when the owner dies, since its probes no longer announce it."""
         member = self._members.get(node)
         if member is None or member.state == "left":
@@ -249,7 +249,7 @@ class RecordSync:
         self._pulls.pop(node, None)
         if node in self._untold:
             self._untold.discard(node)
-            self.tell_held_version(node, now)
+            self.announce_held_version(node, now)
 
     def _jitter(self, node: NodeId, source: NodeId) -> float:
         """Return the delay before a pull. It is longer for the owner, which everyone may be pulling from."""
@@ -305,20 +305,20 @@ class RecordSync:
         self._outbox.counters["syncs"] += 1
         opening = SyncBuckets(seq=self._sync_seq, hashes=self._table()[1])
         if by_link:
-            self._outbox.frame(to, [self._members.word_of(self._members.own.id), opening])
+            self._outbox.frame(to, [self._members.rumour_of(self._members.own.id), opening])
         else:
             self._outbox.send(to, [opening], now)
 
-    def hear_buckets(self, opening: SyncBuckets, source: NodeId, at: Address | None, now: Instant) -> None:
+    def receive_buckets(self, opening: SyncBuckets, source: NodeId, at: Address | None, now: Instant) -> None:
         mine, hashes = self._table()
         buckets = differing(hashes, opening.hashes)
         if buckets:
             self._outbox.counters["syncs_differing"] += 1
             self._give(source, digest_messages(opening.seq, mine.values(), buckets), at, now)
 
-    def hear_digests(self, told: SyncDigests, source: NodeId, at: Address | None, now: Instant) -> None:
+    def receive_digests(self, listed: SyncDigests, source: NodeId, at: Address | None, now: Instant) -> None:
         mine, _ = self._table()
-        found = compare(mine, told.digests, told.buckets)
+        found = compare(mine, listed.digests, listed.buckets)
         given: list[Message] = list(self._whole(found.members_lacking))
         room = SYNC_RECORDS_BYTES_MAX
         for pull in found.records_lacking:
@@ -327,8 +327,8 @@ class RecordSync:
             deltas = self._records.answer(pull, FRAME_ROOM)
             room -= sum(map(self._size_of, deltas))
             given.extend(deltas)
-        if not told.is_answer and (found.members_wanted or found.records_wanted):
-            given.extend(digest_messages(told.seq, mine.values(), told.buckets, is_answer=True))
+        if not listed.is_answer and (found.members_wanted or found.records_wanted):
+            given.extend(digest_messages(listed.seq, mine.values(), listed.buckets, is_answer=True))
         self._give(source, given, at, now)
 
     def _table(self) -> tuple[dict[NodeId, Digest], tuple[int, ...]]:
@@ -346,20 +346,20 @@ class RecordSync:
             self._hashes = hashes_of(self._digests.values())
         return self._digests, self._hashes
 
-    def _last_word_of(self, member: Member) -> Alive:
+    def _last_rumour_of(self, member: Member) -> Alive:
         """Return a member's Alive for a sync. A departed one's final incarnation prevents a late revival."""
-        word = self._members.word_of(member.id)
-        return replace(word, incarnation=member.incarnation) if member.state == "left" else word
+        rumour = self._members.rumour_of(member.id)
+        return replace(rumour, incarnation=member.incarnation) if member.state == "left" else rumour
 
     def _whole(self, nodes: Iterable[NodeId]) -> list[SyncMembers]:
-        told = [
-            (self._last_word_of(member), member.state, member.cause)
+        listed = [
+            (self._last_rumour_of(member), member.state, member.cause)
             for node in nodes
             if (member := self._members.all.get(node)) is not None
         ]
         return [
-            SyncMembers(members=tuple(told[begin : begin + MEMBERS_PER_MESSAGE]))
-            for begin in range(0, len(told), MEMBERS_PER_MESSAGE)
+            SyncMembers(members=tuple(listed[begin : begin + MEMBERS_PER_MESSAGE]))
+            for begin in range(0, len(listed), MEMBERS_PER_MESSAGE)
         ]
 
     def _give(self, to: NodeId, messages: Sequence[Message], at: Address | None, now: Instant) -> None:

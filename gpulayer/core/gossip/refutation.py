@@ -30,57 +30,61 @@ class Refuter:
         self._answered: tuple[NodeId, int, Instant] | None = None
         """The recipient, incarnation and time of the last refutation. One answers all the accusations in a packet."""
 
-    def speak(self, said: Member, now: Instant, *, above: int = -1) -> None:
+    def announce(self, claimed: Member, now: Instant, *, above: int = -1) -> None:
         """Announce `said` as our state, with an incarnation above both the current one and `above`."""
         incarnation = max(self._members.own.incarnation, above) + 1
-        self._members.set_own(replace(said, incarnation=incarnation))
-        self._spread.add(self._members.word_of(said.id), now)
+        self._members.set_own(replace(claimed, incarnation=incarnation))
+        self._spread.add(self._members.rumour_of(claimed.id), now)
 
     def set(self, event: SetSelf, now: Instant) -> None:
         own = self._members.own
-        said = replace(
+        claimed = replace(
             own,
             flags=(own.flags | event.flags_on) & ~event.flags_off,
             addresses=own.addresses if event.addresses is None else event.addresses[:4],
             key_ids=own.key_ids if event.key_ids is None else event.key_ids,
         )
-        if said == own or own.state == "left":
+        if claimed == own or own.state == "left":
             return
-        self.speak(said, now)
+        self.announce(claimed, now)
         self._outbox.changed(own, own.id, "announced updated node details", now)
         if event.flags_on & RESTARTING:
             # The process may exit before the next tick.
             self._outbox.gossip(now)
 
-    def hear_accusation(self, word: Accusation, source: Run, at: Address | None, now: Instant) -> None:
+    def receive_accusation(self, rumour: Accusation, source: Run, at: Address | None, now: Instant) -> None:
         """Refute an accusation against this node: directly to the sender, and by gossip to all."""
         own = self._members.own
         if own.state == "left":
             return
-        if word.epoch > own.run.epoch:
-            self.notice_double(Run(own.id, word.epoch, 0), now)
+        if rumour.epoch > own.run.epoch:
+            self.notice_double(Run(own.id, rumour.epoch, 0), now)
             return
-        if self._members.accuses_too_far(word, own):
+        if self._members.accuses_too_far(rumour, own):
             self._outbox.counters["accusations_refused"] += 1
             return
-        if word.epoch == own.run.epoch and word.incarnation >= own.incarnation:
+        if rumour.epoch == own.run.epoch and rumour.incarnation >= own.incarnation:
             self._health.worse()
             self._outbox.counters["refutations"] += 1
-            self._outbox.tell(own.id, f"refuted a {type(word).__name__.lower()} rumour from {source.node}", now)
-            self.speak(own, now, above=word.incarnation)
-            if not isinstance(word, Left) and word.reporter != source.node and self._members.is_live(word.reporter):
-                self._outbox.datagram(word.reporter, [self._members.word_of(own.id)], now)
+            self._outbox.note(own.id, f"refuted a {type(rumour).__name__.lower()} rumour from {source.node}", now)
+            self.announce(own, now, above=rumour.incarnation)
+            if (
+                not isinstance(rumour, Left)
+                and rumour.reporter != source.node
+                and self._members.is_live(rumour.reporter)
+            ):
+                self._outbox.datagram(rumour.reporter, [self._members.rumour_of(own.id)], now)
         answer = (source.node, self._members.own.incarnation, now)
         if answer == self._answered:
             return
         self._answered = answer
         # Reply over the same transport, in case datagrams are blocked.
         if at is None:
-            self._outbox.frame(source.node, [self._members.word_of(own.id)])
+            self._outbox.frame(source.node, [self._members.rumour_of(own.id)])
         else:
-            self._outbox.send(source.node, [self._members.word_of(own.id)], now, at)
+            self._outbox.send(source.node, [self._members.rumour_of(own.id)], now, at)
 
-    def hear_alive(self, alive: Alive, now: Instant) -> None:
+    def receive_alive(self, alive: Alive, now: Instant) -> None:
         """Handle an Alive about this node. One that we did not send comes from a clone."""
         own = self._members.own
         if alive.run.epoch >= own.run.epoch and alive.run != own.run:
@@ -89,7 +93,7 @@ class Refuter:
             self._record_sync.outbid((alive.gc_version, alive.version), now)
             if alive.incarnation > own.incarnation and own.state == "alive":
                 # Only we increase our incarnation, so this comes from a copy of this process.
-                self.speak(own, now, above=alive.incarnation)
+                self.announce(own, now, above=alive.incarnation)
 
     def notice_double(self, other: Run, now: Instant) -> None:
         """Report that another run uses this node's id."""
@@ -103,5 +107,5 @@ class Refuter:
             )
         self._outbox.warn("duplicate_id", own.id, text, now)
         if not own.flags & DUPLICATE and own.state == "alive":
-            self._outbox.tell(own.id, text, now)
-            self.speak(replace(own, flags=own.flags | DUPLICATE), now)
+            self._outbox.note(own.id, text, now)
+            self.announce(replace(own, flags=own.flags | DUPLICATE), now)

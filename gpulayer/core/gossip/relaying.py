@@ -23,13 +23,13 @@ class Relaying:
         for relayed in self._probes.take_unanswered(now):
             self._outbox.datagram(relayed.asker.node, [Nack(seq=relayed.asked_seq)], now)
 
-    def hear_request(self, request: PingRequest, source: Run, now: Instant) -> None:
+    def receive_request(self, request: PingRequest, source: Run, now: Instant) -> None:
         member = self._members.get(request.target)
         if request.target == self._members.own.id:
             return
         if member is None or member.run.epoch != request.epoch or member.state in ("dead", "left"):
             # We cannot probe the target. Send a nack, with the target's newer run if we know one.
-            news = [self._members.word_of(member.id)] if member and member.run.epoch > request.epoch else []
+            news = [self._members.rumour_of(member.id)] if member and member.run.epoch > request.epoch else []
             self._outbox.datagram(source.node, [Nack(seq=request.seq), *news], now)
             return
         relayed = self._probes.relay(source, request.seq, request.target, request.epoch, now)
@@ -47,8 +47,8 @@ class Relaying:
         self._outbox.datagram(relayed.asker.node, [passed], now)
         return True
 
-    def refused(self, word: Suspect, now: Instant) -> None:
+    def refused(self, rumour: Suspect, now: Instant) -> None:
         """Tell the requesters at once that the target's host refused our ping."""
-        for relayed in self._probes.take_relayed_for(word.node):
-            words = [word] if relayed.epoch == word.epoch else []
-            self._outbox.datagram(relayed.asker.node, [*words, Nack(seq=relayed.asked_seq, refused=True)], now)
+        for relayed in self._probes.take_relayed_for(rumour.node):
+            rumours = [rumour] if relayed.epoch == rumour.epoch else []
+            self._outbox.datagram(relayed.asker.node, [*rumours, Nack(seq=relayed.asked_seq, refused=True)], now)

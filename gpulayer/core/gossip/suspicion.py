@@ -60,13 +60,13 @@ class Suspicion:
     def node(self) -> NodeId:
         return self.run.node
 
-    def proves(self, word: Suspect, now: Instant) -> bool:
+    def proves(self, rumour: Suspect, now: Instant) -> bool:
         """Return whether `word` counts as a refusal. One just after a vouch may predate it; real ones recur."""
-        return word.cause == "refused" and now >= self.vouched_at + VOUCH_ECHO
+        return rumour.cause == "refused" and now >= self.vouched_at + VOUCH_ECHO
 
-    def has_counted(self, word: Suspect, now: Instant) -> bool:
+    def has_counted(self, rumour: Suspect, now: Instant) -> bool:
         """Return whether this reporter was already counted. A refusal counts separately from an earlier timeout."""
-        return word.reporter in (self.refused if self.proves(word, now) else self.counted)
+        return rumour.reporter in (self.refused if self.proves(rumour, now) else self.counted)
 
 
 SuspicionChange = Literal["began", "renewed", "confirmed", "nothing"]
@@ -92,40 +92,40 @@ class Suspicions:
     def get(self, node: NodeId) -> Suspicion | None:
         return self._all.get(node)
 
-    def hear(
-        self, word: Suspect, run: Run, needed: int, now: Instant, *, merged: MemberState | None = None
+    def observe(
+        self, rumour: Suspect, run: Run, needed: int, now: Instant, *, merged: MemberState | None = None
     ) -> SuspicionChange:
         """Record a report, and return its effect. `needed` is the number of refusals that prove a death.
 
         The caller must have checked that the report's incarnation is not outdated.
         """
-        assert (word.node, word.epoch) == (run.node, run.epoch), (word, run)
-        held = self._all.get(word.node)
-        is_reliable = word.reporter_health < self._profile.health_unreliable
-        said: SuspicionChange
-        if held is None or held.run != run or word.incarnation > held.incarnation:
-            said = "began" if held is None else "renewed"
+        assert (rumour.node, rumour.epoch) == (run.node, run.epoch), (rumour, run)
+        held = self._all.get(rumour.node)
+        is_reliable = rumour.reporter_health < self._profile.health_unreliable
+        change: SuspicionChange
+        if held is None or held.run != run or rumour.incarnation > held.incarnation:
+            change = "began" if held is None else "renewed"
             since = now if held is None or held.run != run else held.since
-            held = Suspicion(run, word.incarnation, now, since, timer_from=now, first=word.reporter)
+            held = Suspicion(run, rumour.incarnation, now, since, timer_from=now, first=rumour.reporter)
             held.merged = merged
-            self._all[word.node] = held
-        elif merged or not is_reliable or word.incarnation < held.incarnation or held.has_counted(word, now):
+            self._all[rumour.node] = held
+        elif merged or not is_reliable or rumour.incarnation < held.incarnation or held.has_counted(rumour, now):
             return "nothing"
         else:
-            said = "confirmed"
-            if word.reporter not in held.counted and word.reporter != held.first:
+            change = "confirmed"
+            if rumour.reporter not in held.counted and rumour.reporter != held.first:
                 if held.merged == "suspect":
                     # This is the first real observation, since a table merge started the suspicion.
-                    held.merged, held.first = None, word.reporter
+                    held.merged, held.first = None, rumour.reporter
                 else:
-                    held.confirmed.add(word.reporter)
+                    held.confirmed.add(rumour.reporter)
         if not merged:
-            held.counted.add(word.reporter)
-        if held.proves(word, now) and is_reliable and not merged:
-            held.refused.add(word.reporter)
+            held.counted.add(rumour.reporter)
+        if held.proves(rumour, now) and is_reliable and not merged:
+            held.refused.add(rumour.reporter)
             if len(held.refused) >= needed and held.refused_at == NEVER:
                 held.refused_at = now
-        return said
+        return change
 
     def vouch(self, node: NodeId, incarnation: int, witness: NodeId, now: Instant, *, is_direct: bool) -> bool:
         """Record that a witness heard from the suspect, and return whether that is new.

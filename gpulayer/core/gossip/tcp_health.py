@@ -71,7 +71,7 @@ class TcpHealth:
             return
         is_blocked = bool(self._members.own.flags & TCP_IMPAIRED)
         # A later datagram shows that the member is alive and that the network carries UDP.
-        proofs = sum(self._members.all[node].heard_at > at for node, at in self._unreached.items())
+        proofs = sum(self._members.all[node].last_seen_at > at for node, at in self._unreached.items())
         if not is_blocked and proofs >= max(2, min(UNREACHED_MIN, len(self._members.live))):
             is_blocked = True
             text = f"cannot connect to any of {proofs} members, although their datagrams arrive"
@@ -79,7 +79,7 @@ class TcpHealth:
             self._own.set(SetSelf(flags_on=TCP_IMPAIRED), now)
         self._try_at = Instant(now + (TRY_AGAIN if is_blocked else TRY_DELAY))
         for node in self._outbox.some_live(1, without=() if is_blocked else self._unreached):
-            self._outbox.frame(node, [self._members.word_of(self._members.own.id)])
+            self._outbox.frame(node, [self._members.rumour_of(self._members.own.id)])
 
     def check(self) -> None:
         assert len(self._unreached) <= len(self._members.all)

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from gpulayer.core.base import Tick
 from gpulayer.core.cluster.commands import Autoscale
 from gpulayer.core.leader.core import NodeReported, Propose, StateAdvanced
-from gpulayer.core.leader.demand import Demand, Sample
+from gpulayer.core.leader.load_estimate import LoadEstimate, Sample
 from gpulayer.model.autoscaling import (
     START_SECONDS,
     Autoscaling,
@@ -103,7 +103,7 @@ class _Needs:
 @dataclass(slots=True, kw_only=True)
 class _Service:
     job: Job
-    demand: Demand
+    estimate: LoadEstimate
     start_seconds: float | None
     sampled_at: Instant
     may_commit_surplus: bool
@@ -123,7 +123,7 @@ class _Service:
 
     @property
     def measured(self) -> Measurements:
-        return Measurements(start_seconds=self.start_seconds, throughput=self.demand.throughput)
+        return Measurements(start_seconds=self.start_seconds, throughput=self.estimate.throughput)
 
 
 class Autoscaler:
@@ -191,7 +191,7 @@ class Autoscaler:
         record = job.autoscaling or Autoscaling()
         service = _Service(
             job=job,
-            demand=Demand(record.measured.throughput),
+            estimate=LoadEstimate(record.measured.throughput),
             start_seconds=record.measured.start_seconds,
             sampled_at=now,
             may_commit_surplus=is_inherited,
@@ -332,19 +332,19 @@ def _add_report(service: _Service, worker: tuple[NodeId, int], load: ServiceLoad
 
 def _update_load(service: _Service, replicas: _Replicas, now: Instant) -> None:
     """Close the current sample, and compute the service's load and need."""
-    spec, demand = service.job.spec, service.demand
+    spec, estimate = service.job.spec, service.estimate
     target, start_seconds = target_concurrency(spec), service.start_seconds or START_SECONDS
     if now - service.sampled_at >= TICK_SECONDS / 2:
         sample, service.sample = service.sample, Sample()
         sample.seconds, service.sampled_at = now - service.sampled_at, now
-        demand.add(sample, ready=replicas.ready, target=target, start_seconds=start_seconds)
+        estimate.add(sample, ready=replicas.ready, target=target, start_seconds=start_seconds)
     service.reports = {key: each for key, each in service.reports.items() if now - each[0] < SILENT_GRACE_SECONDS}
     in_flight = sum(load.in_flight for _, load in service.reports.values())
-    needed = demand.needed(in_flight, ready=replicas.ready, target=target, start_seconds=start_seconds)
+    needed = estimate.needed(in_flight, ready=replicas.ready, target=target, start_seconds=start_seconds)
     load = CurrentLoad(
         in_flight=in_flight,
         held=sum(load.held for _, load in service.reports.values()),
-        arrival_rate=round(demand.arrival_rate, 3),
+        arrival_rate=round(estimate.arrival_rate, 3),
         needed=needed,
     )
     if replicas.unplaced:

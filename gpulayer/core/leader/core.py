@@ -170,7 +170,7 @@ class Leader:
         self._device_faults = DeviceFaults()
         self._backoffs = Backoffs()
         self._state = ClusterState()
-        self._placeable_told: Mapping[NodeId, str] = {}
+        self._placeable_reported: Mapping[NodeId, str] = {}
         self._planner = planner or Planner()
         self._planned: _Inputs | None = None
         self._tried: deque[tuple[_Inputs, Instant]] = deque(maxlen=TRIED_MAX)
@@ -217,21 +217,21 @@ class Leader:
                     self._notice_commits(now)
                     self._notice_scaling(before)
             case PlaceableChanged(placeable=placeable):
-                self._placeable_told = dict(placeable)
+                self._placeable_reported = dict(placeable)
             case NodeReported(node=node, facts=facts, attempts=attempts, ready=ready, is_heard=is_heard):
-                self._failed_starts.hear(
+                self._failed_starts.observe(
                     node, ready if is_heard else frozenset(), event.start_failed if is_heard else {}, now
                 )
-                self._acceptance.hear(node, attempts if is_heard else None, now)
-                self._node_changes.hear(node, facts if is_heard else None, self._state, now)
-                self._failing.hear(node, event.statuses if is_heard else {}, now)
+                self._acceptance.observe(node, attempts if is_heard else None, now)
+                self._node_changes.observe(node, facts if is_heard else None, self._state, now)
+                self._failing.observe(node, event.statuses if is_heard else {}, now)
                 checks = {id: status.check for id, status in event.statuses.items() if status.check is not None}
                 # An instance whose last check failed is still listed, but must not replace another one.
                 passing = ready - {id for id, check in checks.items() if check.failures}
-                self._copies.hear(node, passing if is_heard else None, now)
+                self._copies.observe(node, passing if is_heard else None, now)
                 self._level_raiser.observe(node, facts)
                 if is_heard:
-                    self._rollouts.hear(
+                    self._rollouts.observe(
                         node,
                         now,
                         attempts=attempts,
@@ -263,10 +263,10 @@ class Leader:
             *self._device_faults.due(self._state, now),
             *self._backoffs.due(now),
         ]
-        said = [Propose(command=command) for command in first]
+        proposals = [Propose(command=command) for command in first]
         if isinstance(event, NodeReported):
-            return said  # records are frequent, and affect plans only once committed
-        return [*said, *self._plan(now), *self._forget(now)]
+            return proposals  # records are frequent, and affect plans only once committed
+        return [*proposals, *self._plan(now), *self._forget(now)]
 
     def check(self) -> None:
         """Assert the invariants that hold between steps."""
@@ -334,8 +334,8 @@ class Leader:
 
     def _placeable(self) -> Mapping[NodeId, str]:
         """Return why nodes are unschedulable. One that gossip has not seen may have died while joining."""
-        told = self._placeable_told
-        found = {node: told.get(node, _NOT_SEEN) for node in self._state.nodes} if told else {}
+        reported = self._placeable_reported
+        found = {node: reported.get(node, _NOT_SEEN) for node in self._state.nodes} if reported else {}
         return {**found, **{node: found.get(node) or _UNANSWERED for node in self._unanswered}}
 
     def _notice_commits(self, now: Instant) -> None:

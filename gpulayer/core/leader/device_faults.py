@@ -22,11 +22,11 @@ class DeviceFaults:
 
     def __init__(self) -> None:
         self._since: dict[NodeId, dict[str, Instant]] = {}
-        self._look_at: Instant = NEVER
+        self._check: Instant = NEVER
 
     @property
     def deadline(self) -> Instant:
-        return self._look_at
+        return self._check
 
     def follow(self, before: ClusterState, after: ClusterState, now: Instant) -> None:
         """Process a newer state."""
@@ -39,13 +39,13 @@ class DeviceFaults:
                 if failed:
                     self._since[node_id] = {uuid: known.get(uuid, now) for uuid in failed}
                 if failed or known or node_id not in before.nodes:
-                    self._look_at = min(self._look_at, now)
+                    self._check = min(self._check, now)
         for node_id in self._since.keys() - after.nodes.keys():
             del self._since[node_id]
 
     def due(self, state: ClusterState, now: Instant) -> list[DeviceFailed]:
         """Return the commands to propose now. They are repeated until they commit."""
-        if now < self._look_at:
+        if now < self._check:
             return []
         found = []
         for job in state.job_table.active.values():
@@ -59,7 +59,7 @@ class DeviceFaults:
                             found.append(
                                 DeviceFailed(job=job.id, replica=replica.index, attempt=copy.attempt, reason=reason)
                             )
-        self._look_at = Instant(now + POLL_SECONDS) if found or self._since else NEVER
+        self._check = Instant(now + POLL_SECONDS) if found or self._since else NEVER
         return sorted(found, key=lambda each: (each.job, each.replica, each.attempt))
 
     def _reason_to_leave(self, job: Job, copy: Assignment, state: ClusterState, now: Instant) -> Reason | None:

@@ -53,7 +53,7 @@ class DuplicateResolver:
                     self._several[job.id] = {index: known.get(index, now) for index in several}
         self._proposed = {key: at for key, at in self._proposed.items() if key[1] in self._several.get(key[0], ())}
 
-    def hear(self, node: NodeId, ready: frozenset[AttemptId] | None, now: Instant) -> None:
+    def observe(self, node: NodeId, ready: frozenset[AttemptId] | None, now: Instant) -> None:
         """Record a node's ready attempts. None means that the node is not alive."""
         if ready is None:
             self._ready.pop(node, None)

@@ -25,25 +25,25 @@ class FailedStarts:
         self._ready: dict[NodeId, frozenset[AttemptId]] = {}
         self._failed: dict[NodeId, Mapping[AttemptId, str]] = {}
         """The reason codes, for the nodes that have failed attempts."""
-        self._look_at: Instant = NEVER
+        self._check: Instant = NEVER
 
     @property
     def deadline(self) -> Instant:
-        return self._look_at
+        return self._check
 
-    def hear(self, node: NodeId, ready: frozenset[AttemptId], failed: Mapping[AttemptId, str], now: Instant) -> None:
+    def observe(self, node: NodeId, ready: frozenset[AttemptId], failed: Mapping[AttemptId, str], now: Instant) -> None:
         """Record a node's ready and failed attempts. Both are empty for a node that is not alive."""
         self._ready[node] = ready
         self._failed.pop(node, None)
         if failed:
             self._failed[node] = failed
-            self._look_at = min(self._look_at, now)
+            self._check = min(self._check, now)
 
     def due(self, state: ClusterState, now: Instant) -> list[CountFailedStart]:
         """Return the commands to propose now. They are repeated until they commit."""
-        if now < self._look_at:
+        if now < self._check:
             return []
-        self._look_at = Instant(now + POLL_SECONDS) if self._failed else NEVER
+        self._check = Instant(now + POLL_SECONDS) if self._failed else NEVER
         found = []
         for _, failed in sorted(self._failed.items()):
             for attempt, code in sorted(failed.items()):

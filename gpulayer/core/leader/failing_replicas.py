@@ -36,7 +36,7 @@ class FailingReplicas:
     def deadline(self) -> Instant:
         return self._poll_at
 
-    def hear(self, node: NodeId, statuses: Mapping[AttemptId, ReplicaStatus], now: Instant) -> None:
+    def observe(self, node: NodeId, statuses: Mapping[AttemptId, ReplicaStatus], now: Instant) -> None:
         """Take a node's record; `statuses` is empty for a node that is not alive."""
         self._statuses.pop(node, None)
         self._failing.pop(node, None)

@@ -47,7 +47,7 @@ class NodeChanges:
             self._differing.pop(node_id, None)
             self._proposed.pop(node_id, None)
 
-    def hear(self, node: NodeId, facts: NodeFacts | None, state: ClusterState, now: Instant) -> None:
+    def observe(self, node: NodeId, facts: NodeFacts | None, state: ClusterState, now: Instant) -> None:
         """Record a node's facts. None means that they are not available."""
         if facts is None:
             self._facts.pop(node, None)

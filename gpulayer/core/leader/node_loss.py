@@ -66,9 +66,9 @@ def while_away(specs: Collection[JobSpec], *, others: int) -> str:
         return ""
     if not others:
         return "they keep running and are adopted when the daemon returns; until then, one that exits is not restarted"
-    patience = format_duration(min(spec.lost_after_seconds for spec in specs))
+    timeout = format_duration(min(spec.lost_after_seconds for spec in specs))
     return (
-        f"they keep running and are adopted when the daemon returns; after {patience} (--lost-after), services "
+        f"they keep running and are adopted when the daemon returns; after {timeout} (--lost-after), services "
         "are rescheduled, and batches end as lost unless --retry-max-attempts allows a retry"
     )
 
@@ -77,7 +77,7 @@ class MemberView(Struct, frozen=True, kw_only=True):
     """The local gossip view of one node."""
 
     state: MemberState
-    last_word: Instant
+    last_seen: Instant
     """When any member last heard from its daemon."""
     outcomes: Mapping[AttemptId, Outcome] = {}
     """Outcomes in its record, which may not be committed."""
@@ -143,22 +143,22 @@ LossEffect: TypeAlias = ProbeHost | Propose | FailoverPauseChanged | GiveLease |
 
 
 def member_view(member: Member, record: NodeRecord) -> MemberView:
-    quiet_since = max(member.heard_at, member.doubted_at) or member.changed_at
+    quiet_since = max(member.last_seen_at, member.suspected_at) or member.changed_at
     is_tcp_impaired = bool(member.flags & TCP_IMPAIRED)
     outcomes = recorded_outcomes(record.replicas) if member.state != "alive" or is_tcp_impaired else {}
     return MemberView(
-        state=member.state, last_word=Instant(quiet_since), outcomes=outcomes, is_tcp_impaired=is_tcp_impaired
+        state=member.state, last_seen=Instant(quiet_since), outcomes=outcomes, is_tcp_impaired=is_tcp_impaired
     )
 
 
 def recorded_outcomes(replicas: Mapping[AttemptId, ReplicaRecord]) -> dict[AttemptId, Outcome]:
     """Return the final outcomes in a node's record. The node may have died before it committed them."""
     found = {}
-    for attempt, said in replicas.items():
-        status, exit = said.status, said.status.last_exit
+    for attempt, reported in replicas.items():
+        status, exit = reported.status, reported.status.last_exit
         if status.state == "ended" and status.reason is not None and exit is not None and exit.ended_by == "itself":
             found[attempt] = Outcome(
-                result="succeeded" if exit.succeeded and said.kind == "batch" else "failed",
+                result="succeeded" if exit.succeeded and reported.kind == "batch" else "failed",
                 reason=status.reason,
                 exit=exit,
                 restarts=status.restarts,
@@ -259,7 +259,7 @@ class LossDetector:
             case _:
                 assert_never(event)
         self._doubt(now)
-        effects: list[LossEffect] = [*self._try(now), *self._look_at_brake(now), *self._judge_hosts()]
+        effects: list[LossEffect] = [*self._try(now), *self._check_brake(now), *self._judge_hosts()]
         return [*effects, *self._give_up(now)]
 
     def host_answers(self, node: NodeId) -> bool:
@@ -288,10 +288,10 @@ class LossDetector:
     def _is_reachable(self, node: NodeId) -> bool:
         return node == self._own or (self._state_of(node) == "alive" and not self._is_away(node))
 
-    def _last_word(self, node: NodeId) -> Instant:
+    def _last_seen(self, node: NodeId) -> Instant:
         """Return when a dead node was last heard. For one that is blocked or never seen, return when it was missed."""
         sight = self._members.get(node)
-        return sight.last_word if sight is not None and sight.state == "dead" else self._doubts[node].since
+        return sight.last_seen if sight is not None and sight.state == "dead" else self._doubts[node].since
 
     def _doubt(self, now: Instant) -> None:
         for node in self._state.nodes.values():
@@ -373,7 +373,7 @@ class LossDetector:
 
     # --- the brake ------------------------------------------------------------------------------------------------
 
-    def _look_at_brake(self, now: Instant) -> list[LossEffect]:
+    def _check_brake(self, now: Instant) -> list[LossEffect]:
         here = {node.id for node in self._state.nodes.values() if node.lost_at_utc is None}
         self._silences = {
             node: since
@@ -450,13 +450,13 @@ class LossDetector:
         if doubt.silent_since != NEVER and (is_dead or node in self._blocked):
             return Instant(doubt.silent_since + (spec.silent_host_grace_seconds if spec is not None else 0.0))
         lost_after = spec.lost_after_seconds if spec is not None else LOST_AFTER_SECONDS
-        return Instant(self._last_word(node) + (lost_after if is_dead else max(lost_after, BLOCKED_LOST_AFTER)))
+        return Instant(self._last_seen(node) + (lost_after if is_dead else max(lost_after, BLOCKED_LOST_AFTER)))
 
     def _proposals(self, node: NodeId, doubt: _Suspect, due: Iterable[Assignment], now: Instant) -> list[LossEffect]:
         """Propose the outcomes in the node's record, and declare the other attempts lost."""
         known, sight = self._state.nodes[node], self._members.get(node)
         outcomes = sight.outcomes if sight is not None else {}
-        quiet = format_duration(max(1, round(now - self._last_word(node))))
+        quiet = format_duration(max(1, round(now - self._last_seen(node))))
         what = "the host is not responding" if doubt.silent_since != NEVER else "the daemon is down"
         if self._state_of(node) != "dead":
             what = "it sends gossip, but cannot be connected to; check its firewall"

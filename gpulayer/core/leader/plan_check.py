@@ -65,7 +65,7 @@ def when_placed(
         return None
     state = replay(base, entries[base.index + 1 - first : command.based_on + 1 - first])
     placeable = {node: closed.why for closed in command.closed for node in closed.nodes}
-    return Planner().said_to(attempt.replica.job, state, placeable, placed_before=number)
+    return Planner().verdicts_for(attempt.replica.job, state, placeable, placed_before=number)
 
 
 def _plan_with(

@@ -69,7 +69,7 @@ class Rollouts:
         if after.jobs is not before.jobs:
             self._updated = frozenset(id for id, job in after.job_table.active.items() if job.rollout is not None)
 
-    def hear(
+    def observe(
         self,
         node: NodeId,
         now: Instant,

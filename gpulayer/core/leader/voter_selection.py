@@ -158,7 +158,7 @@ class VoterSelector:
         self._nodes: dict[NodeId, Candidate] = {}
         self._asked: ChangeVoters | None = None
         self._retry_at: Instant = now
-        self._look_at: Instant = now
+        self._check: Instant = now
         self._removed_at = -math.inf
         self._replaced_at: float = now
         self._degraded_since: dict[NodeId, Instant] = {}
@@ -169,7 +169,7 @@ class VoterSelector:
 
     @property
     def deadline(self) -> Instant:
-        return self._look_at
+        return self._check
 
     def step(self, event: VotersEvent, now: Instant) -> list[ChangeVoters]:
         self._now = now
@@ -190,7 +190,7 @@ class VoterSelector:
                 if self._asked is not None and self._asked.kind == "replace":
                     self._replaced_at = now
                 self._asked = None
-                self._look_at = now
+                self._check = now
                 return []
             case ChangeDeclined():
                 self._asked = None
@@ -201,8 +201,8 @@ class VoterSelector:
 
     def explain(self) -> dict[NodeId, str]:
         """Explain, from the last view, why each non-voter does not vote and why each unfit voter still does."""
-        told = {node: self._remark(node) for node in sorted(self._nodes)}
-        return {node: text for node, text in told.items() if text}
+        remarks = {node: self._remark(node) for node in sorted(self._nodes)}
+        return {node: text for node, text in remarks.items() if text}
 
     def check(self) -> None:
         """Assert the invariants that hold between steps."""
@@ -218,7 +218,7 @@ class VoterSelector:
         assert view.followers.keys() >= view.config.members - {self._own}, "the view lacks a member's progress"
         now, is_first, voters = self._now, self._view is None, view.config.voters
         self._view = view
-        self._look_at = Instant(now + POLL_INTERVAL)
+        self._check = Instant(now + POLL_INTERVAL)
         self._nodes = {node.id: node for node in view.nodes}
         self._degraded_since = {
             node.id: self._degraded_since.get(node.id, now) for node in view.nodes if DEGRADING & {*node.conditions}

@@ -101,7 +101,7 @@ class AccessControl:
         self.removals.update(members=names.keys(), gone=gone, now=now)
         return [
             ForgetAddresses(frozenset(gone | transient)),
-            SetRegistry(nodes=frozenset(names), parting=frozenset({*self.removals.leaving, *transient})),
+            SetRegistry(nodes=frozenset(names), in_leave_grace=frozenset({*self.removals.leaving, *transient})),
             *self._expel(transient),
         ]
 
@@ -117,8 +117,8 @@ class AccessControl:
             return []
         assert self.registry is not None
         self.removals.finish(nodes)
-        told = SetRegistry(nodes=frozenset(self.registry), parting=frozenset(self.removals.leaving))
-        return [told, *map(Expel, sorted(nodes))]
+        update = SetRegistry(nodes=frozenset(self.registry), in_leave_grace=frozenset(self.removals.leaving))
+        return [update, *map(Expel, sorted(nodes))]
 
 
 def prefers_leaders_registry(received: OrderStamp, local: OrderStamp | None, *, is_leader: bool) -> bool:

@@ -32,7 +32,7 @@ def has_replied(pinged: Run, current: Member | None, pinged_at: float) -> bool |
     """Return True if the pinged run was seen since `pinged_at`, False if it is gone, and None to keep waiting."""
     if current is None or current.run != pinged or current.state == "left":
         return False
-    return True if current.heard_at > pinged_at else None
+    return True if current.last_seen_at > pinged_at else None
 
 
 def verdict(pinged: Run, *, replied: bool, linked: Run | None) -> Literal["duplicate_id", "undecided"] | None:

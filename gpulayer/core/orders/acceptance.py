@@ -22,7 +22,7 @@ class Acceptance:
     """Tracks the unacknowledged assignments."""
 
     def __init__(self) -> None:
-        self._said: dict[NodeId, frozenset[AttemptId]] = {}
+        self._reported: dict[NodeId, frozenset[AttemptId]] = {}
         """The attempts in each live node's record."""
         self._open: dict[NodeId, set[AttemptId]] = {}
         """Assigned attempts that are not in their node's record."""
@@ -41,27 +41,27 @@ class Acceptance:
             for attempt in changes.gone:
                 self._close(node, attempt)
             for attempt, order in changes.changed.items():
-                if _is_open(order) and attempt not in self._said.get(node, ()):
+                if _is_open(order) and attempt not in self._reported.get(node, ()):
                     self._open.setdefault(node, set()).add(attempt)
-                    if node in self._said and attempt not in self._since:
+                    if node in self._reported and attempt not in self._since:
                         self._count(node, attempt, now)
                 else:
                     self._close(node, attempt)
 
-    def hear(self, node: NodeId, attempts: frozenset[AttemptId] | None, now: Instant) -> None:
+    def observe(self, node: NodeId, attempts: frozenset[AttemptId] | None, now: Instant) -> None:
         """Record the attempts in a node's record. None means that the node is not alive."""
         waiting = sorted(self._open.get(node, ()))
         if attempts is None:
-            self._said.pop(node, None)
+            self._reported.pop(node, None)
             for attempt in waiting:
                 self._since.pop(attempt, None)
             return
-        was_heard = node in self._said
-        self._said[node] = attempts
+        has_reported = node in self._reported
+        self._reported[node] = attempts
         for attempt in waiting:
             if attempt in attempts:
                 self._close(node, attempt)
-            elif not was_heard:
+            elif not has_reported:
                 self._count(node, attempt, now)
 
     def overdue(self, state: ClusterState, now: Instant) -> list[WithdrawUnaccepted]:
@@ -91,7 +91,7 @@ class Acceptance:
         assert times == sorted(times), "timers are out of order"
         for attempt, (_, node) in self._since.items():
             assert attempt in self._open[node], f"{attempt} has a timer, but is not open"
-            assert node in self._said, f"{attempt} has a timer, but {node} is not alive"
+            assert node in self._reported, f"{attempt} has a timer, but {node} is not alive"
 
     def _count(self, node: NodeId, attempt: AttemptId, now: Instant) -> None:
         self._since.pop(attempt, None)

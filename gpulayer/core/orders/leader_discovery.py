@@ -64,7 +64,7 @@ class LeaderSearch:
     def look(self, voters: Collection[NodeId], now: Instant) -> None:
         """Choose the node to ask next, among the `voters` that may be alive."""
         if self._agreed is not None:
-            self._look_at_agreed(self._agreed, now)
+            self._ask_known_leader(self._agreed, now)
             return
         if self.asked is not None and now < self.deadline:
             return
@@ -86,7 +86,7 @@ class LeaderSearch:
         self._tried[chosen] = now
         self.asked, self.deadline = chosen, Instant(now + ANSWER_SECONDS)
 
-    def _look_at_agreed(self, leader: NodeId, now: Instant) -> None:
+    def _ask_known_leader(self, leader: NodeId, now: Instant) -> None:
         """Ask the leader from the local log, with a pause between failures: a standby may keep naming a dead leader."""
         self.leader, self.deadline = leader, NEVER
         if self.asked == leader:

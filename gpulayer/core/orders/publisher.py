@@ -192,16 +192,16 @@ class OrderPublisher:
         ]
 
     def _confirm(self, now: Instant) -> list[ToNode]:
-        told: list[ToNode] = []
+        outgoing: list[ToNode] = []
         if self.deadline > now:
-            return told
-        while self._due and self._due[0].confirm_at <= now + CONFIRM_WITH and len(told) < CONFIRM_BATCH:
+            return outgoing
+        while self._due and self._due[0].confirm_at <= now + CONFIRM_WITH and len(outgoing) < CONFIRM_BATCH:
             line = self._due.popleft()
             if self._lines.get(line.node) is line:
-                told.append(ToNode(node=line.node, message=OrdersConfirmed(stamp=line.stamp)))
+                outgoing.append(ToNode(node=line.node, message=OrdersConfirmed(stamp=line.stamp)))
                 line.confirm_at = Instant(now + CONFIRM_SECONDS)
                 self._due.append(line)
-        return told
+        return outgoing
 
     def _lost(self, leader: NodeId | None) -> list[ToNode]:
         denied = [
@@ -234,7 +234,7 @@ class OrderPublisher:
         # Registry changes go to every node, and order changes only to the affected one.
         concerned = self._lines.keys() if admitted or removed else changes.keys() & self._lines.keys()
         stamp = self._stamp()
-        told: list[ToNode] = lost
+        outgoing: list[ToNode] = lost
         for node in sorted(concerned):
             line, own = self._lines[node], changes.get(node) or OrderChanges()
             delta = OrdersDelta(
@@ -248,8 +248,8 @@ class OrderPublisher:
             line.stamp = stamp
             # For an oversized delta, send only the new stamp. The node sees the gap and requests all orders in parts.
             fits = sum(map(bytes_of, delta.changed)) <= MESSAGE_BYTES
-            told.append(ToNode(node=node, message=delta if fits else OrdersConfirmed(stamp=stamp)))
-        return told
+            outgoing.append(ToNode(node=node, message=delta if fits else OrdersConfirmed(stamp=stamp)))
+        return outgoing
 
     def _lose(self, before: ClusterState, state: ClusterState) -> list[ToNode]:
         if before.nodes is state.nodes:
@@ -292,14 +292,14 @@ def whose_report(state: ClusterState, report: Reported) -> NodeId | None:
 
     Return None for an obsolete attempt, such as one on a node that was declared lost.
     """
-    said = report.report
-    job = state.jobs.get(said.job)
-    if job is None or (replica := job.find_replica(said.replica)) is None:
+    content = report.report
+    job = state.jobs.get(content.job)
+    if job is None or (replica := job.find_replica(content.replica)) is None:
         return None
-    copy = replica.copy(said.attempt)
+    copy = replica.copy(content.attempt)
     if copy is not None:
         return copy.node
-    return replica.last_node if replica.assignment is None and replica.attempts == said.attempt else None
+    return replica.last_node if replica.assignment is None and replica.attempts == content.attempt else None
 
 
 def _lost_generation(state: ClusterState, node: NodeId) -> int | None:

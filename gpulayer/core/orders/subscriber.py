@@ -32,7 +32,7 @@ ASK_AGAIN_SECONDS = Duration(1.0)
 PAUSE_SECONDS_MAX = Duration(1.0)
 HISTORY_MAX = 200
 
-NOTHING_HEARD = msg.ReceivedOrders(stamp=msg.BEFORE_ALL)
+NOTHING_RECEIVED = msg.ReceivedOrders(stamp=msg.BEFORE_ALL)
 _LONG_AGO = Instant(-NEVER)
 
 
@@ -41,7 +41,7 @@ class OrderSubscriber:
 
     def __init__(self, kept: msg.ReceivedOrders | None = None) -> None:
         """`kept` is the stored orders, or None if the node has never received any."""
-        self._durable = kept or NOTHING_HEARD
+        self._durable = kept or NOTHING_RECEIVED
         self._heard = self._durable
         """The latest orders. Once they are persisted, this is the same object as `_durable`."""
         self._writing: msg.ReceivedOrders | None = None
@@ -52,7 +52,7 @@ class OrderSubscriber:
         self._answer: msg.ReceivedOrders | None = None
         """The latest response, until it is durable. Older orders are not current in the meantime."""
         self._current_until = _LONG_AGO
-        self._told: msg.FollowOrders | None = None
+        self._emitted: msg.FollowOrders | None = None
         self._parts: list[msg.Orders] = []
         """The parts of an incomplete response."""
         self._refused = ""
@@ -60,9 +60,9 @@ class OrderSubscriber:
 
     @property
     def deadline(self) -> Instant:
-        if self._told is None:
+        if self._emitted is None:
             return _LONG_AGO
-        return min(self._ask_at, self._current_until if self._told.is_current or self._is_answered else NEVER)
+        return min(self._ask_at, self._current_until if self._emitted.is_current or self._is_answered else NEVER)
 
     @property
     def stamp(self) -> msg.OrderStamp:
@@ -72,7 +72,7 @@ class OrderSubscriber:
     @property
     def is_current(self) -> bool:
         """Whether the orders last passed to the agent were current."""
-        return self._told is not None and self._told.is_current
+        return self._emitted is not None and self._emitted.is_current
 
     @property
     def refused(self) -> str:
@@ -83,7 +83,7 @@ class OrderSubscriber:
         return tuple(self._history)
 
     def step(self, event: msg.SubscriberEvent, now: Instant) -> list[msg.SubscriberEffect]:
-        effects = self._begin() if self._told is None else []
+        effects = self._begin() if self._emitted is None else []
         match event:
             case msg.LeaderReached(node=node):
                 self._leader = node
@@ -112,9 +112,11 @@ class OrderSubscriber:
             assert self._durable is self._heard, "received orders are not being persisted"
         else:
             assert self._durable.stamp <= self._writing.stamp <= self._heard.stamp
-        if self._told is not None:
-            assert self._told.orders is self._durable.orders, "the agent has orders that are not durable"
-            assert not self._told.is_current or self._answer is None, "orders older than the response count as current"
+        if self._emitted is not None:
+            assert self._emitted.orders is self._durable.orders, "the agent has orders that are not durable"
+            assert not self._emitted.is_current or self._answer is None, (
+                "orders older than the response count as current"
+            )
         assert self._leader is not None or self._ask_at == NEVER, "a request is scheduled without a leader"
         assert not (self._is_answered and self._ask_at != NEVER), "a request is scheduled after its response"
 
@@ -133,8 +135,8 @@ class OrderSubscriber:
         self._ask(now, why)
 
     def _begin(self) -> list[msg.SubscriberEffect]:
-        self._told = msg.FollowOrders(orders=self._durable.orders, is_current=False)
-        return [*_learned(self._durable), self._told]
+        self._emitted = msg.FollowOrders(orders=self._durable.orders, is_current=False)
+        return [*_learned(self._durable), self._emitted]
 
     def _proceed(self, now: Instant) -> list[msg.SubscriberEffect]:
         effects: list[msg.SubscriberEffect] = []
@@ -152,11 +154,11 @@ class OrderSubscriber:
                 msg.Persist(stamp=self._heard.stamp, orders=self._heard.orders, registry=self._heard.registry)
             )
         is_current = now < self._current_until and self._answer is None
-        told = self._told
-        if told is None or told.is_current != is_current or told.orders is not self._durable.orders:
-            self._told = msg.FollowOrders(orders=self._durable.orders, is_current=is_current)
-            effects.append(self._told)
-            if told is not None and told.is_current != is_current:
+        emitted = self._emitted
+        if emitted is None or emitted.is_current != is_current or emitted.orders is not self._durable.orders:
+            self._emitted = msg.FollowOrders(orders=self._durable.orders, is_current=is_current)
+            effects.append(self._emitted)
+            if emitted is not None and emitted.is_current != is_current:
                 self._note(
                     now, f"assignments at {_text(self._durable.stamp)} are {'' if is_current else 'not '}current"
                 )
@@ -224,7 +226,7 @@ class OrderSubscriber:
         self._is_answered, self._ask_at = True, NEVER
         self._current_until = Instant(now + CURRENT_SECONDS)
         before = self._heard
-        self._hear(msg.ReceivedOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
+        self._receive(msg.ReceivedOrders(stamp=answer.stamp, orders=answer.orders, registry=answer.registry), now)
         self._answer = self._heard if self._heard is not self._durable else None
         # Report even an unchanged registry, because a node may have joined and left in between.
         return _learned(self._heard) if self._heard is not before else []
@@ -243,10 +245,10 @@ class OrderSubscriber:
         registry = self._heard.registry
         if delta.admitted or delta.removed:
             registry = tuple(sorted({*registry, *delta.admitted} - set(delta.removed)))
-        self._hear(msg.ReceivedOrders(stamp=delta.stamp, orders=tuple(orders.values()), registry=registry), now)
+        self._receive(msg.ReceivedOrders(stamp=delta.stamp, orders=tuple(orders.values()), registry=registry), now)
         return _learned(self._heard) if delta.admitted or delta.removed else []
 
-    def _hear(self, heard: msg.ReceivedOrders, now: Instant) -> None:
+    def _receive(self, heard: msg.ReceivedOrders, now: Instant) -> None:
         before = self._heard
         if _same(heard.orders, before.orders):
             # Reuse the object, so that the agent sees no change. If the stamp is the same too, skip the disk write.

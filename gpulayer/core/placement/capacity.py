@@ -106,19 +106,19 @@ def _holders_of_log(state: ClusterState) -> dict[NodeId, list[Holder]]:
 def _holders_of_record(seen: NodeView) -> list[Holder]:
     return [
         Holder(
-            job_name=said.job_name,
+            job_name=reported.job_name,
             assignment=Assignment(
                 replica=attempt.replica,
                 attempt=attempt.attempt,
                 node=seen.id,
-                revision=said.revision,
-                devices=said.devices,
-                cpus_milli=said.cpus_milli,
-                memory_mib=said.memory_mib,
-                disk_mib=said.disk_mib,
+                revision=reported.revision,
+                devices=reported.devices,
+                cpus_milli=reported.cpus_milli,
+                memory_mib=reported.memory_mib,
+                disk_mib=reported.disk_mib,
             ),
         )
-        for attempt, said in sorted(seen.replicas.items(), key=lambda item: str(item[0]))
+        for attempt, reported in sorted(seen.replicas.items(), key=lambda item: str(item[0]))
     ]
 
 

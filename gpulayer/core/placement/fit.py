@@ -506,9 +506,9 @@ def _fullest(devices: Sequence[Accelerator], free: Free) -> Accelerator:
     return min(devices, key=lambda device: (free.gpu_milli[device.uuid], _in_order(device)))
 
 
-def _grouped_by_text(told: Iterable[tuple[Accelerator, str]]) -> tuple[str, ...]:
+def _grouped_by_text(findings: Iterable[tuple[Accelerator, str]]) -> tuple[str, ...]:
     """Group devices with the same text: `GPU 0 (GPU-ecdd1234) unhealthy: hot`, or `2 unhealthy: hot`."""
     labels: dict[str, list[str]] = {}
-    for device, text in sorted(told, key=lambda each: (each[0].index is None, each[0].index or 0, each[0].uuid)):
+    for device, text in sorted(findings, key=lambda each: (each[0].index is None, each[0].index or 0, each[0].uuid)):
         labels.setdefault(text, []).append(device.label)
     return tuple(f"{named[0] if len(named) == 1 else len(named)} {text}" for text, named in labels.items())

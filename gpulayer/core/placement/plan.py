@@ -254,7 +254,7 @@ class Planner:
                     found[node.name] = draft.shares.refusal(job, 1, node.name)
         return found
 
-    def said_to(
+    def verdicts_for(
         self, job: JobId, state: ClusterState, placeable: Mapping[NodeId, str], *, placed_before: int
     ) -> tuple[Verdict, ...]:
         """Replay the plan for `state` up to placement `placed_before`, and return each verdict on `job`."""

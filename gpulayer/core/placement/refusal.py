@@ -435,10 +435,10 @@ def _unavailable(others: NotFree) -> str:
     named = [*others.in_use, *others.unhealthy, *others.blocked]
     if not named:
         return ""
-    told = named[:NAMES_SHOWN]
-    told += [f"{len(named) - NAMES_SHOWN} more"] if len(named) > NAMES_SHOWN else []
-    told += [f"{others.held} held"] if others.held else []
-    return f" ({'; '.join(told)})"
+    listed = named[:NAMES_SHOWN]
+    listed += [f"{len(named) - NAMES_SHOWN} more"] if len(named) > NAMES_SHOWN else []
+    listed += [f"{others.held} held"] if others.held else []
+    return f" ({'; '.join(listed)})"
 
 
 def _excluded(number: int, more: str = "") -> str:
@@ -472,13 +472,13 @@ def summary(refusals: Iterable[Refusal]) -> str:
     by_sentence: dict[str, list[Refusal]] = {}
     for alike in grouped.values():
         by_sentence.setdefault(_sentence(alike[0], ""), []).extend(alike)
-    told = sorted(
+    listed = sorted(
         (-len(alike), _sentence(alike[0], _listed(sorted(refusal.node for refusal in alike))))
         for alike in by_sentence.values()
     )
-    sentences = [sentence for _, sentence in told[:GROUPS_SHOWN]]
-    if len(told) > GROUPS_SHOWN:
-        others = -sum(count for count, _ in told[GROUPS_SHOWN:])
+    sentences = [sentence for _, sentence in listed[:GROUPS_SHOWN]]
+    if len(listed) > GROUPS_SHOWN:
+        others = -sum(count for count, _ in listed[GROUPS_SHOWN:])
         sentences.append(f"other reasons on {others} more node{'' if others == 1 else 's'}")
     text = "; ".join(sentences)
     never = all(is_permanent(alike[0]) for alike in grouped.values())

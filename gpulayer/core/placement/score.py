@@ -62,7 +62,7 @@ def read(text: str) -> tuple[Score, list[tuple[NodeId, int]]]:
     return Score(*map(int, terms.split(","))), [(NodeId(node), int(loss_milli)) for node, _, loss_milli in pairs]
 
 
-def told(score: Score) -> str:
+def describe_score(score: Score) -> str:
     """Describe a score: `score 0.662 (fragmentation 0.062, scarcity 0.6); lower is better; …`."""
     parts = [
         f"{what} {milli / MILLI:g}"

@@ -528,11 +528,11 @@ def fixed_port(command: Sequence[str], port: int) -> Finding | None:
     words = read(command).words
     for before, word in zip(["", *words], words, strict=False):
         if re.search(rf"(?<!\d){port}(?!\d)", word):
-            told = f"{before} {word}" if word == str(port) and before.startswith("-") else word
-            if re.fullmatch(_PLAIN_WORD, told.replace(" ", "")):
+            quoted = f"{before} {word}" if word == str(port) and before.startswith("-") else word
+            if re.fullmatch(_PLAIN_WORD, quoted.replace(" ", "")):
                 return Finding(
-                    what=f"the command contains `{told}`",
-                    instead=f"use `{told.replace(str(port), '$PORT')}` instead, inside sh -c '…', which expands it",
+                    what=f"the command contains `{quoted}`",
+                    instead=f"use `{quoted.replace(str(port), '$PORT')}` instead, inside sh -c '…', which expands it",
                 )
     return None
 

@@ -788,7 +788,7 @@ class _RunEnd(Struct, frozen=True, kw_only=True):
     """How a run ended or failed to start, as input to the restart policy."""
 
     reason: Reason
-    told: str
+    description: str
     failed: bool
     is_host_fault: bool
     """The host was at fault, not the program. The restart policy applies, but the restart does not count."""
@@ -810,7 +810,7 @@ def _start_failed(life: Lifecycle, event: msg.StartFailed, now: Instant, *, ende
             text = event.reason.text or event.reason.code
             end = _RunEnd(
                 reason=event.reason,
-                told=f"run {life.run} failed to start: {text}",
+                description=f"run {life.run} failed to start: {text}",
                 failed=True,
                 is_host_fault=has_no_orders,
                 waits=True,
@@ -820,7 +820,7 @@ def _start_failed(life: Lifecycle, event: msg.StartFailed, now: Instant, *, ende
                 uptime_seconds=0.0,
                 gone=True,
             )
-            announce = _announce(life, "replica.start_failed", end.told, reason=event.reason.code)
+            announce = _announce(life, "replica.start_failed", end.description, reason=event.reason.code)
             if event.reason.code == "timeout":  # the shim's clock ran slightly ahead of ours
                 return _after([announce], _end(life, "failed", reasons.timed_out(life.spec), life.last_exit, gone=True))
             if life.serial_wanted > life.run_serial:
@@ -903,7 +903,7 @@ def _exited(life: Lifecycle, process: Process, exit: Exit, now: Instant) -> Step
     stopped_for = phase.reason if isinstance(phase, Stopping) and not phase.cancelled else None
     end = _run_end(life, process, exit, stopped_for, now)
     kind = "replica.supervisor_killed" if end.reason.code == "supervisor_killed" else "replica.exited"
-    announce = _announce(life, kind, f"run {life.run}: {end.told}", **_exit_data(exit))
+    announce = _announce(life, kind, f"run {life.run}: {end.description}", **_exit_data(exit))
     if isinstance(phase, Stopping) and phase.cancelled:
         if life.spec.kind == "batch" and exit.ended_by in ("itself", "timeout"):
             # The batch finished before the stop took effect, so it keeps its outcome.
@@ -947,7 +947,7 @@ def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason 
     uptime = exit.uptime_seconds
     return _RunEnd(
         reason=reason,
-        told=reasons.told(exit, reason),
+        description=reasons.describe_exit(exit, reason),
         # Many programs exit with 0 when they are stopped, so only a voluntary exit counts as success.
         failed=not exit.succeeded or exit.ended_by != "itself" or reason.code != "exit_zero",
         is_host_fault=exit.ended_by in ("interrupted", "shim_terminated", "stop:lease_expired"),
@@ -986,21 +986,21 @@ def _back_off(life: Lifecycle, end: _RunEnd, now: Instant) -> Step:
         ready_seconds = None if life.first_ready is None else end.ended - life.first_ready
         updated = streaks.after_run(life.streaks, code=end.reason.code, failed=end.failed, ready_seconds=ready_seconds)
         life = replace(life, streaks=updated)
-    note = f"{end.told}; {then}"
+    note = f"{end.description}; {then}"
     waiting = BackingOff(
         until=until,
         next_start_at_utc=end.ended_at_utc + delay if end.ended_at_utc is not None else None,
         gone=end.gone,
         counts=not end.is_host_fault,
-        reason=replace(end.reason, text=end.told),
+        reason=replace(end.reason, text=end.description),
         cause=cause,
     )
     life = replace(life, phase=waiting, failures=failures if end.waits else life.failures)
     if end.failed and not end.is_host_fault and not life.has_been_ready:
         life = replace(life, start_failed=end.reason.code)
     data = {"reason": end.reason.code, "delay_seconds": f"{delay:g}", "failures": str(life.failures)}
-    said: list[msg.ReplicaEffect] = [msg.Note(text=then), _announce(life, "replica.backing_off", note, **data)]
-    return _after(said, _proceed(life, now))
+    announced: list[msg.ReplicaEffect] = [msg.Note(text=then), _announce(life, "replica.backing_off", note, **data)]
+    return _after(announced, _proceed(life, now))
 
 
 def _renew(life: Lifecycle, now: Instant, *, gone: bool) -> Step:
@@ -1302,8 +1302,8 @@ def _endpoint(life: Lifecycle) -> Endpoint | None:
 def _finish_step(before: Lifecycle, stepped: Step, now: Instant) -> Step:
     """Finish a step: append its announcements to the history and assert the invariants."""
     life, effects = _with_next_image(*_with_checks(*_with_hold(*stepped)))
-    said = tuple((now, effect.text) for effect in effects if isinstance(effect, msg.Announce))
-    life = replace(life, history=(before.history + said)[-HISTORY_MAX:])
+    announced = tuple((now, effect.text) for effect in effects if isinstance(effect, msg.Announce))
+    life = replace(life, history=(before.history + announced)[-HISTORY_MAX:])
     life.check()
     if isinstance(before.phase, Ended) and before.run == life.run:
         assert not any(isinstance(effect, msg.StartRun) for effect in effects)

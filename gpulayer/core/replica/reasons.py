@@ -89,12 +89,12 @@ def reason_for_exit(exit: Exit, spec: JobSpec, job_name: str, warning: Reason | 
     )
 
 
-def told(exit: Exit, reason: Reason) -> str:
+def describe_exit(exit: Exit, reason: Reason) -> str:
     """Describe an exit for the replica's log, such as `exited with code 1 after 0.3 s`."""
     match reason.code:
         case "exit_zero" | "exit_nonzero":
-            told = f"exited with code {exit.code} after {seconds(exit.uptime_seconds)}"
-            return f"{told} and left {_left(exit)}" if exit.code == 0 and _has_left(exit) else told
+            ending = f"exited with code {exit.code} after {seconds(exit.uptime_seconds)}"
+            return f"{ending} and left {_left(exit)}" if exit.code == 0 and _has_left(exit) else ending
         case "signal" if exit.signal is not None:
             return f"killed by signal {exit.signal_text} after {seconds(exit.uptime_seconds)}"
         case _:

@@ -25,11 +25,11 @@ class KnownReplica(Struct, frozen=True, kw_only=True):
 
     attempt: int
     node: NodeView
-    said: ReplicaRecord
+    reported: ReplicaRecord
 
     @property
     def merit(self) -> tuple[bool, bool, int]:
-        is_ready = self.said.status.state == "ready"
+        is_ready = self.reported.status.state == "ready"
         is_serving = is_ready and self.node.is_verified
         return is_ready, is_serving, -self.attempt if is_serving else self.attempt
 
@@ -44,7 +44,7 @@ class KnownJob(Struct, frozen=True, kw_only=True):
 
     @property
     def newest_start_utc(self) -> float:
-        return max((replica.said.status.started_at_utc or 0.0 for replica in self.replicas.values()), default=0.0)
+        return max((replica.reported.status.started_at_utc or 0.0 for replica in self.replicas.values()), default=0.0)
 
     @property
     def is_verified(self) -> bool:
@@ -55,11 +55,11 @@ def known_jobs(table: Table) -> dict[JobId, KnownJob]:
     names: dict[JobId, str] = {}
     found: dict[JobId, dict[int, KnownReplica]] = {}
     for seen in table.nodes.values():
-        for attempt, said in seen.replicas.items():
+        for attempt, reported in seen.replicas.items():
             job, index = attempt.replica.job, attempt.replica.index
-            names[job] = said.job_name
+            names[job] = reported.job_name
             replicas = found.setdefault(job, {})
-            known, found_here = replicas.get(index), KnownReplica(attempt=attempt.attempt, node=seen, said=said)
+            known, found_here = replicas.get(index), KnownReplica(attempt=attempt.attempt, node=seen, reported=reported)
             if known is None or known.merit < found_here.merit:
                 replicas[index] = found_here
     return {job: KnownJob(id=job, name=names[job], replicas=replicas) for job, replicas in found.items()}
@@ -71,14 +71,14 @@ def as_cluster_state(jobs: Mapping[JobId, KnownJob]) -> ClusterState:
 
 
 def _as_agreed(known: KnownJob) -> Job:
-    newest = max(known.replicas.values(), key=lambda replica: replica.said.revision)
-    is_batch = newest.said.kind == "batch"
+    newest = max(known.replicas.values(), key=lambda replica: replica.reported.revision)
+    is_batch = newest.reported.kind == "batch"
     count = max(known.replicas) + 1
     is_array = count > REPLICAS_MAX
     return Job(
         id=known.id,
         name=known.name,
-        revision=newest.said.revision,
+        revision=newest.reported.revision,
         spec=JobSpec(
             kind="batch" if is_batch else "service",
             name=known.name,

@@ -290,8 +290,8 @@ def _replica_view(
         view = replace(base, state=state, reason=_reason_of(base, status))
     if replica.outcome is None and assignment is not None and assignment.withdrawn is not None:
         # The node's last report may predate the stop request.
-        said = status.reason if status is not None and status.state == "stopping" else None
-        view = replace(view, state="stopping", reason=said or assignment.withdrawn, endpoint=None)
+        reported = status.reason if status is not None and status.state == "stopping" else None
+        view = replace(view, state="stopping", reason=reported or assignment.withdrawn, endpoint=None)
     elif replica.outcome is None and assignment is not None and assignment.node in nodes:
         view = replace(view, warning=_unhealthy_device(job.spec, view, nodes[assignment.node]) or view.warning)
     if replica.outcome is None and assignment is not None and assignment.withdrawn is None and status is not None:
@@ -456,17 +456,17 @@ def _ended(view: ReplicaView, spec: JobSpec, replica: Replica, status: ReplicaSt
     if replica.assignment is None:
         return ended
     # The outcome is known, but the node has not released the replica's resources yet.
-    said = status.reason if status is not None and status.reason is not None else outcome.reason
-    return replace(ended, state="stopping", reason=said, pid=view.pid)
+    reported = status.reason if status is not None and status.reason is not None else outcome.reason
+    return replace(ended, state="stopping", reason=reported, pid=view.pid)
 
 
 def _unhealthy_device(spec: JobSpec, view: ReplicaView, node: Node) -> Reason | None:
     """Return a warning if one of the replica's GPUs is unhealthy. The replica may be unaffected, so it is not ended."""
     held = {share.uuid for share in view.devices}
-    unwell = [device for device in node.capabilities.accelerators if device.uuid in held and device.unhealthy]
-    if not unwell:
+    unhealthy = [device for device in node.capabilities.accelerators if device.uuid in held and device.unhealthy]
+    if not unhealthy:
         return None
-    first, more = unwell[0], len(unwell) - 1
+    first, more = unhealthy[0], len(unhealthy) - 1
     others = f" (as {'is' if more == 1 else 'are'} {more} more of its GPUs)" if more else ""
     stays = first.fault and spec.on_gpu_fault == "keep"
     if spec.kind == "service" and first.fault and not stays:
@@ -678,8 +678,8 @@ def _job_reason(job: Job, state: JobState, replicas: tuple[ReplicaView, ...]) ->
         return Reason(code="starting", text="no status reported yet")
     if len(replicas) == 1 or job.tasks is not None or (state == "waiting" and (job.awaited or job.spec.nodes)):
         return worst.reason
-    told = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"
-    return replace(worst.reason, text=told)
+    summary = f"{_ready_of(job, replicas)}; replica {worst.index}: {worst.reason.text or worst.reason.code}"
+    return replace(worst.reason, text=summary)
 
 
 def _reason_of_update(job: Job, replicas: tuple[ReplicaView, ...]) -> Reason:

@@ -35,7 +35,7 @@ def make_table(
     records: Mapping[NodeId, NodeRecord],
     registry: Mapping[NodeId, str] | None,
     now: float,
-    heard_at: float,
+    last_seen_at: float,
     is_isolated: bool,
     listening_since: float = 0.0,
     entered: Mapping[NodeId, float] = MappingProxyType({}),
@@ -46,7 +46,7 @@ def make_table(
     """Return the node table, sorted by id. Instants are monotonic seconds.
 
     - `registry`: names of the admitted nodes, or None if not known here yet.
-    - `heard_at`: when the last authenticated message from any peer arrived.
+    - `last_seen_at`: when the last authenticated message from any peer arrived.
     - `listening_since`: when this node started listening. `entered`: when it learned of each node admitted later.
     - `leader`: the presumed leader; kept in the table only if it is alive or suspect.
     - `stale`: nodes whose record is missing or from an earlier run.
@@ -73,14 +73,14 @@ def make_table(
             state, reason = _state_of(member, now, host_answers=node in hosts_up, host_is_silent=node in hosts_silent)
             if registry is not None and node not in registry and state not in ("alive", "left"):
                 reason = "removed from the cluster"
-        may_refute = state == "suspect" and now - heard_at < _REFUTES_WITHIN_SECONDS
+        may_refute = state == "suspect" and now - last_seen_at < _REFUTES_WITHIN_SECONDS
         if is_isolated and not is_self and member is not None and state in ("alive", "suspect") and not may_refute:
             # The fault may be local, so gossip declares no peer dead, but no peer's state is reliable either.
             state, reason = "silent", _unheard(member, now)
         if is_self:
             age = 0.0
         elif state == "alive":
-            age = now - heard_at
+            age = now - last_seen_at
         else:
             age = now - (_quiet_since(member) if member else entered.get(node, listening_since))
         conditions = _conditions_of(member)
@@ -147,14 +147,14 @@ def _state_of(member: Member, now: float, *, host_answers: bool, host_is_silent:
 
 
 def _unheard(member: Member, now: float) -> str:
-    if not member.heard_at:
+    if not member.last_seen_at:
         return "never seen; the local node cannot reach any peer"
-    return f"last seen {_ago(now, member.heard_at)} ago; the local node cannot reach any peer"
+    return f"last seen {_ago(now, member.last_seen_at)} ago; the local node cannot reach any peer"
 
 
 def _quiet_since(member: Member) -> float:
     # In a large cluster, other nodes may have seen the member up to the moment it became suspect.
-    return max(member.heard_at, member.doubted_at)
+    return max(member.last_seen_at, member.suspected_at)
 
 
 def _ago(now: float, then: float) -> str:

@@ -24,7 +24,7 @@ from gpulayer.model.cluster import Job
 from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.node_view import NodeView, Table
-from gpulayer.node.activity.exchange import Holdings, measures_activity
+from gpulayer.node.activity.reporting import Holdings, measures_activity
 from gpulayer.wire.peer.messages import RequestHead
 
 log = structlog.get_logger()

@@ -20,7 +20,7 @@ from gpulayer.model.ids import AttemptId, JobId
 from gpulayer.model.replica import ReplicaStatus
 from gpulayer.model.traffic import Traffic
 from gpulayer.model.units import MILLI
-from gpulayer.node.activity.exchange import ActivityExchange
+from gpulayer.node.activity.reporting import ActivityReporter
 from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.host.load import CpuMeter, memory_percent
 from gpulayer.runtime.ticks import next_tick
@@ -40,7 +40,7 @@ class ActivityMonitor:
         traffic: Callable[[], Mapping[JobId, Traffic]],
     ) -> None:
         self.history = History(int(trio.current_time() // STEP_SECONDS))
-        self.exchange = ActivityExchange(context, self.history)
+        self.reporter = ActivityReporter(context, self.history)
         self._context, self._inventory = context, inventory
         self._shim_pid, self._statuses, self._traffic = shim_pid, statuses, traffic
         self._gpus_of_report, self._gpus_of_step, self._cpu = GpuMeter(), GpuMeter(), CpuMeter()
@@ -48,7 +48,7 @@ class ActivityMonitor:
         """The gateway's totals at the latest reports. The oldest is one step old at the next report."""
 
     def replica_gpu_use(self) -> list[ReplicaGpuUse]:
-        return self._use_by_replicas(self.exchange.own.gpus)
+        return self._use_by_replicas(self.reporter.own.gpus)
 
     async def run(self) -> None:
         reported = -1
@@ -83,12 +83,12 @@ class ActivityMonitor:
         self._totals.append((now, totals))
         if (step := int(now // STEP_SECONDS) - 1) > self.history.last_step:
             self._record(step, self._gpus_of_step.take(now, time.time()), traffic)
-            self.exchange.forget_former_members()
+            self.reporter.forget_former_members()
         services = tuple(
             ServiceRate(job=job, requests_per_second=round(row[0], 2), errors_per_second=round(row[1], 2))
             for job, row in traffic.items()
         )
-        self.exchange.publish(Activity(gpus=self._gpus_of_report.take(now, time.time()), services=services))
+        self.reporter.publish(Activity(gpus=self._gpus_of_report.take(now, time.time()), services=services))
 
     def _record(self, step: int, gpus: Iterable[GpuUse], traffic: Mapping[JobId, Row]) -> None:
         history, orders = self.history, self._context.orders

@@ -85,8 +85,8 @@ from gpulayer.wire.peer.messages import (
 
 log = structlog.get_logger()
 
-ROTATION_LOOKS_SECONDS = 1.0
-MARK_LOOKS_SECONDS = 0.5
+ROTATION_POLL_SECONDS = 1.0
+MARK_POLL_SECONDS = 0.5
 PLAN_PAUSE_SECONDS = 0.003
 # Each submission is a new state. When the event loop lags, planning pauses for this multiple of the lag, so that
 # heartbeats still reach the followers in time. It does not after a node's report, which may have freed a GPU.
@@ -423,7 +423,7 @@ class LeaderLoop:
                     await self.raft.propose(command)
                 except GpulayerError as error:
                     log.warning("mark.not_ended", command=type(command).__name__, reason=error.message)
-            await next_tick(MARK_LOOKS_SECONDS)
+            await next_tick(MARK_POLL_SECONDS)
 
     # --- gossip keys ----------------------------------------------------------------------------------------------
 
@@ -437,7 +437,7 @@ class LeaderLoop:
                     await self.raft.propose(command)
                 except GpulayerError as error:
                     log.warning("keys.not_rotated", reason=error.message)
-            await trio.sleep(ROTATION_LOOKS_SECONDS)
+            await trio.sleep(ROTATION_POLL_SECONDS)
 
 
 def _new_key() -> GossipKey:

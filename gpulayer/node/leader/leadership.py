@@ -81,7 +81,7 @@ class Leadership:
                 mesh = self._context.mesh
                 if status.role == "none" and mesh is not None and mesh.peers.leader == self._node:
                     mesh.follow(None)  # a former leader whose log was lost or discarded
-                self._own_record.say()
+                self._own_record.publish()
 
     async def _lead(self, task_status: trio.TaskStatus[None]) -> None:
         raft, context = self._context.raft, self._context
@@ -103,7 +103,7 @@ class Leadership:
                 host_answers=context.host_answers,
                 daemon_answers=context.daemon_answers,
                 report_throttle=self._own_events.report_throttle,
-                on_hosts_changed=self._own_record.say,
+                on_hosts_changed=self._own_record.publish,
             ),
         )
         with leader_loop.scope:
@@ -111,7 +111,7 @@ class Leadership:
                 await nursery.start(leader_loop.run)
                 context.leader_loop = leader_loop
                 log.info("leader.begun", term=leader_loop.term)
-                self._own_record.tell_leader()
+                self._own_record.notify_leader()
                 if context.mesh is not None:
                     self.sync_registry()
                     context.mesh.expel_non_members()
@@ -134,7 +134,7 @@ class Leadership:
             before = seen
             seen = state = await self._context.raft.state.wait_for(lambda value, seen=seen: value is not seen)  # type: ignore[misc]
             if self._context.leads and (before is None or before.nodes is not state.nodes):
-                self._own_record.say()  # the leader's record carries the node restrictions
+                self._own_record.publish()  # the leader's record carries the node restrictions
             self.sync_registry()
             mesh = self._context.mesh
             if mesh is not None and state.nodes:

@@ -15,7 +15,7 @@ from gpulayer.model.node_view import Table
 from gpulayer.node.node_context import NodeContext
 from gpulayer.runtime.ticks import next_tick
 
-LOOKS_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
 
 class Placeable:
@@ -23,7 +23,7 @@ class Placeable:
         self._node, self._context, self._table = node, context, table
         self._kept_empty: dict[NodeId, float] = {}
         """When each node's exclusion ends."""
-        self._told: tuple[int, Mapping[NodeId, str]] | None = None
+        self._reported: tuple[int, Mapping[NodeId, str]] | None = None
         """The term and the result last sent to the leader loop."""
 
     def now(self) -> Mapping[NodeId, str]:
@@ -52,14 +52,14 @@ class Placeable:
     def look(self) -> None:
         """Notify the leader loop if anything has changed."""
         leader_loop = self._context.leader_loop
-        if leader_loop is not None and (now := (leader_loop.term, self.now())) != self._told:
-            self._told = now
+        if leader_loop is not None and (now := (leader_loop.term, self.now())) != self._reported:
+            self._reported = now
             leader_loop.placeable_changed()
 
     async def run(self) -> None:
         """Expire the exclusions of nodes that did not leave after all."""
         while True:
-            await next_tick(LOOKS_SECONDS)
+            await next_tick(POLL_SECONDS)
             now = trio.current_time()
             self._kept_empty = {node: until for node, until in self._kept_empty.items() if until > now}
             self.look()

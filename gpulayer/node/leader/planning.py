@@ -24,10 +24,10 @@ TIME_PART_MAX = 0.05
 class Planning:
     """Owns `planner`, which may be used at any time from the event loop's thread."""
 
-    def __init__(self, raft: RaftServer, *, tell: Callable[[str], None]) -> None:
+    def __init__(self, raft: RaftServer, *, report: Callable[[str], None]) -> None:
         """`tell` receives a description of each plan that differs."""
         self.planner = Planner()
-        self._raft, self._tell = raft, tell
+        self._raft, self._report = raft, report
         self._newest: PlanMade | None = None
         self._wanted = trio.Event()
         self._counts = {"plans_checked": 0, "plans_not_checked": 0, "plans_that_differ": 0}
@@ -56,7 +56,7 @@ class Planning:
             self._counts["plans_checked"] += 1
             if found:
                 self._counts["plans_that_differ"] += 1
-                self._tell(found)
+                self._report(found)
             await trio.sleep((trio.current_time() - began) / TIME_PART_MAX)
 
     async def _warm_up(self) -> None:

@@ -44,7 +44,7 @@ REACH_SECONDS = 2.0
 DOUBT_SECONDS = 8.0
 AT_A_TIME_MAX = 16
 # Peers listed in the response. Gossip discovers the rest.
-PEERS_TOLD_MAX = 16
+PEERS_LISTED_MAX = 16
 # Errors that mean there is no route at all. EHOSTUNREACH is not one: the host may be slow to answer ARP.
 _UNROUTABLE = frozenset({errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EINVAL})
 
@@ -126,7 +126,7 @@ class Admission(Struct, frozen=True, kw_only=True):
             ca_certificate_pem=state.authority.certificate_pem,
             key_ring=state.key_ring,
             voter=self.voter,
-            peers=self.peers()[:PEERS_TOLD_MAX],
+            peers=self.peers()[:PEERS_LISTED_MAX],
             warnings=tuple(filter(None, (trouble, before))),
             feature_level=state.feature_level,
             secret_proof=self._proof("response", request) if creation is not None else "",

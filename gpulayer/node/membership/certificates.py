@@ -25,7 +25,7 @@ from gpulayer.wire.peer.messages import CertificateGiven, CertificateWanted
 
 log = structlog.get_logger()
 
-LOOKS_SECONDS = 6 * 3600.0
+POLL_SECONDS = 6 * 3600.0
 # Doubles with each retry, because a name that belongs to another node is never granted.
 ASKED_AGAIN_SECONDS = 1.0
 
@@ -71,12 +71,12 @@ class Certificates:
                 if x509.needs_renewal(held.certificate_pem, self.names):
                     await self._ask()
                     await trio.sleep(pause)
-                    pause = min(2 * pause, LOOKS_SECONDS)
+                    pause = min(2 * pause, POLL_SECONDS)
                     continue
             except GpulayerError as error:
                 log.warning("certificate.not_looked_at", reason=error.message)
             pause = ASKED_AGAIN_SECONDS
-            await trio.sleep(LOOKS_SECONDS)
+            await trio.sleep(POLL_SECONDS)
 
     async def _ask(self) -> None:
         """Request a new certificate as soon as there is a leader."""

@@ -279,7 +279,7 @@ class Mesh:
 
     def heard(self, run: Run) -> None:
         """Count traffic on any link as a sign of life."""
-        self.gossip.heard_elsewhere(run, now())
+        self.gossip.saw_other_traffic(run, now())
 
     def table(self) -> Table:
         return self.peers.table()
@@ -289,7 +289,7 @@ class Mesh:
         return self._warnings.texts()
 
     @property
-    def disowned(self) -> str:
+    def removal_notice(self) -> str:
         """The warning that a peer reports this node as removed, or an empty string."""
         return self._warnings.removal
 

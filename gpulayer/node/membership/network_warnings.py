@@ -76,7 +76,7 @@ class NetworkWarnings:
         )
 
     def _isolation(self) -> str:
-        alone_for = trio.current_time() - max(self._gossip.heard_at, self._peers.listening_since)
+        alone_for = trio.current_time() - max(self._gossip.last_seen_at, self._peers.listening_since)
         if alone_for < ISOLATION_SECONDS or not self._peers.is_isolated or len(self._access.registry or ()) < 2:
             return ""
         return (
@@ -102,7 +102,7 @@ class NetworkWarnings:
     def connect_timed_out(self, node: NodeId, address: Address, began: float) -> None:
         """Warn about a peer that is alive but accepts no connections. The links that it opens would hide that."""
         member = self._gossip.member(node)
-        if member is None or member.heard_at <= began:
+        if member is None or member.last_seen_at <= began:
             return
         if trio.current_time() - self._unreached_since.setdefault(node, began) >= UNREACHED_SECONDS:
             self._warn(
@@ -149,4 +149,4 @@ class NetworkWarnings:
 
     def _warn(self, about: Hashable, text: str, *, is_permanent: bool = False) -> bool:
         """Raise or refresh a warning, and return whether it is new."""
-        return self._active.say(about, text, trio.current_time(), lasts=math.inf if is_permanent else LASTS_SECONDS)
+        return self._active.set(about, text, trio.current_time(), lasts=math.inf if is_permanent else LASTS_SECONDS)

@@ -98,7 +98,7 @@ class PeerDirectory:
             records={node: self.record(node) for node in members},
             registry=None if registry is None else {node: self.name_of(node) for node in registry},
             now=now,
-            heard_at=gossip.heard_at,
+            last_seen_at=gossip.last_seen_at,
             is_isolated=self.is_isolated,
             listening_since=self.listening_since,
             entered=self._access.joined_at,

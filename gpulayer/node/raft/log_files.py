@@ -39,7 +39,7 @@ REPLAYED_AT_ONCE = 100
 class LoadedLog(Struct, frozen=True, kw_only=True):
     """A log that was read and replayed."""
 
-    agreement: ReplicatedState
+    replicated: ReplicatedState
     generation: int
     cluster_id: str
     missing: str
@@ -76,14 +76,14 @@ async def load_log(
     )
     random = Random(secrets.randbits(64))
     resumed = resume(own, stored, cluster_generation=generation, profile=profile, random=random, now=now())
-    agreement = ReplicatedState(resumed.consensus, state, write=encode_command, read=partial(decode, LogEntry))
+    replicated = ReplicatedState(resumed.consensus, state, write=encode_command, read=partial(decode, LogEntry))
     try:
-        await replay(agreement)
+        await replay(replicated)
     except DecodeError as error:
         raise _unreadable(path, "an entry", error) from error
-    if agreement.tip.feature_level > SUPPORTED_LEVEL:
+    if replicated.tip.feature_level > SUPPORTED_LEVEL:
         raise StorageFailed(
-            f"{path} requires feature level {agreement.tip.feature_level}, and this version supports level "
+            f"{path} requires feature level {replicated.tip.feature_level}, and this version supports level "
             f"{SUPPORTED_LEVEL}",
             hint="run the newer version of gpulayer that wrote it",
         )
@@ -94,12 +94,12 @@ async def load_log(
             f"{path}, up to entry {promised.index})"
         )
     cluster_id = hard.cluster_id or state.cluster_id
-    return LoadedLog(agreement=agreement, generation=resumed.generation, cluster_id=cluster_id, missing=missing)
+    return LoadedLog(replicated=replicated, generation=resumed.generation, cluster_id=cluster_id, missing=missing)
 
 
-async def replay(agreement: ReplicatedState) -> None:
+async def replay(replicated: ReplicatedState) -> None:
     """Apply every entry, committed or not, to `agreement.tip`."""
-    while agreement.look_ahead(REPLAYED_AT_ONCE):
+    while replicated.look_ahead(REPLAYED_AT_ONCE):
         await trio.lowlevel.checkpoint()
 
 

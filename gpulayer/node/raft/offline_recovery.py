@@ -42,7 +42,7 @@ class Stopped(Struct, frozen=True, kw_only=True):
     state: ClusterState
 
 
-def look_at_stopped(path: Path) -> Stopped:
+def inspect_stopped(path: Path) -> Stopped:
     """Read the log. Raise Refused if a daemon is running, there is no log, or the node has left."""
     return trio.run(_with_log, path, False)
 
@@ -79,10 +79,10 @@ async def _with_log(path: Path, is_confirmed: bool) -> Stopped:
             if is_confirmed:
                 await raft.recover(is_restored=data.is_copy)
                 _note(data, raft.state.value, is_restored=data.is_copy)
-            agreement = raft.agreement
-            assert agreement is not None
+            replicated = raft.replicated
+            assert replicated is not None
             name = member.name if member is not None else ""
-            return Stopped(node=data.node_id, name=name, state=agreement.tip)
+            return Stopped(node=data.node_id, name=name, state=replicated.tip)
         finally:
             await raft.close()
 

@@ -31,7 +31,7 @@ from gpulayer.wire.peer.messages import SnapshotOffer
 
 log = structlog.get_logger()
 
-LOOKS_SECONDS = 5.0
+POLL_SECONDS = 5.0
 # A leader sends four heartbeats a second. A non-voter that has a leader but gets no heartbeat for this long was removed
 # from the configuration while it was offline.
 UNHEARD_SECONDS = 30.0
@@ -74,7 +74,7 @@ class RaftPeers:
         backup's cluster is still running.
         """
         self._raft, self._path, self._note, self._has_leader = raft, path, note, has_leader
-        self._tell_heard = heard
+        self._report_seen = heard
         self._marks = HighWaterMarks(_read(path))
         self._written = dict(self._marks.known)
         self._is_restored, self._note_needless = is_restored, note_needless
@@ -111,13 +111,13 @@ class RaftPeers:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as self._nursery:
             await self._nursery.start(self.links.run)
-            if self._raft.agreement is not None:
-                self.members_changed(self._raft.agreement.consensus.config, True)
+            if self._raft.replicated is not None:
+                self.members_changed(self._raft.replicated.consensus.config, True)
             self._nursery.start_soon(self._end_if_needless)
             self._runs.set()
             task_status.started()
             while True:
-                await next_tick(LOOKS_SECONDS)
+                await next_tick(POLL_SECONDS)
                 await self._remember()
                 self._looks_unheard = self._looks_unheard + 1 if self._has_leader() else 0
                 self._looks_unled = 0 if self._has_leader() else self._looks_unled + 1
@@ -159,11 +159,11 @@ class RaftPeers:
             self._marks.keep(config.members)
 
     def _is_surplus(self) -> bool:
-        agreement = self._raft.agreement
-        if agreement is None or self._raft.failed is not None:
+        replicated = self._raft.replicated
+        if replicated is None or self._raft.failed is not None:
             return False
-        is_unheard = self._looks_unheard * LOOKS_SECONDS > UNHEARD_SECONDS
-        return agreement.is_surplus(was_member=self._was_member, is_unheard=is_unheard)
+        is_unheard = self._looks_unheard * POLL_SECONDS > UNHEARD_SECONDS
+        return replicated.is_surplus(was_member=self._was_member, is_unheard=is_unheard)
 
     def _objection(self, run: Run, disk: DiskHeld) -> str:
         text = self._judged(run, disk)
@@ -178,11 +178,11 @@ class RaftPeers:
 
     def _disk(self) -> DiskHeld:
         has_log = self._raft.has_log
-        is_led = has_log and (self._has_leader() or self._looks_unled * LOOKS_SECONDS <= LED_SECONDS)
+        is_led = has_log and (self._has_leader() or self._looks_unled * POLL_SECONDS <= LED_SECONDS)
         return replace(self._raft.disk, is_restored=self._is_restored and has_log, is_led=is_led)
 
     def _judged(self, run: Run, disk: DiskHeld) -> str:
-        own, agreement = self._disk(), self._raft.agreement
+        own, replicated = self._disk(), self._raft.replicated
         if own.is_needless_beside(disk):
             self._is_needless.set()
         if disk.is_needless_beside(own):
@@ -192,12 +192,12 @@ class RaftPeers:
             log.warning("voter.outdated", reason="the cluster was recovered without this node's log")
             self._nursery.start_soon(partial(self._raft.discard, keeps_copy=True, older_than=disk.generation))
         self._generation = max(self._generation, disk.generation)
-        electors = agreement.consensus.config.electors if agreement is not None else frozenset()
+        electors = replicated.consensus.config.electors if replicated is not None else frozenset()
         return self._marks.objection(run.node, disk, own=own, is_elector=run.node in electors)
 
     def _heard(self, run: Run, message: Message) -> None:
         self._marks.heard(run.node, run.epoch, message)
-        self._tell_heard(run)
+        self._report_seen(run)
         if self._has_leader():
             self._looks_unled = 0
         if isinstance(message, Appended):
@@ -208,7 +208,7 @@ class RaftPeers:
                 assert self._nursery is not None, "the links are running"
                 self._is_opening = True
                 self._nursery.start_soon(self._open)
-        self._raft.hear(run.node, message)
+        self._raft.observe(run.node, message)
 
     async def _open(self) -> None:
         """Create an empty log for a leader that has started replicating to this node."""
@@ -218,7 +218,7 @@ class RaftPeers:
             log.info("voter.follows_the_log")
         except GpulayerError as error:
             log.error("voter.not_opened", reason=error.message, hint=error.hint)
-            await trio.sleep(LOOKS_SECONDS)
+            await trio.sleep(POLL_SECONDS)
         finally:
             self._is_opening = False
 

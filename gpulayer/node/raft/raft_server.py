@@ -62,7 +62,7 @@ log = structlog.get_logger()
 
 # A disk that has not responded for this long counts as failed.
 HUNG_SECONDS = 10.0
-DISK_LOOKS_SECONDS = 1.0
+DISK_POLL_SECONDS = 1.0
 
 
 class RaftStatus(Struct, frozen=True, kw_only=True):
@@ -116,7 +116,7 @@ class RaftServer:
         self.status: Watch[RaftStatus] = Watch(RaftStatus())
         self.failed: StorageFailed | None = None
         self.store: LogStore | None = None
-        self.agreement: ReplicatedState | None = None
+        self.replicated: ReplicatedState | None = None
         self.disk = DiskHeld(epoch=epoch, generation=0, term=0, last_index=0)
         """What the disk held at the start of this run."""
         self.objections: dict[NodeId, str] = {}
@@ -142,7 +142,7 @@ class RaftServer:
 
     @property
     def has_log(self) -> bool:
-        return self.agreement is not None
+        return self.replicated is not None
 
     async def open(self, *, may_bootstrap: bool, is_lost: bool = False, generation: int = 0) -> None:
         """Open the log or create an empty one. Raise StorageFailed if the disk holds something else.
@@ -150,7 +150,7 @@ class RaftServer:
         With `may_bootstrap`, a new log starts a cluster with this node as its voter. `is_lost` means that an earlier
         log was lost. `generation` is the cluster's, for a new log."""
         async with self._changing:
-            if self.agreement is None:
+            if self.replicated is None:
                 await self._open(may_bootstrap=may_bootstrap, is_lost=is_lost, generation=generation)
 
     async def _open(self, *, may_bootstrap: bool, is_lost: bool = False, generation: int = 0) -> None:
@@ -172,14 +172,14 @@ class RaftServer:
             with trio.CancelScope(shield=True):
                 await store.close()
             raise
-        consensus, state = loaded.agreement.consensus, loaded.agreement.state
+        consensus, state = loaded.replicated.consensus, loaded.replicated.state
         self.missing = loaded.missing or self.missing
         self._cluster_id = self._cluster_id or loaded.cluster_id
         term, index = consensus.term, consensus.log.last
         self.disk = DiskHeld(
             epoch=self.disk.epoch, generation=loaded.generation, term=term, last_index=index, is_lost=is_lost
         )
-        self.store, self.agreement, self._opened_at = store, loaded.agreement, state.index
+        self.store, self.replicated, self._opened_at = store, loaded.replicated, state.index
         self._snapshots.start_from(state)
         self.callbacks.on_holds(state, None)
         self._publish(state)
@@ -195,12 +195,12 @@ class RaftServer:
     def last_known(self) -> ClusterState:
         """The state to display. After a start this includes uncommitted entries, until a leader commits some."""
         state = self.state.value
-        return self.agreement.tip if self.agreement is not None and state.index == self._opened_at else state
+        return self.replicated.tip if self.replicated is not None and state.index == self._opened_at else state
 
     @property
     def cluster_id(self) -> str:
         """The cluster id in the local log, committed or not; empty if there is none."""
-        return self.agreement.tip.cluster_id if self.agreement is not None else ""
+        return self.replicated.tip.cluster_id if self.replicated is not None else ""
 
     async def discard(self, *, is_lost: bool = False, keeps_copy: bool = False, older_than: int | None = None) -> None:
         """Delete the local log; the other members carry on.
@@ -213,7 +213,7 @@ class RaftServer:
                 await self._discard(is_lost=is_lost, keeps_copy=keeps_copy)
 
     async def _discard(self, *, is_lost: bool, keeps_copy: bool) -> None:
-        store, self.store, self.agreement = self.store, None, None
+        store, self.store, self.replicated = self.store, None, None
         # Pending proposals may have reached other voters.
         self._pending.fail_all(OutcomeUnknown("this node no longer has a Raft log", hint=RETRY_HINT))
         self.state.set(ClusterState(cluster_id=self._cluster_id))
@@ -237,19 +237,19 @@ class RaftServer:
             await self._recover_alone(is_restored)
 
     async def _recover_alone(self, is_restored: bool) -> None:
-        agreement, store = self.agreement, self.store
+        replicated, store = self.replicated, self.store
         if self.failed is not None:
             raise _again(self.failed)
-        if agreement is None or store is None:
+        if replicated is None or store is None:
             raise NotLeader("this node has no Raft log", hint="recover the cluster on a voter or a standby")
         # From here on, acknowledge nothing to the former peers.
-        self.agreement = None
+        self.replicated = None
         self._pending.fail_all(OutcomeUnknown("the cluster is being recovered from this node's log", hint=RETRY_HINT))
-        self.status.set(RaftStatus(term=agreement.consensus.term, why="the cluster is being recovered"))
-        await replay(agreement)
+        self.status.set(RaftStatus(term=replicated.consensus.term, why="the cluster is being recovered"))
+        await replay(replicated)
         generation = recovery_generation(self.disk.generation, secrets.SystemRandom())
-        state = recovered_state(agreement.tip, self.own, generation)
-        self.callbacks.on_holds(state, agreement.uncommitted_holds())
+        state = recovered_state(replicated.tip, self.own, generation)
+        self.callbacks.on_holds(state, replicated.uncommitted_holds())
         await self.callbacks.before_snapshot()
         if is_restored:
             state = replace(state, time_utc=max(state.time_utc, self.callbacks.now_utc()))
@@ -273,7 +273,7 @@ class RaftServer:
     @property
     def electors(self) -> frozenset[NodeId]:
         """The voters according to the local log; empty if there is none."""
-        return frozenset() if self.agreement is None else self.agreement.consensus.config.electors
+        return frozenset() if self.replicated is None else self.replicated.consensus.config.electors
 
     @property
     def is_elector(self) -> bool:
@@ -288,7 +288,7 @@ class RaftServer:
     @property
     def age_seconds(self) -> float:
         """An upper bound on the local state's staleness: the time since the last heartbeat, or else the last entry."""
-        age = self.agreement.consensus.age(now()) if self.agreement is not None else math.inf
+        age = self.replicated.consensus.age(now()) if self.replicated is not None else math.inf
         return age if age < math.inf else max(0.0, self.callbacks.now_utc() - self.last_known.time_utc)
 
     @property
@@ -354,9 +354,9 @@ class RaftServer:
 
     async def when_placed(self, attempt: AttemptId) -> tuple[Verdict, ...] | None:
         """Return each node's verdict when the attempt was placed, or None if those entries are compacted."""
-        if self.agreement is None:
+        if self.replicated is None:
             return None
-        return await self._snapshots.when_placed(attempt, self.agreement, self.state.value.index)
+        return await self._snapshots.when_placed(attempt, self.replicated, self.state.value.index)
 
     async def change_members(self, voters: frozenset[NodeId], learners: frozenset[NodeId]) -> None:
         """Commit a configuration change. Raise Refused if it is not possible now."""
@@ -364,7 +364,7 @@ class RaftServer:
 
     def hand_over(self, to: NodeId | None = None) -> None:
         """Start a leadership transfer. `status` shows the result."""
-        if self.agreement is not None:
+        if self.replicated is not None:
             self._inbox.put_nowait(raft.TransferWanted(id=self._pending.next_id(), to=to))
 
     async def _ask(self, event: Callable[[int], ReplicatedStateEvent]) -> None:
@@ -378,17 +378,17 @@ class RaftServer:
 
     # --- peer events ------------------------------------------------------------------------------------------------
 
-    def hear(self, node: NodeId, message: raft.Message) -> None:
-        if self.agreement is not None and self.failed is None:
+    def observe(self, node: NodeId, message: raft.Message) -> None:
+        if self.replicated is not None and self.failed is None:
             self._do(raft.Received(source=node, message=message))
 
     def unreachable(self, node: NodeId, *, refused: bool) -> None:
-        if self.agreement is not None and self.failed is None:
+        if self.replicated is not None and self.failed is None:
             self._inbox.put_nowait(raft.Unreachable(node=node, refused=refused))
 
     def restarted(self, node: NodeId) -> None:
         """Take note of a peer's new run. Call this before passing on its messages."""
-        if self.agreement is not None and self.failed is None:
+        if self.replicated is not None and self.failed is None:
             self._do(raft.Restarted(node=node))
 
     def judged(self, node: NodeId, objection: str) -> None:
@@ -397,7 +397,7 @@ class RaftServer:
             self.objections[node] = objection
         else:
             self.objections.pop(node, None)
-            if self.agreement is not None and not self.disk.is_lost:
+            if self.replicated is not None and not self.disk.is_lost:
                 self._inbox.put_nowait(raft.Vouched())
 
     async def take_snapshot(self, node: NodeId, term: int, session: int, blob: bytes) -> bool:
@@ -408,7 +408,7 @@ class RaftServer:
         except (DecodeError, AssertionError) as error:
             log.error("snapshot.unreadable", node=node, reason=str(error))
             return False
-        if self.agreement is None:
+        if self.replicated is None:
             return False
         handle = self._pending.next_id()
         self._snapshots.hold(handle, state, blob)
@@ -426,7 +426,7 @@ class RaftServer:
         """Treat a long disk hang as a failure: the disk's content is then untrusted until a restart reads it."""
         late = 0
         while self.failed is None:
-            await next_tick(DISK_LOOKS_SECONDS)
+            await next_tick(DISK_POLL_SECONDS)
             is_late = self.store is not None and self.store.stats().oldest_pending_seconds > HUNG_SECONDS
             # A single late poll may mean that this process was paused.
             late = late + 1 if is_late else 0
@@ -443,16 +443,16 @@ class RaftServer:
 
     @property
     def deadline(self) -> Instant:
-        return self.agreement.deadline if self.agreement is not None and self.failed is None else NEVER
+        return self.replicated.deadline if self.replicated is not None and self.failed is None else NEVER
 
     def step(self, event: ReplicatedStateEvent | Tick, now: Instant) -> list[ReplicatedStateEffect]:
-        agreement = self.agreement
-        if agreement is None or self.failed is not None:
+        replicated = self.replicated
+        if replicated is None or self.failed is not None:
             self._wanted = []
             return []
         if isinstance(event, CommandsWanted):
             event, self._wanted = CommandsWanted(commands=tuple(self._wanted)), []
-        return agreement.step(event, now)
+        return replicated.step(event, now)
 
     def _do(self, event: ReplicatedStateEvent) -> None:
         """Step at once unless events are queued. This saves a 0.1 ms loop turn on every node for each commit."""
@@ -513,9 +513,9 @@ class RaftServer:
             self._stamped_utc, self._stamped_at = state.time_utc, now()
         self.state.set(state)
         self._update_status("")
-        agreement = self.agreement
-        if agreement is not None:
-            config = agreement.consensus.log.config
+        replicated = self.replicated
+        if replicated is not None:
+            config = replicated.consensus.log.config
             self._notify_members(config, self.own in config.members)
 
     def _notify_members(self, config: Config, has_log: bool) -> None:
@@ -524,11 +524,11 @@ class RaftServer:
             self.callbacks.on_members(config, has_log)
 
     def _update_status(self, why: str) -> None:
-        agreement = self.agreement
-        if agreement is None:
+        replicated = self.replicated
+        if replicated is None:
             return
-        consensus, before = agreement.consensus, self.status.value
-        is_settled = consensus.is_settled and agreement.state.term == consensus.term
+        consensus, before = replicated.consensus, self.status.value
+        is_settled = consensus.is_settled and replicated.state.term == consensus.term
         found = RaftStatus(
             role=consensus.role,
             term=consensus.term,

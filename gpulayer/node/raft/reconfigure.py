@@ -34,7 +34,7 @@ log = structlog.get_logger()
 
 # A change takes two commits: the joint configuration and the final one.
 CHANGED_SECONDS_MAX = 10.0
-LOOKS_SECONDS_MIN = 0.1
+POLL_SECONDS_MIN = 0.1
 _BY_GOSSIP: Mapping[NodeState, MemberState] = {
     "alive": "alive",
     "suspect": "suspect",
@@ -72,10 +72,10 @@ class VoterManager:
                 for change in core.step(ViewObserved(view=view), now()):
                     core.step(await self._changed(change), now())
                 self._hand_over_if_in_trouble(view)
-            if core.deadline - now() > LOOKS_SECONDS_MIN:
+            if core.deadline - now() > POLL_SECONDS_MIN:
                 await next_tick(POLL_INTERVAL)
             else:
-                await trio.sleep(LOOKS_SECONDS_MIN)
+                await trio.sleep(POLL_SECONDS_MIN)
 
     async def _changed(self, change: ChangeVoters) -> VotersEvent:
         log.info("members.change", kind=change.kind, voters=sorted(change.voters), reason=change.why)
@@ -105,10 +105,10 @@ class VoterManager:
             self._raft.hand_over(min(able))
 
     def _view(self) -> View | None:
-        agreement = self._raft.agreement
-        if agreement is None or not self._raft.leads:
+        replicated = self._raft.replicated
+        if replicated is None or not self._raft.leads:
             return None
-        consensus, state = agreement.consensus, agreement.state
+        consensus, state = replicated.consensus, replicated.state
         seen, distrusted = self._table().nodes, self._distrusted()
         followers = {
             node: Follower(

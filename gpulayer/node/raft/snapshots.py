@@ -70,12 +70,12 @@ class Snapshots:
         return True
 
     async def when_placed(
-        self, attempt: AttemptId, agreement: ReplicatedState, up_to: int
+        self, attempt: AttemptId, replicated: ReplicatedState, up_to: int
     ) -> tuple[Verdict, ...] | None:
-        entries = agreement.consensus.log.slice(agreement.consensus.log.first, up_to)
+        entries = replicated.consensus.log.slice(replicated.consensus.log.first, up_to)
         if not entries:
             return None
         replayed = partial(
-            when_placed, attempt, tuple(self._bases), entries, read=partial(decode, LogEntry), replay=agreement.replay
+            when_placed, attempt, tuple(self._bases), entries, read=partial(decode, LogEntry), replay=replicated.replay
         )
         return await trio.to_thread.run_sync(replayed, abandon_on_cancel=True, limiter=self._replays)

@@ -220,7 +220,7 @@ class PeerApi:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_read, stream, sender, more, gone)
                 async for head in heads:
-                    if not await _Exchange(run, stream, head, parts, gone).answer(self._app, self._shutdown):
+                    if not await _RequestCycle(run, stream, head, parts, gone).answer(self._app, self._shutdown):
                         break
                 nursery.cancel_scope.cancel()
         finally:
@@ -251,7 +251,7 @@ async def _read(
         gone.set()
 
 
-class _Exchange:
+class _RequestCycle:
     """Adapts one request to ASGI."""
 
     def __init__(

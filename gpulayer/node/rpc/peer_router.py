@@ -10,7 +10,7 @@ import trio
 from gpulayer.core.orders.messages import Orders, OrdersAsked, OrdersConfirmed, OrdersDelta, Reported
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
-from gpulayer.node.activity.exchange import ActivityExchange
+from gpulayer.node.activity.reporting import ActivityReporter
 from gpulayer.node.leader.leadership import Leadership
 from gpulayer.node.membership.certificates import Certificates
 from gpulayer.node.node_context import NodeContext
@@ -45,7 +45,7 @@ class PeerRouter:
         certificates: Certificates,
         events: EventStore,
         on_catalog: Callable[[CatalogGiven], None],
-        activity: ActivityExchange,
+        activity: ActivityReporter,
         nursery: trio.Nursery,
     ) -> None:
         self._context, self._node, self._leadership = context, context.own, leadership

@@ -17,15 +17,15 @@ log = structlog.get_logger()
 
 # A node whose supervision has stalled for this long gets no new replicas.
 SLUGGISH_SECONDS = 5.0
-SLUGGISH_LOOKS_SECONDS = 1.0
-DISK_LOOKS_SECONDS = 1.0
+SLUGGISH_POLL_SECONDS = 1.0
+DISK_POLL_SECONDS = 1.0
 
 
 async def watch_supervision(mesh: Mesh, agent_loop: AgentLoop, supervisor: Supervisor) -> None:
     """Flag stalled supervision, which healthy gossip would otherwise hide."""
     was_sluggish = False
     while True:
-        await next_tick(SLUGGISH_LOOKS_SECONDS)
+        await next_tick(SLUGGISH_POLL_SECONDS)
         waits = max(agent_loop.waits_seconds(), supervisor.listeners_checked_seconds_ago())
         is_sluggish = waits > SLUGGISH_SECONDS
         if is_sluggish != was_sluggish:
@@ -38,7 +38,7 @@ async def watch_disk(mesh: Mesh, path: Path, free_min_mib: int) -> None:
     """Flag a nearly full disk. Replicas would fail there at once, so the node would drain the whole queue."""
     was_low = False
     while True:
-        await next_tick(DISK_LOOKS_SECONDS)
+        await next_tick(DISK_POLL_SECONDS)
         free_mib = disk_free_mib(path)
         # 25% hysteresis, so that the flag does not flap.
         least_mib = free_min_mib * (1.25 if was_low else 1.0)

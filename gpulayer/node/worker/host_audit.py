@@ -34,7 +34,7 @@ from gpulayer.shim import containers, notes, tree
 from gpulayer.shim.tree import ProcessStat
 
 # Longer than any lifecycle transition, such as from exec to its report.
-SECOND_LOOK_SECONDS = 0.4
+RECHECK_SECONDS = 0.4
 
 
 @dataclass(slots=True)
@@ -227,7 +227,7 @@ async def audit_host(
     first, host = await look()
     second = first
     if first:
-        await trio.sleep(SECOND_LOOK_SECONDS)
+        await trio.sleep(RECHECK_SECONDS)
         second, host = await look()
     found = [difference for key, difference in second.items() if key in first]
     return AuditReport(

@@ -95,7 +95,7 @@ class LeaderSession:
             secrets_key=secrets_key,
         )
         self._asked: NodeId | None = None
-        self._told: NodeId | None = None
+        self._reported_leader: NodeId | None = None
         self._news = trio.Event()
         self._joins: dict[int, _Joining] = {}
         self._serial = 0
@@ -152,9 +152,9 @@ class LeaderSession:
             self._asked = asked
             if asked is not None and self._transport.reach(asked):
                 self._here.leader_reached(asked)
-        if self._search.leader != self._told:
-            self._told = self._search.leader
-            self._transport.on_leader(self._told)
+        if self._search.leader != self._reported_leader:
+            self._reported_leader = self._search.leader
+            self._transport.on_leader(self._reported_leader)
         self._news.set()
 
     def _unreached(self) -> None:

@@ -52,7 +52,7 @@ LOAD_SECONDS = 10.0
 # A network file system responds in milliseconds, or hangs for minutes.
 VOLUME_SECONDS_MAX = 0.5
 # The most threads that hung file systems may hold. Each check of one leaves a thread behind.
-VOLUME_LOOKS_MAX = 8
+VOLUME_CHECKS_MAX = 8
 # Polled only during an upgrade, until this node has pinned the level that it supports.
 PIN_POLL_SECONDS = 0.5
 PIN_RETRY_SECONDS = 10.0
@@ -76,25 +76,25 @@ class OwnRecord:
         accounts: NodeAccounts,
         unenforced: tuple[tuple[str, str], ...],
         context: NodeContext,
-        on_said: Callable[[], None],
+        on_published: Callable[[], None],
     ) -> None:
-        """`cards` are the GPUs that the kernel sees. `on_said` is called when the record may have changed."""
+        """`cards` are the GPUs that the kernel sees. `on_published` is called when the record may have changed."""
         self.api_address: Address | None = None
         """The address at which other hosts reach this node's API."""
         self._gateway: GatewayFacts | None = None
         self._node, self._config, self._data_dir = node, config, data_dir
         self._host, self._cards, self._devices = host, cards, devices
-        self._statuses, self._context, self._on_said = statuses, context, on_said
+        self._statuses, self._context, self._on_published = statuses, context, on_published
         self._reuse_keys, self._containers, self._accounts = reuse_keys, containers, accounts
         self._unenforced = unenforced
         self._load: Load | None = None
         self._gpu_load = GpuLoadMeter()
         self._room = DiskBudget(host.disk_free_mib)
         self._declared_drivers = declared_drivers(config.accelerators)
-        self._looks = trio.CapacityLimiter(VOLUME_LOOKS_MAX)
+        self._looks = trio.CapacityLimiter(VOLUME_CHECKS_MAX)
         self._volumes: tuple[tuple[str, str], ...] = ()
         """The configured volumes that currently exist."""
-        self._said: Watch[int] = Watch(0)
+        self._published: Watch[int] = Watch(0)
         self._pinned_level = pinned_level(data_dir)
 
     async def pin(self, level: int) -> None:
@@ -102,7 +102,7 @@ class OwnRecord:
         if level > self._pinned_level:
             await trio.to_thread.run_sync(pin_level, self._data_dir, level)
             self._pinned_level = level
-            self.say()
+            self.publish()
 
     async def _pin_supported_levels(self) -> None:
         """Pin each feature level as soon as every member supports it."""
@@ -118,10 +118,10 @@ class OwnRecord:
                 await trio.sleep(PIN_RETRY_SECONDS)
             await next_tick(PIN_POLL_SECONDS)
 
-    def say(self) -> None:
+    def publish(self) -> None:
         """Schedule the record for publication."""
-        self._said.set(self._said.value + 1)
-        self._on_said()
+        self._published.set(self._published.value + 1)
+        self._on_published()
 
     def capabilities(self) -> Capabilities:
         host, inventory = self._host, self._devices.inventory
@@ -170,7 +170,7 @@ class OwnRecord:
 
     def set_gateway(self, facts: GatewayFacts) -> None:
         self._gateway = facts
-        self.say()
+        self.publish()
 
     def _marked(self) -> tuple[MarkedNode, ...]:
         nodes = self._context.state.nodes if self._context.leader_loop is not None else {}
@@ -209,12 +209,12 @@ class OwnRecord:
             nursery.start_soon(self._pin_supported_levels)
             seen, pace = -1, Pace(burst=PUBLISH_BURST, seconds_min=PUBLISH_SECONDS, seconds_max=BUSY_PUBLISH_SECONDS)
             while True:
-                seen = await self._said.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
+                seen = await self._published.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
                 self._publish()
-                self.tell_leader()
+                self.notify_leader()
                 await trio.sleep(pace.pause_after(trio.current_time()))
 
-    def tell_leader(self) -> None:
+    def notify_leader(self) -> None:
         """Pass the record to this node's own leader loop, which does not get it by gossip."""
         if self._context.leader_loop is not None:
             self._context.leader_loop.node_reported(self._node, self.facts(), self._statuses(), is_heard=True)
@@ -240,7 +240,7 @@ class OwnRecord:
                 self._room.look(free_mib, sum(order.assignment.disk_mib for order in self._context.orders.values()))
             await self.check_volumes()
             # Publish even without a known change. That costs no traffic, and bounds the delay of a missed one.
-            self.say()
+            self.publish()
 
     async def _measure_gpu_load(self) -> None:
         """Sample the GPUs of the replicas whose service balances on their utilization."""
@@ -252,7 +252,7 @@ class OwnRecord:
                 if order.spec.policy == "gpu"
             }
             if self._gpu_load.sample(busy):
-                self.say()
+                self.publish()
 
     async def check_volumes(self) -> None:
         """Check which volumes exist. A hung file system affects only its own volumes."""

@@ -172,7 +172,7 @@ class AssignmentSubscriber:
             if sent is not None:
                 sent.resolve(_error_of(message))
             return
-        self._tell(msg.FromLeader(node=node, message=message))
+        self._enqueue(msg.FromLeader(node=node, message=message))
         if isinstance(message, msg.ReturnWanted) and node == self._leader and (found := self._found()) is not None:
             self._send(node, msg.Returned(generation=message.generation, found=found))
 
@@ -254,9 +254,9 @@ class AssignmentSubscriber:
                     self._trouble = error.message
                 await trio.sleep(PERSIST_AGAIN_SECONDS)
             self._trouble = ""
-            self._tell(msg.OrdersPersisted(stamp=heard.stamp))
+            self._enqueue(msg.OrdersPersisted(stamp=heard.stamp))
 
-    def _tell(self, event: msg.FromLeader | msg.OrdersPersisted) -> None:
+    def _enqueue(self, event: msg.FromLeader | msg.OrdersPersisted) -> None:
         """Queue an event after checking for a pause, so that a message delayed by one does not count as fresh."""
         self._check_for_pause()
         self._inbox.put_nowait(event)

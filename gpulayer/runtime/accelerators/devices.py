@@ -39,7 +39,7 @@ from gpulayer.runtime.ticks import next_tick_at
 
 log = structlog.get_logger()
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 # How often to check whether a missing driver has been installed; each check is a few stat() calls.
 ABSENT_POLL_SECONDS = 5.0
 # An assignment is accepted or refused within five seconds, so that the replica can soon be placed elsewhere.
@@ -138,7 +138,7 @@ class Devices:
         try:
             while True:
                 self._wanted = trio.Event()
-                next_at = next_tick_at(LOOK_SECONDS)
+                next_at = next_tick_at(POLL_SECONDS)
                 await self._poll()
                 with trio.move_on_at(next_at):
                     await self._wanted.wait()
@@ -166,7 +166,7 @@ class Devices:
         now = trio.current_time()
         checks_absent = now >= self._absent_until
         if checks_absent:
-            self._absent_until = now + ABSENT_POLL_SECONDS - LOOK_SECONDS / 2
+            self._absent_until = now + ABSENT_POLL_SECONDS - POLL_SECONDS / 2
         if self._has_kfd or checks_absent:
             await self._read_kfd()
         if self._has_driver or checks_absent:
@@ -385,7 +385,7 @@ class Devices:
         if obstacle := self._obstacle(missing):
             return self._failure(shares, obstacle)
         failure = await self._lock(attempt, missing)
-        if failure is not None or not self.can_tell(missing):
+        if failure is not None or not self.lists_processes(missing):
             return failure
         # Poll again under the locks: the last reading may be a second old, and a process may outlive its lock.
         await self.poll_now()
@@ -496,9 +496,9 @@ class Devices:
         found = (self.inventory.device(share.uuid) for share in shares)
         return frozenset(device.kind for device in found if device is not None)
 
-    def can_tell(self, shares: Iterable[DeviceShare]) -> bool:
+    def lists_processes(self, shares: Iterable[DeviceShare]) -> bool:
         """Return whether a driver lists the processes on any of these devices."""
-        return any(self.inventory.can_tell(share.uuid) for share in shares)
+        return any(self.inventory.lists_processes(share.uuid) for share in shares)
 
     def adopt_locks(self, attempt: AttemptId, fds: Mapping[str, int]) -> None:
         """Adopt the locks that the attempt's shim held while the daemon was down. Takes ownership of all `fds`."""
@@ -552,12 +552,12 @@ class Devices:
         self._unlocked.pop(attempt, None)
         self._awaited.discard(attempt)
 
-    async def wait_clear(self, shares: Iterable[DeviceShare], tell: Callable[[str], None]) -> None:
+    async def wait_clear(self, shares: Iterable[DeviceShare], report: Callable[[str], None]) -> None:
         """Wait until the driver no longer lists a finished run's processes. On timeout, mark the device unhealthy.
 
         `tell` receives a description of what is being waited for.
         """
-        left = [share.uuid for share in shares if self.inventory.can_tell(share.uuid)]
+        left = [share.uuid for share in shares if self.inventory.lists_processes(share.uuid)]
         # Wait only for the pids that are dead at the first poll; later ones belong to other users of a shared device.
         ours: dict[str, frozenset[int]] = {}
         deadline = trio.current_time() + CONFIRM_SECONDS
@@ -571,7 +571,7 @@ class Devices:
                         pid for pid in gone if not any(users.was_foreign(pid) for users in self._users.values())
                     )
                     ours[uuid] = ours[uuid] & gone if uuid in ours else gone
-                if not self.inventory.can_tell(uuid) or (gone is not None and not ours[uuid]):
+                if not self.inventory.lists_processes(uuid) or (gone is not None and not ours[uuid]):
                     left.remove(uuid)
             if not left:
                 return
@@ -583,7 +583,7 @@ class Devices:
                 self._publish_changes()
                 return
             if pause >= CONFIRM_PAUSE_SECONDS[1]:
-                tell("; ".join(whys.values()))
+                report("; ".join(whys.values()))
             await trio.sleep(pause)
             pause = min(pause * 2, CONFIRM_PAUSE_SECONDS[1])
 

@@ -8,7 +8,7 @@ import trio
 
 from gpulayer.runtime.ticks import next_tick_at
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 # One minute of samples.
 SAMPLES_KEPT = 120
 
@@ -23,7 +23,7 @@ class LagMonitor:
     async def run(self) -> None:
         """Sample until cancelled."""
         while True:
-            due = next_tick_at(LOOK_SECONDS)
+            due = next_tick_at(POLL_SECONDS)
             await trio.sleep_until(due)
             self._late.append(max(0.0, trio.current_time() - due))
             self.count, self.sum_seconds = self.count + 1, self.sum_seconds + self._late[-1]

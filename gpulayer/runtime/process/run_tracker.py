@@ -181,7 +181,7 @@ class RunTracker:
         self.release_port(run)
         if self._context.content.get("image") and (run.is_orphaned or run.is_stopping or run.engine_error):
             self._services.images.remove_strays_soon()
-        if self._services.devices.can_tell(self._context.shares):
+        if self._services.devices.lists_processes(self._context.shares):
             self._context.start_soon(self._confirm_clear, run)
         else:
             self._emit(messages.TreeGone(run=run.number))

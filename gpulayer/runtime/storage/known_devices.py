@@ -26,7 +26,7 @@ FILE_NAME = "devices.last"
 # Ten times the size of several hundred devices.
 FILE_BYTES_MAX = 1024 * 1024
 # Limits the fsyncs that a flapping device causes.
-LOOK_SECONDS = 10.0
+POLL_SECONDS = 10.0
 
 
 class _Kept(Struct, frozen=True, kw_only=True):
@@ -48,7 +48,7 @@ class KnownDevices:
         """Store the result of `now()` periodically, until cancelled."""
         while True:
             await self.keep(now())
-            await next_tick(LOOK_SECONDS)
+            await next_tick(POLL_SECONDS)
 
     async def keep(self, devices: Iterable[Accelerator]) -> None:
         """Durably store the devices if they have changed. A failure is logged, and the next call retries."""

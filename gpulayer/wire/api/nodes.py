@@ -140,22 +140,23 @@ def node_status(usage: NodeUsage) -> NodeStatusJson:
         **node_to_json(usage),
         "warnings": list(seen.facts.warnings) if seen.facts is not None else [],
         "replicas": [
-            _replica_to_json(attempt, said) for attempt, said in sorted(seen.replicas.items(), key=_name_and_index)
+            _replica_to_json(attempt, reported)
+            for attempt, reported in sorted(seen.replicas.items(), key=_name_and_index)
         ],
     }
 
 
 def _name_and_index(item: tuple[AttemptId, ReplicaRecord]) -> tuple[str, int, int]:
-    attempt, said = item
-    return said.job_name, attempt.replica.index, attempt.attempt
+    attempt, reported = item
+    return reported.job_name, attempt.replica.index, attempt.attempt
 
 
-def _replica_to_json(attempt: AttemptId, said: ReplicaRecord) -> NodeReplica:
-    status = said.status
+def _replica_to_json(attempt: AttemptId, reported: ReplicaRecord) -> NodeReplica:
+    status = reported.status
     return {
         "job": attempt.replica.job,
-        "name": said.job_name,
-        "kind": said.kind,
+        "name": reported.job_name,
+        "kind": reported.kind,
         "replica": attempt.replica.index,
         "attempt": attempt.attempt,
         "state": status.state,
@@ -163,10 +164,10 @@ def _replica_to_json(attempt: AttemptId, said: ReplicaRecord) -> NodeReplica:
         "endpoint": str(status.endpoint) if status.endpoint is not None and status.state == "ready" else None,
         "pid": status.pid,
         "restarts": status.restarts,
-        "devices": devices_to_json(said.devices),
-        "cpus": share(said.cpus_milli),
-        "memory_mib": said.memory_mib,
-        "disk_mib": said.disk_mib,
+        "devices": devices_to_json(reported.devices),
+        "cpus": share(reported.cpus_milli),
+        "memory_mib": reported.memory_mib,
+        "disk_mib": reported.disk_mib,
     }
 
 
@@ -188,13 +189,13 @@ def _held_by(usage: NodeUsage) -> dict[str, list[Holder]]:
     for holder in usage.holders:
         replica = holder.assignment.replica
         for part in holder.assignment.devices:
-            told: Holder = {
+            holding: Holder = {
                 "job": replica.job,
                 "name": holder.job_name,
                 "replica": replica.index,
                 "share": share(part.milli),
             }
-            held.setdefault(part.uuid, []).append(told)
+            held.setdefault(part.uuid, []).append(holding)
     return held
 
 
@@ -239,7 +240,7 @@ def away_to_json(usages: Iterable[NodeUsage]) -> list[AwayNodeJson]:
 # --- capacity -------------------------------------------------------------------------------------------------------
 
 
-def gpu_stock(usages: Iterable[NodeUsage]) -> list[GpuCount]:
+def gpu_capacity(usages: Iterable[NodeUsage]) -> list[GpuCount]:
     """Count all, free and unreachable GPUs per model. An unhealthy GPU counts towards `all` but is not free."""
     found: dict[str, list[int]] = {}
     for usage in _not_left(usages):
@@ -266,8 +267,8 @@ def resources_to_json(usages: Sequence[NodeUsage]) -> ResourcesJson:
             kind = (device.model, device.kind, device.vendor, device.memory_mib)
             models.setdefault(kind, []).append((usage, device))
     return {
-        "models": [_stock_of_model(found) for _, found in sorted(models.items())],
-        "nodes": [_stock_of_node(usage) for usage in usages],
+        "models": [_capacity_of_model(found) for _, found in sorted(models.items())],
+        "nodes": [_capacity_of_node(usage) for usage in usages],
         "away": away_to_json(usages),
     }
 
@@ -276,7 +277,7 @@ def _not_left(usages: Iterable[NodeUsage]) -> list[NodeUsage]:
     return [usage for usage in usages if usage.seen.state != "left"]
 
 
-def _stock_of_model(found: Sequence[tuple[NodeUsage, Accelerator]]) -> ModelCapacity:
+def _capacity_of_model(found: Sequence[tuple[NodeUsage, Accelerator]]) -> ModelCapacity:
     """Count each reachable device once: as idle, held by replicas, foreign, unhealthy or blocked.
 
     `blocked` includes devices on nodes that accept no new replicas. `share_open` is the remainder of partly held
@@ -326,7 +327,7 @@ def _use_of(usage: NodeUsage, device: Accelerator) -> str:
     return "foreign" if device.foreign else "held"
 
 
-def _stock_of_node(usage: NodeUsage) -> NodeCapacity:
+def _capacity_of_node(usage: NodeUsage) -> NodeCapacity:
     node = usage.node
     return {
         "name": node.name,

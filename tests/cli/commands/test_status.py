@@ -11,7 +11,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Accelerator, Capabilities, Node
 from gpulayer.model.node_view import NodeState, NodeView
 from gpulayer.wire.api.fields import Json
-from gpulayer.wire.api.nodes import away_to_json, gpu_stock, node_to_json, nodes_by_state
+from gpulayer.wire.api.nodes import away_to_json, gpu_capacity, node_to_json, nodes_by_state
 from tests.wording import pin
 
 
@@ -47,7 +47,7 @@ def status(stocks: list[NodeUsage], log_unknown: str | None = None) -> Json:
         "nodes_by_state": nodes_by_state(stocks),
         "away": away_to_json(stocks),
         "nodes": [node_to_json(each) for each in stocks],
-        "gpus": gpu_stock(stocks),
+        "gpus": gpu_capacity(stocks),
         "jobs": {"running": 3},
         "queued": [],
         "unhealthy": [],

@@ -83,10 +83,10 @@ class Table:
         self.now = 100.0
         self.effects: list[AgentEffect] = []
         if begins:
-            first = self.hear(OrdersChanged(orders=orders, is_current=is_current))
-            self.effects = [*first, *self.hear(AttemptsFound(found=found))]
+            first = self.observe(OrdersChanged(orders=orders, is_current=is_current))
+            self.effects = [*first, *self.observe(AttemptsFound(found=found))]
 
-    def hear(self, event: AgentEvent) -> list[AgentEffect]:
+    def observe(self, event: AgentEvent) -> list[AgentEffect]:
         self.effects = self.agent.step(event, Instant(self.now))
         self.agent.check()
         return self.effects
@@ -94,16 +94,16 @@ class Table:
     def tell(self, ordered: Order, *events: ReplicaEvent) -> list[AgentEffect]:
         effects: list[AgentEffect] = []
         for event in events:
-            effects += self.hear(AttemptEvent(attempt=ordered.assignment.id, event=event))
+            effects += self.observe(AttemptEvent(attempt=ordered.assignment.id, event=event))
         self.effects = effects
         return effects
 
     def orders(self, *orders: Order, is_current: bool = True) -> list[AgentEffect]:
-        return self.hear(OrdersChanged(orders=orders, is_current=is_current))
+        return self.observe(OrdersChanged(orders=orders, is_current=is_current))
 
     def wait(self, seconds: float) -> list[AgentEffect]:
         self.now += seconds
-        return self.hear(Tick()) if self.agent.deadline <= self.now else []
+        return self.observe(Tick()) if self.agent.deadline <= self.now else []
 
     def asked(self, kind: type[E]) -> list[tuple[AttemptId, E]]:
         return [(told.attempt, told.effect) for told in self.effects if isinstance(told.effect, kind)]
@@ -127,10 +127,10 @@ def test_nothing_is_done_with_half_of_the_picture() -> None:
         (AttemptsFound(found=(found(b),)), OrdersChanged(orders=(a,))),
     ):
         table = Table(begins=False)
-        assert table.hear(events[0]) == []
+        assert table.observe(events[0]) == []
         assert not table.agent.has_begun
         assert table.agent.statuses() == {}
-        table.hear(events[1])
+        table.observe(events[1])
         assert [attempt for attempt, _ in table.asked(StartRun)] == [a.assignment.id]
         assert [attempt for attempt, _ in table.asked(StopRun)] == [b.assignment.id]
 
@@ -163,7 +163,7 @@ def test_what_was_found_is_looked_at_once() -> None:
     a = order()
     table = Table(a)
     table.tell(a, started())
-    assert table.hear(AttemptsFound(found=(found(a, run=7),))) == []
+    assert table.observe(AttemptsFound(found=(found(a, run=7),))) == []
     assert table.agent.statuses()[a.assignment.id].run == 1
 
 

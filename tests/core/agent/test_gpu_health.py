@@ -103,15 +103,15 @@ class Host:
 
     def read(self, *devices: DeviceReading, times: int = 1, **more: Any) -> None:
         for _ in range(times):
-            self.hear(
+            self.observe(
                 DevicesRead(result=Reading(devices=devices, **more), processes=self.processes, held=self.held),
                 later=1.0,
             )
 
     def fail(self, failure: ReadingFailed = HANGS, *evidence: str) -> None:
-        self.hear(DevicesRead(result=failure, held=self.held, evidence=evidence), later=1.0)
+        self.observe(DevicesRead(result=failure, held=self.held, evidence=evidence), later=1.0)
 
-    def hear(self, event: InventoryEvent, *, later: float = 0.0) -> None:
+    def observe(self, event: InventoryEvent, *, later: float = 0.0) -> None:
         self.now += later
         self.inventory.step(event, Instant(self.now))
 
@@ -164,7 +164,7 @@ def test_a_device_unknown_to_everyone_is_none() -> None:
     assert host.inventory.device("GPU-9") is None
     assert host.inventory.users_of("GPU-9") == ""
     assert host.inventory.gone_on("GPU-9") is None
-    assert not host.inventory.can_tell("GPU-9")
+    assert not host.inventory.lists_processes("GPU-9")
 
 
 # --- health -------------------------------------------------------------------------------------------------------
@@ -400,7 +400,7 @@ def test_an_excluded_device_is_not_listed_but_can_be_told_of() -> None:
     assert host.uuids == ["GPU-1"]
     assert [device.uuid for device in host.inventory.excluded] == ["GPU-0", "GPU-2"]
     assert host.unhealthy == {}
-    assert not host.inventory.can_tell("GPU-0")
+    assert not host.inventory.lists_processes("GPU-0")
     assert host.inventory.gone_on("GPU-0") is None
     host.read(gpu(1))
     assert host.inventory.excluded == ()
@@ -615,7 +615,7 @@ def test_a_driver_that_cannot_list_processes_makes_nothing_foreign() -> None:
     host = Host(gpu(0, processes=None, process_count=7))
     assert host.foreign == {}
     assert host.inventory.gone_on("GPU-0") is None
-    assert not host.inventory.can_tell("GPU-0")
+    assert not host.inventory.lists_processes("GPU-0")
 
 
 # --- held elsewhere -----------------------------------------------------------------------------------------------
@@ -623,33 +623,33 @@ def test_a_driver_that_cannot_list_processes_makes_nothing_foreign() -> None:
 
 def test_a_share_that_another_daemon_holds_leaves_the_rest() -> None:
     host = Host(gpu(0), declared=[declared("A")])
-    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=300), "A": Elsewhere(milli=1000)}))
+    host.observe(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=300), "A": Elsewhere(milli=1000)}))
     assert host.foreign == {
         "GPU-0": (Elsewhere(milli=1).text, 300),
         "A": (Elsewhere(milli=1).text, 1000),
     }
     assert [device.usable_milli for device in host.inventory.accelerators] == [700, 0]
-    host.hear(ExternalLocksChecked(elsewhere={}))
+    host.observe(ExternalLocksChecked(elsewhere={}))
     assert host.foreign == {}
 
 
 def test_a_look_at_some_locks_says_nothing_of_the_others() -> None:
     host = Host(gpu(0), gpu(1))
-    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=1), "GPU-1": Elsewhere(milli=2)}))
-    host.hear(ExternalLocksChecked(elsewhere={}, only=frozenset({"GPU-0"})))
+    host.observe(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=1), "GPU-1": Elsewhere(milli=2)}))
+    host.observe(ExternalLocksChecked(elsewhere={}, only=frozenset({"GPU-0"})))
     assert {uuid: milli for uuid, (_, milli) in host.foreign.items()} == {"GPU-1": 2}
 
 
 @pytest.mark.parametrize(("milli", "told"), [(-5, 0), (0, 0), (1, 1), (1000, 1000), (5000, 1000)])
 def test_what_is_held_elsewhere_is_between_nothing_and_all(milli: int, told: int) -> None:
     host = Host(gpu(0))
-    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=milli)}))
+    host.observe(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=milli)}))
     assert host.inventory.accelerators[0].foreign_milli == told
 
 
 def test_a_foreign_process_says_more_than_a_lock_and_takes_all() -> None:
     host = Host(gpu(0))
-    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=300)}))
+    host.observe(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=300)}))
     host.read(with_processes(0, process(7, None)))
     assert host.foreign == {"GPU-0": ("pid 7", 1000)}
     host.read(gpu(0))
@@ -659,7 +659,7 @@ def test_a_foreign_process_says_more_than_a_lock_and_takes_all() -> None:
 def test_another_daemons_process_is_told_by_its_lock_not_as_foreign() -> None:
     host = Host(gpu(0))
     host.processes = {7: OURS}
-    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=500)}))
+    host.observe(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=500)}))
     host.read(with_processes(0, process(7)))
     assert host.foreign["GPU-0"][1] == 500
     assert host.inventory.users_of("GPU-0") == "", "a lock of others is no foreign process"
@@ -667,11 +667,11 @@ def test_another_daemons_process_is_told_by_its_lock_not_as_foreign() -> None:
 
 def test_a_lock_that_cannot_be_taken_makes_the_device_unhealthy_while_it_lasts() -> None:
     host = Host(gpu(0), gpu(1), declared=[declared("A")])
-    host.hear(LockFailure(troubles={"GPU-0": "/run/lock is read-only", "A": "no room"}))
+    host.observe(LockFailure(troubles={"GPU-0": "/run/lock is read-only", "A": "no room"}))
     assert host.unhealthy == {"GPU-0": "/run/lock is read-only", "A": "no room"}
     host.read(gpu(0, problems=(LOST,)), gpu(1))
     assert host.unhealthy["GPU-0"] == LOST, "what is wrong with the device itself comes first"
-    host.hear(LockFailure(troubles={}))
+    host.observe(LockFailure(troubles={}))
     assert host.unhealthy == {"GPU-0": LOST}
 
 
@@ -734,7 +734,7 @@ def test_a_gone_process_on_a_device_that_nobody_of_ours_holds_is_in_the_way() ->
 
 def test_what_was_not_confirmed_stays_so_until_three_clean_readings_in_a_row() -> None:
     host = ended_replica()
-    host.hear(NotConfirmed(uuid="GPU-0", why="the driver still lists pid 7"))
+    host.observe(NotConfirmed(uuid="GPU-0", why="the driver still lists pid 7"))
     assert host.unhealthy == {"GPU-0": "not confirmed free: the driver still lists pid 7"}
     host.read(with_processes(0, process(7)), gpu(1), times=5)
     assert host.unhealthy == {"GPU-0": "not confirmed free: the driver still lists pid 7"}
@@ -761,8 +761,8 @@ def test_nothing_is_confirmed_while_the_driver_does_not_answer() -> None:
     host = ended_replica()
     host.fail()
     assert host.inventory.gone_on("GPU-0") is None
-    assert host.inventory.can_tell("GPU-0")
-    host.hear(NotConfirmed(uuid="GPU-0", why=HANGS.text))
+    assert host.inventory.lists_processes("GPU-0")
+    host.observe(NotConfirmed(uuid="GPU-0", why=HANGS.text))
     assert host.unhealthy["GPU-0"].startswith("not confirmed free")
 
 
@@ -770,18 +770,18 @@ def test_a_device_that_is_lost_cannot_be_confirmed_but_its_driver_can_tell() -> 
     host = ended_replica()
     host.read(lost(0), gpu(1))
     assert host.inventory.gone_on("GPU-0") is None
-    assert host.inventory.can_tell("GPU-0")
+    assert host.inventory.lists_processes("GPU-0")
     host.read(gpu(0, processes=None, problems=("its processes cannot be read",)), gpu(1))
     assert host.inventory.gone_on("GPU-0") is None
-    assert host.inventory.can_tell("GPU-0"), "only now it cannot"
+    assert host.inventory.lists_processes("GPU-0"), "only now it cannot"
 
 
 def test_a_declared_device_has_nobody_who_could_confirm_anything() -> None:
     host = Host(declared=[declared("A")])
-    assert not host.inventory.can_tell("A")
+    assert not host.inventory.lists_processes("A")
     assert host.inventory.gone_on("A") is None
-    host.hear(NotConfirmed(uuid="A", why="x"))
-    host.hear(NotConfirmed(uuid="unknown", why="x"))
+    host.observe(NotConfirmed(uuid="A", why="x"))
+    host.observe(NotConfirmed(uuid="unknown", why="x"))
     assert host.unhealthy == {}
 
 
@@ -791,15 +791,15 @@ def test_a_declared_device_has_nobody_who_could_confirm_anything() -> None:
 def test_a_device_that_is_declared_and_found_is_listed_once_as_the_driver_says() -> None:
     host = Host(declared=[declared("GPU-0"), declared("A")])
     assert host.uuids == ["GPU-0", "A"]
-    host.hear(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=100)}))
-    host.hear(LockFailure(troubles={"GPU-0": "no room"}))
+    host.observe(ExternalLocksChecked(elsewhere={"GPU-0": Elsewhere(milli=100)}))
+    host.observe(LockFailure(troubles={"GPU-0": "no room"}))
     host.read(gpu(0))
     (found, other) = host.inventory.accelerators
     assert (found.uuid, found.source, found.model) == ("GPU-0", "nvml", "NVIDIA H100")
     assert (found.foreign_milli, found.unhealthy) == (100, "no room"), "what is known of its lock goes along"
     assert other.uuid == "A"
     pin("\n".join(host.inventory.undetected))
-    assert host.inventory.can_tell("GPU-0")
+    assert host.inventory.lists_processes("GPU-0")
 
 
 def test_a_declared_device_does_not_come_back_when_the_driver_says_that_it_is_taken_apart() -> None:
@@ -880,7 +880,7 @@ def told(inventory: Inventory) -> tuple[object, ...]:
         inventory.gpu_detect,
         inventory.drivers,
         inventory.undetected,
-        [(inventory.device(uuid), inventory.gone_on(uuid), inventory.can_tell(uuid)) for uuid in uuids],
+        [(inventory.device(uuid), inventory.gone_on(uuid), inventory.lists_processes(uuid)) for uuid in uuids],
         [inventory.users_of(uuid) for uuid in uuids],
     )
 
@@ -1011,7 +1011,7 @@ class Devices(RuleBasedStateMachine):
 
     @rule(index=st.integers(0, NUMBER - 1))
     def is_not_confirmed(self, index: int) -> None:
-        self.host.hear(NotConfirmed(uuid=f"GPU-{index}", why="x"))
+        self.host.observe(NotConfirmed(uuid=f"GPU-{index}", why="x"))
         self.good[index] = 0
 
     @invariant()

@@ -147,7 +147,7 @@ def _kept(state: ClusterState) -> list[KeepCopy]:
     copies = DuplicateResolver()
     copies.follow(ClusterState(), state, LONG_AGO)
     for node in state.nodes:
-        copies.hear(node, frozenset(copy.id for copy in state.assignments(node)), LONG_AGO)
+        copies.observe(node, frozenset(copy.id for copy in state.assignments(node)), LONG_AGO)
     return copies.due(state, NOW)
 
 
@@ -161,7 +161,9 @@ def _replaced(state: ClusterState) -> list[Command]:
     rollouts.follow(ClusterState(), state)
     for node in state.nodes:
         there = frozenset(copy.id for copy in state.assignments(node))
-        rollouts.hear(node, LONG_AGO, attempts=there, ready=there, busy=frozenset(), backing_off=frozenset(), failed={})
+        rollouts.observe(
+            node, LONG_AGO, attempts=there, ready=there, busy=frozenset(), backing_off=frozenset(), failed={}
+        )
     rollouts.due(state, LONG_AGO)  # starts the timer for an unplaced replacement
     return [*rollouts.due(state, NOW)]
 

@@ -158,7 +158,7 @@ class Server:
                 case _:
                     pass
 
-    def hear(self, source: str, message: Message) -> None:
+    def observe(self, source: str, message: Message) -> None:
         self.give(Received(source=NodeId(source), message=message))
 
     def append(self, source: str, term: int, *, prev: tuple[int, int] = (0, 0), log: str = "", commit: int = 0) -> None:
@@ -173,7 +173,7 @@ class Server:
             commit=commit,
             quorum_age=0.0,
         )
-        self.hear(source, message)
+        self.observe(source, message)
 
     def wait(self, seconds: float) -> None:
         end = self.now + seconds
@@ -196,13 +196,13 @@ class Server:
                 break
             [ballot] = {message.ballot for message in self.sent(PreVoteAsked)} or {self.core.term + 1}
             before = self.done
-            self.hear(node, PreVoteAnswered(term=self.core.term, ballot=ballot, granted=True))
+            self.observe(node, PreVoteAnswered(term=self.core.term, ballot=ballot, granted=True))
             if self.core.role == "precandidate":
                 self.done = before
         assert self.core.role in ("candidate", "leader")
 
     def vote(self, source: str) -> None:
-        self.hear(source, VoteAnswered(term=self.core.term, granted=True))
+        self.observe(source, VoteAnswered(term=self.core.term, granted=True))
 
     def lead(self) -> None:
         """It is elected, and nobody has answered yet."""
@@ -217,7 +217,7 @@ class Server:
         told = self.told[NodeId(source)]
         durable = match if durable is None else durable
         answer = Appended(term=self.core.term, session=told.session, round=told.round, match=match, durable=durable)
-        self.hear(source, answer)
+        self.observe(source, answer)
 
     def propose(self) -> int:
         """The index that it was given."""
@@ -270,10 +270,10 @@ def converse(one: Server, other: Server) -> int:
         if not there and not back:
             return refused
         for message in there:
-            other.hear(one.own, message)
+            other.observe(one.own, message)
         for message in back:
             refused += isinstance(message, Appended) and message.rejected is not None
-            one.hear(other.own, message)
+            one.observe(other.own, message)
     raise AssertionError("they do not end")
 
 
@@ -303,14 +303,14 @@ def test_a_server_takes_on_a_later_term_that_it_hears_of() -> None:
     server = Server(term=1)
     server.append("b", 3)
     assert server.core.term == server.disk.term == 3
-    server.hear("c", VoteAsked(term=5, last_index=0, last_term=0, is_transfer=True))
+    server.observe("c", VoteAsked(term=5, last_index=0, last_term=0, is_transfer=True))
     assert server.core.term == server.disk.term == 5
 
 
 def test_a_leader_that_hears_of_a_later_term_steps_down() -> None:
     """§5.1: if a candidate or leader discovers that its term is out of date, it reverts to follower state."""
     server = leading(term=1)
-    server.hear("b", Appended(term=4, session=server.told[NodeId("b")].session, round=1, rejected=1))
+    server.observe("b", Appended(term=4, session=server.told[NodeId("b")].session, round=1, rejected=1))
     assert server.state == ("follower", 4)
 
 
@@ -318,7 +318,7 @@ def test_a_candidate_that_hears_of_a_later_term_steps_down() -> None:
     """§5.1, as above."""
     server = Server(term=1)
     server.stand()
-    server.hear("b", VoteAnswered(term=7, granted=False))
+    server.observe("b", VoteAnswered(term=7, granted=False))
     assert server.state == ("follower", 7)
 
 
@@ -335,7 +335,7 @@ def test_an_append_of_an_earlier_term_is_refused_with_the_later_one() -> None:
 def test_a_vote_asked_for_in_an_earlier_term_is_refused() -> None:
     """§5.1, Figure 2."""
     server = Server(term=3)
-    server.hear("b", VoteAsked(term=2, last_index=9, last_term=2))
+    server.observe("b", VoteAsked(term=2, last_index=9, last_term=2))
     assert server.sent(VoteAnswered) == [VoteAnswered(term=3, granted=False)]
 
 
@@ -343,7 +343,7 @@ def test_a_vote_is_answered_only_when_it_is_on_the_disk() -> None:
     """Figure 2: term and vote are updated on stable storage before responding."""
     server = Server()
     server.is_slow = True
-    server.hear("b", VoteAsked(term=1, last_index=0, last_term=0))
+    server.observe("b", VoteAsked(term=1, last_index=0, last_term=0))
     assert server.sent(VoteAnswered) == []
     server.sync()
     assert server.sent(VoteAnswered) == [VoteAnswered(term=1, granted=True)]
@@ -380,9 +380,9 @@ def test_entries_are_acknowledged_only_when_they_are_on_the_disk() -> None:
 def test_a_vote_holds_over_a_crash() -> None:
     """§5.2: at most one vote in a term; so the vote is of the persistent state (Figure 2)."""
     server = Server()
-    server.hear("b", VoteAsked(term=1, last_index=0, last_term=0))
+    server.observe("b", VoteAsked(term=1, last_index=0, last_term=0))
     server.restart()
-    server.hear("c", VoteAsked(term=1, last_index=0, last_term=0))
+    server.observe("c", VoteAsked(term=1, last_index=0, last_term=0))
     assert server.sent(VoteAnswered) == [VoteAnswered(term=1, granted=False)]
 
 
@@ -448,7 +448,7 @@ def test_votes_of_another_term_do_not_count() -> None:
     """§5.2: a majority for the same term."""
     server = Server(term=4)
     server.stand()
-    server.hear("b", VoteAnswered(term=4, granted=True))
+    server.observe("b", VoteAnswered(term=4, granted=True))
     assert server.core.role == "candidate"
 
 
@@ -456,7 +456,7 @@ def test_one_vote_in_a_term_first_come_first_served() -> None:
     """§5.2: each server will vote for at most one candidate in a given term, on a first-come-first-served basis."""
     server = Server()
     for candidate, granted in [("b", True), ("c", False), ("b", True)]:
-        server.hear(candidate, VoteAsked(term=1, last_index=0, last_term=0))
+        server.observe(candidate, VoteAsked(term=1, last_index=0, last_term=0))
         assert server.sent(VoteAnswered, candidate) == [VoteAnswered(term=1, granted=granted)]
 
 
@@ -464,7 +464,7 @@ def test_a_candidate_does_not_vote_for_another() -> None:
     """§5.2: it has voted for itself."""
     server = Server()
     server.stand()
-    server.hear("b", VoteAsked(term=1, last_index=9, last_term=1))
+    server.observe("b", VoteAsked(term=1, last_index=9, last_term=1))
     assert server.sent(VoteAnswered) == [VoteAnswered(term=1, granted=False)]
 
 
@@ -472,10 +472,10 @@ def test_a_server_that_only_asks_whether_to_stand_has_its_vote_still_to_give() -
     """Figure 2: if votedFor is null, and the candidate's log is at least as up-to-date, grant vote. D §9.6: Pre-Vote
     comes before the election; the server has not voted for itself in any term yet."""
     server = Server(log="1", term=1)
-    server.hear("c", VoteAsked(term=2, last_index=0, last_term=0))
+    server.observe("c", VoteAsked(term=2, last_index=0, last_term=0))
     server.timeout()
     assert server.state == ("precandidate", 2)
-    server.hear("b", VoteAsked(term=2, last_index=1, last_term=1))
+    server.observe("b", VoteAsked(term=2, last_index=1, last_term=1))
     assert server.sent(VoteAnswered, "b") == [VoteAnswered(term=2, granted=True)]
 
 
@@ -487,7 +487,7 @@ def test_two_candidates_of_one_term_never_both_win() -> None:
         for voter, order in zip("cde", orders, strict=True):
             server = Server(voter, voters="abcde")
             for candidate in order:
-                server.hear(candidate, VoteAsked(term=1, last_index=0, last_term=0))
+                server.observe(candidate, VoteAsked(term=1, last_index=0, last_term=0))
                 votes[candidate] |= {voter for answer in server.sent(VoteAnswered) if answer.granted}
         assert sorted(len(each) > 2 for each in votes.values()) == [False, True]
 
@@ -536,8 +536,8 @@ def test_after_a_split_vote_there_is_a_new_election_in_a_new_term() -> None:
     server = Server(voters="abcd")
     server.stand()
     server.vote("b")
-    server.hear("c", VoteAnswered(term=1, granted=False))
-    server.hear("d", VoteAnswered(term=1, granted=False))
+    server.observe("c", VoteAnswered(term=1, granted=False))
+    server.observe("d", VoteAnswered(term=1, granted=False))
     assert server.state == ("candidate", 1)
     server.stand()
     assert server.state == ("candidate", 2)
@@ -722,7 +722,7 @@ def test_a_leader_never_overwrites_or_deletes_its_entries() -> None:
         Append(term=2, session=5, round=1, prev_index=0, prev_term=0, entries=entries("2"), commit=0, quorum_age=0.0),
         VoteAnswered(term=2, granted=True),
     ):
-        server.hear("b", message)
+        server.observe("b", message)
         assert all(write.truncate_from is None for write in server.effects(Persist))
     assert server.state == ("leader", 3)
     assert server.log == "11233"
@@ -788,14 +788,14 @@ def test_where_two_logs_have_one_entry_in_common_they_are_equal_up_to_it(seed: i
 def test_nobody_votes_for_a_log_that_is_less_up_to_date_than_its_own(last: tuple[int, int], granted: bool) -> None:
     """§5.4.1: of logs with different last terms the later, of those with the same the longer one is more up-to-date."""
     server = Server(log="112", term=3)
-    server.hear("b", VoteAsked(term=4, last_index=last[0], last_term=last[1]))
+    server.observe("b", VoteAsked(term=4, last_index=last[0], last_term=last[1]))
     assert server.sent(VoteAnswered) == [VoteAnswered(term=4, granted=granted)]
 
 
 def test_a_refused_candidate_still_raises_the_term() -> None:
     """§5.1 and §5.4.1: the vote is denied for the log, the term is taken on all the same."""
     server = Server(log="112", term=3)
-    server.hear("b", VoteAsked(term=8, last_index=0, last_term=0))
+    server.observe("b", VoteAsked(term=8, last_index=0, last_term=0))
     assert (server.core.term, server.core.voted_for) == (8, None)
 
 
@@ -836,7 +836,7 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
 def test_an_entry_of_an_earlier_term_on_a_majority_can_be_overwritten() -> None:
     """§5.4.2, Figure 8d: S5 is elected by those that hold it, and takes it away."""
     voter = Server("c", voters="abcde", log="12", term=4)
-    voter.hear("e", VoteAsked(term=5, last_index=2, last_term=3))
+    voter.observe("e", VoteAsked(term=5, last_index=2, last_term=3))
     assert voter.sent(VoteAnswered) == [VoteAnswered(term=5, granted=True)]
     voter.append("e", 5, prev=(1, 1), log="35")
     assert voter.log == "135"
@@ -851,7 +851,7 @@ def test_an_entry_of_an_earlier_term_is_committed_with_one_of_this_term() -> Non
     assert leader.core.commit == 3
     assert [entry.term for entry in leader.applied] == [1, 2, 4]
     voter = Server("c", voters="abcde", log="124", term=4)
-    voter.hear("e", VoteAsked(term=5, last_index=2, last_term=3))
+    voter.observe("e", VoteAsked(term=5, last_index=2, last_term=3))
     assert voter.sent(VoteAnswered) == [VoteAnswered(term=5, granted=False)]
 
 
@@ -920,7 +920,7 @@ def test_a_follower_goes_back_to_the_configuration_before_when_the_entry_is_over
     """D §4.1: a server must be prepared to fall back to the previous configuration in its log."""
     server, config = Server(), Config(voters=ids("abd"), outgoing=ids("abc"))
     entry = Entry(index=1, term=1, kind="config", config=config)
-    server.hear(
+    server.observe(
         "b",
         Append(term=1, session=7, round=1, prev_index=0, prev_term=0, entries=(entry,), commit=0, quorum_age=0.0),
     )
@@ -1067,11 +1067,11 @@ def test_a_server_that_hears_a_leader_gives_no_vote_and_keeps_its_term() -> None
     server = Server(term=1)
     server.append("b", 1)
     server.wait(0.9 * T)
-    server.hear("c", VoteAsked(term=9, last_index=9, last_term=9))
+    server.observe("c", VoteAsked(term=9, last_index=9, last_term=9))
     assert server.sent(VoteAnswered) == []
     assert server.core.term == 1
     server.wait(0.2 * T)
-    server.hear("c", VoteAsked(term=9, last_index=9, last_term=9))
+    server.observe("c", VoteAsked(term=9, last_index=9, last_term=9))
     assert server.sent(VoteAnswered) == [VoteAnswered(term=9, granted=True)]
 
 
@@ -1106,10 +1106,10 @@ def test_a_server_votes_for_a_candidate_that_its_own_configuration_does_not_know
     """D §4.1: it also grants its vote to a candidate that is not part of its latest configuration, if that one's log
     and term are good: it may be a voter by entries that this server lacks."""
     server = Server(voters="abc", log="1")
-    server.hear("z", PreVoteAsked(term=1, ballot=2, last_index=4, last_term=1))
+    server.observe("z", PreVoteAsked(term=1, ballot=2, last_index=4, last_term=1))
     assert server.sent(PreVoteAnswered) == [PreVoteAnswered(term=1, ballot=2, granted=True)]
     assert server.sent(Removed) == []
-    server.hear("z", VoteAsked(term=2, last_index=4, last_term=1))
+    server.observe("z", VoteAsked(term=2, last_index=4, last_term=1))
     assert server.sent(VoteAnswered) == [VoteAnswered(term=2, granted=True)]
 
 
@@ -1180,7 +1180,7 @@ def test_a_follower_that_needs_what_is_not_in_the_log_any_more_gets_the_snapshot
     server.ack("c", 5)
     server.give(SnapshotMade(index=5))
     told = server.told[NodeId("b")]
-    server.hear("b", Appended(term=3, session=told.session, round=told.round, rejected=4))
+    server.observe("b", Appended(term=3, session=told.session, round=told.round, rejected=4))
     [snapshot] = server.effects(SendSnapshot)
     assert (snapshot.to, snapshot.term, snapshot.index) == ("b", 3, 5)
 
@@ -1286,8 +1286,10 @@ def test_answers_to_a_heartbeat_from_before_the_read_prove_nothing() -> None:
     before = server.told[NodeId("b")]
     server.give(ReadWanted(id=8))
     late = Appended(term=1, session=before.session, round=before.round, match=1, durable=1)
-    server.hear("b", late)
-    server.hear("c", Appended(term=1, session=server.told[NodeId("c")].session, round=before.round, match=1, durable=1))
+    server.observe("b", late)
+    server.observe(
+        "c", Appended(term=1, session=server.told[NodeId("c")].session, round=before.round, match=1, durable=1)
+    )
     assert server.effects(ReadReady) == []
     server.ack("b", 1)
     assert server.effects(ReadReady) == [ReadReady(id=8, index=1)]
@@ -1352,12 +1354,12 @@ def test_whoever_is_handed_the_lead_stands_at_once_and_is_voted_for_also_by_thos
     """D §3.10, §4.2.3: TimeoutNow is as an election timeout, and its requests for votes say so."""
     server = Server("b")
     server.append("a", 1)
-    server.hear("a", TimeoutNow(term=1))
+    server.observe("a", TimeoutNow(term=1))
     [asked] = server.sent(VoteAsked, "c")
     assert asked == VoteAsked(term=2, last_index=0, last_term=0, is_transfer=True)
     voter = Server("c")
     voter.append("a", 1)
-    voter.hear("b", asked)
+    voter.observe("b", asked)
     assert voter.sent(VoteAnswered) == [VoteAnswered(term=2, granted=True)]
 
 
@@ -1365,8 +1367,8 @@ def test_only_the_leader_of_the_term_can_hand_over() -> None:
     """D §3.10: TimeoutNow of a leader that was, or of anybody else, starts no election."""
     server = Server("b")
     server.append("a", 2)
-    server.hear("a", TimeoutNow(term=1))
-    server.hear("c", TimeoutNow(term=2))
+    server.observe("a", TimeoutNow(term=1))
+    server.observe("c", TimeoutNow(term=2))
     assert server.state == ("follower", 2)
 
 
@@ -1396,7 +1398,7 @@ def test_a_question_before_an_election_changes_nothing_where_it_is_asked() -> No
     """D §9.6: neither term nor vote; so it may be answered yes to several."""
     server = Server(term=4)
     for candidate in "bc":
-        server.hear(candidate, PreVoteAsked(term=4, ballot=5, last_index=0, last_term=0))
+        server.observe(candidate, PreVoteAsked(term=4, ballot=5, last_index=0, last_term=0))
         assert server.sent(PreVoteAnswered, candidate) == [PreVoteAnswered(term=4, ballot=5, granted=True)]
     assert (server.core.term, server.core.voted_for) == (4, None)
 
@@ -1405,10 +1407,10 @@ def test_a_server_that_hears_a_leader_or_has_a_better_log_would_not_vote() -> No
     """D §9.6: yes only to a log that is up-to-date enough, and without contact to a leader for an election timeout."""
     asked = PreVoteAsked(term=4, ballot=5, last_index=1, last_term=1)
     better = Server(log="11", term=4)
-    better.hear("b", asked)
+    better.observe("b", asked)
     content = Server(log="1", term=4)
     content.append("c", 4)
-    content.hear("b", asked)
+    content.observe("b", asked)
     for server in (better, content):
         assert server.sent(PreVoteAnswered) == [PreVoteAnswered(term=4, ballot=5, granted=False)]
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gpulayer.core.gateway import balancer as module
-from gpulayer.core.gateway.balancer import NO_DEMAND, Balancer, Demand
+from gpulayer.core.gateway.balancer import NO_HINTS, Balancer, RoutingHints
 from gpulayer.core.gateway.prefixes import BLOCK_ENDS, BRANCHES_MAX, CACHE_TOKENS
 from gpulayer.model.gateway import Policy, Target
 from gpulayer.model.replica import Endpoint
@@ -33,11 +33,11 @@ def prompt(*parts):
     for number, count in parts:
         for _ in range(count):
             blocks.append(hash((blocks[-1], number)) & 0xFFFFFFFF)
-    return Demand(tuple(blocks[1:]), BLOCK_ENDS[len(blocks) - 1] + 10)
+    return RoutingHints(tuple(blocks[1:]), BLOCK_ENDS[len(blocks) - 1] + 10)
 
 
-def served(balancer, demand, **options):
-    lease = balancer.choose(demand, **options)
+def served(balancer, hints, **options):
+    lease = balancer.choose(hints, **options)
     balancer.release(lease)
     return lease.key
 
@@ -59,8 +59,8 @@ def test_only_eligible_replicas_are_chosen_and_every_count_returns_to_zero(polic
             case "targets", listed:
                 balancer.set_targets([target(index) for index in listed])
             case "choose", excluded, number, blocks, is_partial:
-                demand = Demand(prompt((number, blocks)).blocks, 100 * blocks, number or None)
-                lease = balancer.choose(demand, {target(index).key for index in excluded}, is_partial=is_partial)
+                hints = RoutingHints(prompt((number, blocks)).blocks, 100 * blocks, number or None)
+                lease = balancer.choose(hints, {target(index).key for index in excluded}, is_partial=is_partial)
                 assert (lease and lease.key) in ({target(index).key for index in listed - excluded} or {None})
                 leases += [lease] if lease else []
             case "assign", index:
@@ -78,14 +78,14 @@ def test_only_eligible_replicas_are_chosen_and_every_count_returns_to_zero(polic
 @pytest.mark.parametrize("policy", get_args(Policy))
 def test_requests_without_a_prompt_or_key_go_to_each_replica_in_turn(policy):
     balancer = balancer_of(policy, 3)
-    assert list(Counter(served(balancer, NO_DEMAND) for _ in range(9)).values()) == [3, 3, 3]
+    assert list(Counter(served(balancer, NO_HINTS) for _ in range(9)).values()) == [3, 3, 3]
 
 
 @pytest.mark.parametrize("policy", ["least", "prefix", "session", "gpu"])
 def test_a_replica_with_a_stuck_request_is_avoided(policy):
     balancer = balancer_of(policy, 3)
-    stuck = balancer.choose(NO_DEMAND)
-    assert stuck.key not in {served(balancer, NO_DEMAND) for _ in range(30)}
+    stuck = balancer.choose(NO_HINTS)
+    assert stuck.key not in {served(balancer, NO_HINTS) for _ in range(30)}
 
 
 def test_a_conversation_stays_on_its_replica_while_the_others_are_idle():
@@ -142,7 +142,7 @@ def test_a_prompt_counts_as_evicted_after_a_full_cache_of_other_tokens():
     balancer = balancer_of("prefix", 1)
     served(balancer, prompt((1, 10)))
     assert balancer.choose(prompt((1, 10))).pending == 10
-    served(balancer, Demand((), CACHE_TOKENS))
+    served(balancer, RoutingHints((), CACHE_TOKENS))
     assert balancer.choose(prompt((1, 10))).pending == prompt((1, 10)).tokens
 
 
@@ -150,8 +150,8 @@ def test_memory_is_bounded_and_the_newest_prompts_are_kept(monkeypatch):
     monkeypatch.setattr(module, "SERVICE_BLOCKS_MAX", 400)
     balancer = balancer_of("prefix", 2)
     for number in range(BRANCHES_MAX + 100):
-        demand = Demand((2 * number, 2 * number + 1), 128)
-        assert served(balancer, demand) == served(balancer, demand)
+        hints = RoutingHints((2 * number, 2 * number + 1), 128)
+        assert served(balancer, hints) == served(balancer, hints)
     assert len(balancer._shared._branches) <= BRANCHES_MAX
     assert 300 <= sum(len(replica.sent) for replica in balancer._replicas.values()) <= 400
     balancer.set_targets([target(index) for index in range(20)])
@@ -162,7 +162,7 @@ def homes_of(targets, seed=0):
     balancer = Balancer("session", seed)
     balancer.set_targets(targets)
     index_of = {each.key: each.replica for each in targets}
-    return [index_of[balancer.choose(Demand(session=session)).key] for session in range(1000)]
+    return [index_of[balancer.choose(RoutingHints(session=session)).key] for session in range(1000)]
 
 
 def test_sessions_are_spread_evenly_and_only_those_of_a_removed_replica_move():
@@ -176,7 +176,7 @@ def test_sessions_are_spread_evenly_and_only_those_of_a_removed_replica_move():
 def test_an_idle_gpu_is_preferred_but_does_not_get_a_whole_burst():
     balancer = Balancer("gpu")
     balancer.set_targets([target(0, gpu_percent=100), target(1, gpu_percent=0), target(2)])
-    keys = [balancer.choose(NO_DEMAND).key for _ in range(110)]
+    keys = [balancer.choose(NO_HINTS).key for _ in range(110)]
     assert keys[0] == target(1).key
     assert [keys.count(target(index).key) for index in range(3)] == [20, 60, 30]
 

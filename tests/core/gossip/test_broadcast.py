@@ -158,11 +158,11 @@ def test_hearing_a_routine_rumour_again_counts_as_telling_it() -> None:
     queue = spread()
     queue.add(alive(0, version=1), NOW, is_urgent=False)
     for _ in range(Profile().transmissions(16)):
-        queue.heard_again(alive(0, version=1), 16)
+        queue.received_again(alive(0, version=1), 16)
     assert len(queue) == 0
     queue.add(dead(), NOW)
     for _ in range(100):
-        queue.heard_again(dead(), 16)
+        queue.received_again(dead(), 16)
     assert len(queue) == 1
     queue.check()
 

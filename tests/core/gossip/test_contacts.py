@@ -141,7 +141,7 @@ def test_a_node_that_was_let_go_and_starts_again_at_once_is_not_seen_and_its_las
     for host in hosts:
         net.give(host, SetRegistry(nodes=ids(*hosts)))
     for host in hosts[:4]:
-        net.give(host, SetRegistry(nodes=ids(*hosts[:4]), parting=frozenset({leaver.id})))
+        net.give(host, SetRegistry(nodes=ids(*hosts[:4]), in_leave_grace=frozenset({leaver.id})))
     net.give(leaver, LeaveWanted())
     net.run(1.0)
     assert all(host.sees(leaver.id) == "left" for host in hosts[:4])

@@ -56,7 +56,7 @@ def speak(net: Net, seconds: float) -> None:
         for host in net.up():
             for other in net.up():
                 if other is not host:
-                    host.gossip.heard_elsewhere(other.gossip.own.run, Instant(net.now))
+                    host.gossip.saw_other_traffic(other.gossip.own.run, Instant(net.now))
         net.run(0.2)
 
 
@@ -112,7 +112,7 @@ def test_who_hears_others_by_their_links_alone_is_not_isolated(count: int) -> No
     for _ in range(300):
         speak(net, 0.2)
         assert not any(host.gossip.is_isolated for host in hosts)
-        assert all(net.now - host.gossip.heard_at < 0.3 for host in hosts)
+        assert all(net.now - host.gossip.last_seen_at < 0.3 for host in hosts)
 
 
 def test_members_that_are_not_probed_are_asked_at_once_when_our_record_has_changed() -> None:
@@ -397,7 +397,7 @@ def test_an_accusation_of_a_stranger_is_passed_on_once() -> None:
 def test_a_dead_one_in_somebodys_table_is_suspected_and_may_answer() -> None:
     net = Net(17)
     hosts = net.start(4)
-    alive = hosts[0].gossip._members.word_of(hosts[1].id)
+    alive = hosts[0].gossip._members.rumour_of(hosts[1].id)
     say(net, hosts[0], hosts[2], SyncMembers(members=((alive, "dead", "silent"),)))
     assert hosts[0].sees(hosts[1].id) == "suspect"
     assert net.run_until(net.is_settled, 5) < 1.0
@@ -423,7 +423,7 @@ def test_who_left_is_never_called_dead_and_does_not_come_back_in_that_run() -> N
     net = Net(19)
     hosts = net.start(6)
     leaver = hosts[2]
-    word = leaver.gossip._members.word_of(leaver.id)
+    word = leaver.gossip._members.rumour_of(leaver.id)
     net.give(leaver, LeaveWanted())
     net.run_until(lambda: any(isinstance(e, Departed) for _, e in leaver.others), 5)
     departed = [effect for _, effect in leaver.others if isinstance(effect, Departed)]
@@ -452,7 +452,7 @@ def test_who_is_told_of_a_leave_by_a_comparison_alone_takes_no_older_word_for_a_
     net = Net(190)
     hosts = net.start(4)
     teller, hearer, leaver = hosts[1], hosts[0], hosts[2]
-    word = leaver.gossip._members.word_of(leaver.id)
+    word = leaver.gossip._members.rumour_of(leaver.id)
     late = replace(word, incarnation=word.incarnation + 1)
     net.kill(leaver)
     say(net, teller, hosts[3], Left(node=leaver.id, epoch=1, incarnation=late.incarnation))
@@ -479,7 +479,7 @@ def test_a_copied_identity_is_noticed_by_both_and_by_the_others() -> None:
     net = Net(22)
     hosts = net.start(3)
     twin = Run(hosts[1].id, 1, 4711)
-    alive = hosts[1].gossip._members.word_of(hosts[1].id)
+    alive = hosts[1].gossip._members.rumour_of(hosts[1].id)
 
     net.give(hosts[0], Received(source=twin, messages=(replace(alive, run=twin),), at=hosts[1].address))
     net.run(2)

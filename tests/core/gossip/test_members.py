@@ -31,7 +31,7 @@ def alive(incarnation: int = 0, *, epoch: int = 1, run_id: int = 7, node: NodeId
 
 def test_a_first_word_makes_a_member() -> None:
     table = members()
-    assert table.hear_alive(alive(), NOW) is MergeResult.JOINED
+    assert table.receive_alive(alive(), NOW) is MergeResult.JOINED
     assert list(table.live) == [B]
     assert table.count == 2
     table.check()
@@ -39,21 +39,21 @@ def test_a_first_word_makes_a_member() -> None:
 
 def test_the_same_word_again_is_no_news() -> None:
     table = members()
-    table.hear_alive(alive(3), NOW)
-    assert table.hear_alive(alive(3), NOW) is MergeResult.KNOWN
-    assert table.hear_alive(alive(2), NOW) is MergeResult.KNOWN
+    table.receive_alive(alive(3), NOW)
+    assert table.receive_alive(alive(3), NOW) is MergeResult.KNOWN
+    assert table.receive_alive(alive(2), NOW) is MergeResult.KNOWN
 
 
 @pytest.mark.parametrize("state", ["suspect", "dead"])
 def test_only_a_higher_incarnation_brings_a_member_back(state: str) -> None:
     table = members()
-    table.hear_alive(alive(3), NOW)
+    table.receive_alive(alive(3), NOW)
     if state == "suspect":
         table.suspect(B, 5, NOW)
     else:
         table.bury(B, 5, "silent", NOW)
-    assert table.hear_alive(alive(5), NOW) is MergeResult.STALE
-    assert table.hear_alive(alive(6), NOW) is MergeResult.CHANGED
+    assert table.receive_alive(alive(5), NOW) is MergeResult.STALE
+    assert table.receive_alive(alive(6), NOW) is MergeResult.CHANGED
     member = table.get(B)
     assert member is not None
     assert (member.state, member.incarnation, member.cause) == ("alive", 6, None)
@@ -63,60 +63,60 @@ def test_only_a_higher_incarnation_brings_a_member_back(state: str) -> None:
 def test_what_is_passed_on_in_a_members_name_is_what_it_said_itself() -> None:
     """Only the member itself raises its incarnation, so an accusation's must not be forwarded as its own."""
     table = members()
-    table.hear_alive(alive(3), NOW)
+    table.receive_alive(alive(3), NOW)
     table.suspect(B, 9, NOW)
-    assert table.word_of(B).incarnation == 3
+    assert table.rumour_of(B).incarnation == 3
 
 
 def test_a_word_that_is_too_old_to_clear_a_suspicion_still_tells_where_the_member_is() -> None:
     table = members()
-    table.hear_alive(alive(3), NOW)
+    table.receive_alive(alive(3), NOW)
     table.suspect(B, 9, NOW)
     moved = Alive(run=Run(B, 1, 7), incarnation=8, addresses=(Address("10.0.0.9", 7451),))
-    assert table.hear_alive(moved, NOW) is MergeResult.STALE
+    assert table.receive_alive(moved, NOW) is MergeResult.STALE
     assert table.all[B].addresses == moved.addresses
     assert table.all[B].state == "suspect"
 
 
 def test_leaving_is_final_for_the_run_and_not_for_the_node() -> None:
     table = members()
-    table.hear_alive(alive(3), NOW)
+    table.receive_alive(alive(3), NOW)
     table.leave(B, 3, NOW)
-    assert table.hear_alive(alive(3), NOW) is MergeResult.KNOWN
+    assert table.receive_alive(alive(3), NOW) is MergeResult.KNOWN
     assert table.all[B].state == "left"
-    assert table.hear_alive(alive(0, epoch=2, run_id=8), NOW) is MergeResult.JOINED
+    assert table.receive_alive(alive(0, epoch=2, run_id=8), NOW) is MergeResult.JOINED
     assert table.all[B].state == "alive"
 
 
 def test_who_says_anything_newer_has_not_left_whoever_said_so() -> None:
     table = members()
-    table.hear_alive(alive(3), NOW)
+    table.receive_alive(alive(3), NOW)
     table.leave(B, 3, NOW)
-    assert table.hear_alive(alive(4), NOW) is MergeResult.CHANGED
+    assert table.receive_alive(alive(4), NOW) is MergeResult.CHANGED
     assert table.all[B].state == "alive"
     table.check()
 
 
 def test_a_higher_epoch_replaces_a_run_whatever_its_state_and_a_lower_one_changes_nothing() -> None:
     table = members()
-    table.hear_alive(alive(3, epoch=5), NOW)
+    table.receive_alive(alive(3, epoch=5), NOW)
     table.bury(B, 7, "daemon", NOW)
-    assert table.hear_alive(alive(99, epoch=4, run_id=3), NOW) is MergeResult.OLD
-    assert table.hear_alive(alive(0, epoch=6, run_id=9), NOW) is MergeResult.JOINED
+    assert table.receive_alive(alive(99, epoch=4, run_id=3), NOW) is MergeResult.OLD
+    assert table.receive_alive(alive(0, epoch=6, run_id=9), NOW) is MergeResult.JOINED
     assert (table.all[B].incarnation, table.all[B].run) == (0, Run(B, 6, 9))
     table.check()
 
 
 def test_a_second_run_of_the_same_epoch_is_a_clone_and_changes_nothing() -> None:
     table = members()
-    table.hear_alive(alive(3), NOW)
-    assert table.hear_alive(alive(9, run_id=8), NOW) is MergeResult.CLONE
+    table.receive_alive(alive(3), NOW)
+    assert table.receive_alive(alive(9, run_id=8), NOW) is MergeResult.CLONE
     assert table.all[B].run.run_id == 7
 
 
 def test_an_accusation_that_nobody_could_refute_is_refused() -> None:
     table = members()
-    table.hear_alive(alive(3), NOW)
+    table.receive_alive(alive(3), NOW)
     held = table.all[B]
     far = Dead(node=B, epoch=1, incarnation=2**64 - 1, cause="silent", reporter=ME)
     near = Suspect(node=B, epoch=1, incarnation=1003, cause="timeout", reporter=ME)
@@ -127,14 +127,14 @@ def test_an_accusation_that_nobody_could_refute_is_refused() -> None:
 def test_who_is_not_in_the_registry_waits_until_it_is_or_until_a_link_shows_it() -> None:
     table = members()
     table.set_registry(frozenset({ME}))
-    assert table.hear_alive(alive(4), NOW) is MergeResult.PENDING
+    assert table.receive_alive(alive(4), NOW) is MergeResult.PENDING
     assert B not in table.all
     dropped, admitted = table.set_registry(frozenset({ME, B}))
     assert (dropped, admitted) == ([], [alive(4)])
     c = NodeId("n-00000000000000cc")
-    assert table.hear_alive(alive(node=c), NOW) is MergeResult.PENDING
+    assert table.receive_alive(alive(node=c), NOW) is MergeResult.PENDING
     assert table.admit(c) == alive(node=c)
-    assert table.hear_alive(alive(node=c), NOW) is MergeResult.JOINED
+    assert table.receive_alive(alive(node=c), NOW) is MergeResult.JOINED
     table.check()
 
 
@@ -142,33 +142,33 @@ def test_pending_members_are_bounded() -> None:
     table = members()
     table.set_registry(frozenset({ME}))
     for number in range(3 * PENDING_MAX):
-        table.hear_alive(alive(node=NodeId(f"n-{number + 4096:016x}")), NOW)
+        table.receive_alive(alive(node=NodeId(f"n-{number + 4096:016x}")), NOW)
     table.check()
 
 
 def test_who_was_taken_out_of_the_registry_does_not_come_back_by_a_link() -> None:
     table = members()
     table.set_registry(frozenset({ME, B}))
-    table.hear_alive(alive(), NOW)
+    table.receive_alive(alive(), NOW)
     dropped, _ = table.set_registry(frozenset({ME}))
     assert dropped == [B]
     table.forget(B)
     assert table.admit(B) is None
-    assert table.hear_alive(alive(9), NOW) is MergeResult.PENDING
+    assert table.receive_alive(alive(9), NOW) is MergeResult.PENDING
     table.set_registry(frozenset({ME, B}))
-    assert table.hear_alive(alive(9), NOW) is MergeResult.JOINED
+    assert table.receive_alive(alive(9), NOW) is MergeResult.JOINED
 
 
 def test_of_whom_is_parting_only_the_run_that_is_known_is_heard_and_nothing_when_that_is_over() -> None:
     table = members()
     table.set_registry(frozenset({ME, B}))
-    table.hear_alive(alive(), NOW)
+    table.receive_alive(alive(), NOW)
     assert table.set_registry(frozenset({ME}), frozenset({B})) == ([], [])
     assert not table.is_let_go(table.all[B].run)
-    assert table.hear_alive(alive(1), NOW) is MergeResult.CHANGED
+    assert table.receive_alive(alive(1), NOW) is MergeResult.CHANGED
     again = alive(1, epoch=2, run_id=5)
     assert table.is_let_go(again.run)
-    assert table.hear_alive(again, NOW) is MergeResult.PENDING
+    assert table.receive_alive(again, NOW) is MergeResult.PENDING
     table.check()
     dropped, _ = table.set_registry(frozenset({ME}))
     assert dropped == [B]
@@ -179,9 +179,9 @@ def test_who_is_parting_and_was_never_met_is_not_met_any_more_and_is_when_it_was
     table = members()
     table.set_registry(frozenset({ME, B}))
     table.set_registry(frozenset({ME}), frozenset({B}))
-    assert table.hear_alive(alive(), NOW) is MergeResult.PENDING
+    assert table.receive_alive(alive(), NOW) is MergeResult.PENDING
     table.set_registry(frozenset({ME, B}))
-    assert table.hear_alive(alive(), NOW) is MergeResult.JOINED
+    assert table.receive_alive(alive(), NOW) is MergeResult.JOINED
     table.check()
 
 
@@ -189,7 +189,7 @@ def test_a_member_that_only_a_link_has_shown_takes_its_first_word_whatever_its_i
     table = members()
     assert table.meet(alive(0), NOW) is MergeResult.JOINED
     assert table.is_provisional(B)
-    assert table.hear_alive(alive(0, version=3), NOW) is MergeResult.CHANGED
+    assert table.receive_alive(alive(0, version=3), NOW) is MergeResult.CHANGED
     assert table.all[B].version == (0, 3)
     assert not table.is_provisional(B)
     table.check()
@@ -198,14 +198,14 @@ def test_a_member_that_only_a_link_has_shown_takes_its_first_word_whatever_its_i
 def test_the_table_is_bounded() -> None:
     table = members(Profile(members_max=4))
     for number in range(3):
-        assert table.hear_alive(alive(node=NodeId(f"n-{number:016x}")), NOW) is MergeResult.JOINED
-    assert table.hear_alive(alive(), NOW) is MergeResult.FULL
+        assert table.receive_alive(alive(node=NodeId(f"n-{number:016x}")), NOW) is MergeResult.JOINED
+    assert table.receive_alive(alive(), NOW) is MergeResult.FULL
     table.check()
 
 
 def test_a_tombstone_ends_when_it_should_and_not_before() -> None:
     table = members(Profile(tombstone=100.0))
-    table.hear_alive(alive(), NOW)
+    table.receive_alive(alive(), NOW)
     table.bury(B, 0, "silent", Instant(20.0))
     assert table.reap_at == 120.0
     assert table.reap(Instant(119.0)) == []
@@ -220,7 +220,7 @@ def test_who_is_in_the_registry_has_no_tombstone_that_ends() -> None:
     c = NodeId("n-00000000000000cc")
     table.admit(c)
     for node in (B, c):
-        table.hear_alive(alive(node=node), NOW)
+        table.receive_alive(alive(node=node), NOW)
         table.bury(node, 0, "silent", Instant(20.0))
     assert table.reap(Instant(500.0)) == [c]
     assert table.reap_at == NEVER
@@ -242,8 +242,8 @@ def test_the_order_in_which_words_come_does_not_matter(said: list[Alive], rng: o
     rng.shuffle(shuffled)  # type: ignore[attr-defined]
     one, other = members(), members()
     for word in said:
-        one.hear_alive(word, NOW)
+        one.receive_alive(word, NOW)
     for word in shuffled:
-        other.hear_alive(word, NOW)
+        other.receive_alive(word, NOW)
     assert one.all == other.all
     one.check()

@@ -66,7 +66,7 @@ def test_who_is_known_to_live_has_had_its_turn_with_that() -> None:
 
 def test_what_proves_a_path_ends_with_its_time_and_with_a_change_of_our_record() -> None:
     turns = probes()
-    round_ = turns.begin(member(N[0]), NOW, 0.5, is_in_turn=True, told_version=7)
+    round_ = turns.begin(member(N[0]), NOW, 0.5, is_in_turn=True, announced_version=7)
     assert round_ is not None
     assert not turns.has_proof(N[0], 7, NOW)
     turns.proved(round_, NOW)

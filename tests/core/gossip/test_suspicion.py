@@ -28,7 +28,7 @@ def word(reporter: NodeId, incarnation: int = 0, *, refused: bool = False, healt
 def begun(*words: Suspect) -> tuple[Suspicions, Suspicion]:
     suspicions = Suspicions(PROFILE)
     for one in words:
-        suspicions.hear(one, RUN, 2, BEGAN)
+        suspicions.observe(one, RUN, 2, BEGAN)
     held = suspicions.get(S)
     assert held is not None
     suspicions.check()
@@ -44,37 +44,37 @@ def test_each_confirmation_shortens_it_by_the_logarithm_of_their_number() -> Non
     suspicions, held = begun(word(R[0]), word(R[1]))
     one = T_MAX - (T_MAX - T_MIN) * math.log(2) / math.log(3)
     assert suspicions.ends_at(held, N) == BEGAN + one
-    suspicions.hear(word(R[2]), RUN, 2, BEGAN)
+    suspicions.observe(word(R[2]), RUN, 2, BEGAN)
     assert suspicions.ends_at(held, N) == BEGAN + T_MIN
 
 
 def test_in_a_small_cluster_fewer_confirmations_are_enough() -> None:
     suspicions, held = begun(word(R[0]))
     assert suspicions.ends_at(held, 3) == BEGAN + PROFILE.suspicion_bounds(3)[0]
-    suspicions.hear(word(R[1]), RUN, 2, BEGAN)
+    suspicions.observe(word(R[1]), RUN, 2, BEGAN)
     assert suspicions.ends_at(held, 5) == BEGAN + PROFILE.suspicion_bounds(5)[0]
 
 
 def test_a_reporter_counts_once() -> None:
     suspicions, _ = begun(word(R[0]), word(R[1]))
-    assert suspicions.hear(word(R[1]), RUN, 2, BEGAN) == "nothing"
-    assert suspicions.hear(word(R[0]), RUN, 2, BEGAN) == "nothing"
+    assert suspicions.observe(word(R[1]), RUN, 2, BEGAN) == "nothing"
+    assert suspicions.observe(word(R[0]), RUN, 2, BEGAN) == "nothing"
 
 
 def test_the_word_of_an_unwell_reporter_confirms_nothing() -> None:
     suspicions, held = begun(word(R[0]))
-    assert suspicions.hear(word(R[1], health=4), RUN, 2, BEGAN) == "nothing"
-    assert suspicions.hear(word(R[1], health=3), RUN, 2, BEGAN) == "confirmed"
+    assert suspicions.observe(word(R[1], health=4), RUN, 2, BEGAN) == "nothing"
+    assert suspicions.observe(word(R[1], health=3), RUN, 2, BEGAN) == "confirmed"
     assert held.confirmed == {R[1]}
 
 
 def test_a_merge_confirms_nothing_and_can_begin_one() -> None:
     suspicions, held = begun(word(R[0]))
-    assert suspicions.hear(word(R[1]), RUN, 2, BEGAN, merged="suspect") == "nothing"
+    assert suspicions.observe(word(R[1]), RUN, 2, BEGAN, merged="suspect") == "nothing"
     assert held.confirmed == set()
     fresh = Suspicions(PROFILE)
-    assert fresh.hear(word(R[1]), RUN, 2, BEGAN, merged="suspect") == "began"
-    assert fresh.hear(word(R[2]), RUN, 2, BEGAN) == "confirmed"
+    assert fresh.observe(word(R[1]), RUN, 2, BEGAN, merged="suspect") == "began"
+    assert fresh.observe(word(R[2]), RUN, 2, BEGAN) == "confirmed"
     only = fresh.get(S)
     assert only is not None
     assert (only.first, only.confirmed) == (R[2], set()), "the first who saw it does not confirm a table"
@@ -83,7 +83,7 @@ def test_a_merge_confirms_nothing_and_can_begin_one() -> None:
 
 def test_who_is_dead_in_a_merged_table_has_time_to_refute_and_no_more() -> None:
     suspicions = Suspicions(PROFILE)
-    suspicions.hear(word(R[1]), RUN, 2, BEGAN, merged="dead")
+    suspicions.observe(word(R[1]), RUN, 2, BEGAN, merged="dead")
     held = suspicions.get(S)
     assert held is not None
     assert suspicions.ends_at(held, N) == BEGAN + T_MIN
@@ -92,7 +92,7 @@ def test_who_is_dead_in_a_merged_table_has_time_to_refute_and_no_more() -> None:
 def test_a_higher_incarnation_begins_a_fresh_timer() -> None:
     suspicions, _ = begun(word(R[0]), word(R[1]), word(R[2]))
     later = Instant(BEGAN + 2.0)
-    assert suspicions.hear(word(R[1], 1), RUN, 2, later) == "renewed"
+    assert suspicions.observe(word(R[1], 1), RUN, 2, later) == "renewed"
     held = suspicions.get(S)
     assert held is not None
     assert suspicions.ends_at(held, N) == later + T_MAX
@@ -102,13 +102,13 @@ def test_a_higher_incarnation_begins_a_fresh_timer() -> None:
 def test_two_refusals_end_it_after_a_grace() -> None:
     suspicions, held = begun(word(R[0], refused=True))
     assert suspicions.ends_at(held, N) == BEGAN + T_MAX
-    suspicions.hear(word(R[1], refused=True), RUN, 2, Instant(BEGAN + 0.5))
+    suspicions.observe(word(R[1], refused=True), RUN, 2, Instant(BEGAN + 0.5))
     assert suspicions.ends_at(held, N) == BEGAN + 0.5 + PROFILE.refusal_grace
 
 
 def test_a_reporter_that_got_no_answer_and_then_a_refusal_counts_as_refused() -> None:
     suspicions, held = begun(word(R[0]), word(R[1], refused=True))
-    assert suspicions.hear(word(R[0], refused=True), RUN, 2, BEGAN) == "confirmed"
+    assert suspicions.observe(word(R[0], refused=True), RUN, 2, BEGAN) == "confirmed"
     assert held.refused == {R[0], R[1]}
     assert held.confirmed == {R[1]}
     suspicions.check()
@@ -125,7 +125,7 @@ def test_a_vouch_starts_the_timer_anew_and_voids_what_was_said_before() -> None:
     later = Instant(BEGAN + 0.05)
     assert suspicions.vouch(S, 0, R[5], later, is_direct=True)
     assert suspicions.ends_at(held, N) == later + T_MAX
-    assert suspicions.hear(word(R[2]), RUN, 2, later) == "nothing", "a reporter has had its say"
+    assert suspicions.observe(word(R[2]), RUN, 2, later) == "nothing", "a reporter has had its say"
     suspicions.check()
 
 

@@ -46,8 +46,8 @@ def test_the_first_copy_that_everybody_knows_to_be_ready_stays() -> None:
     cluster, copies = returned()
     assert copies.due(cluster.state, NOW) == []
     assert copies.deadline == NEVER
-    copies.hear(N1, frozenset(), NOW)
-    copies.hear(N2, frozenset({NEW}), NOW)
+    copies.observe(N1, frozenset(), NOW)
+    copies.observe(N2, frozenset({NEW}), NOW)
     assert copies.due(cluster.state, NOW) == []
     assert copies.deadline == later(KNOWN_SECONDS)
     assert copies.due(cluster.state, later(KNOWN_SECONDS)) == keep(NEW)
@@ -55,12 +55,12 @@ def test_the_first_copy_that_everybody_knows_to_be_ready_stays() -> None:
 
 def test_the_older_copy_is_not_given_up_for_one_suspicion_of_its_node() -> None:
     cluster, copies = returned()
-    copies.hear(N1, frozenset({OLD}), NOW)
-    copies.hear(N2, frozenset({NEW}), NOW)
-    copies.hear(N1, None, later(1))
+    copies.observe(N1, frozenset({OLD}), NOW)
+    copies.observe(N2, frozenset({NEW}), NOW)
+    copies.observe(N1, None, later(1))
     assert copies.due(cluster.state, later(3)) == []
     assert copies.deadline == later(UNHEARD_SECONDS), "nor is it waited for without end"
-    copies.hear(N1, frozenset({OLD}), later(3))
+    copies.observe(N1, frozenset({OLD}), later(3))
     assert copies.due(cluster.state, later(3 + KNOWN_SECONDS)) == keep(OLD)
 
 
@@ -73,18 +73,18 @@ def test_a_copy_of_an_older_revision_does_not_stay() -> None:
     state = replace(cluster.state, jobs={WEB: replace(job, revision=2, replicas=(revised,))})
     copies = DuplicateResolver()
     copies.follow(ClusterState(), state, NOW)
-    copies.hear(N1, frozenset({OLD}), NOW)
+    copies.observe(N1, frozenset({OLD}), NOW)
     assert copies.due(state, later(60)) == []
-    copies.hear(N2, frozenset({NEW}), NOW)
+    copies.observe(N2, frozenset({NEW}), NOW)
     assert copies.due(state, later(60)) == keep(NEW)
 
 
 def test_of_two_that_are_ready_the_older_one_stays() -> None:
     """The partitioned host still has its model loaded, and its record arrives just after it returns."""
     cluster, copies = returned()
-    copies.hear(N2, frozenset({NEW}), later(-60))
+    copies.observe(N2, frozenset({NEW}), later(-60))
     assert copies.due(cluster.state, later(0.5)) == []
-    copies.hear(N1, frozenset({OLD}), NOW)
+    copies.observe(N1, frozenset({OLD}), NOW)
     assert copies.due(cluster.state, later(KNOWN_SECONDS)) == keep(OLD)
     assert copies.due(cluster.state, later(KNOWN_SECONDS)) == []
     assert copies.due(cluster.state, later(KNOWN_SECONDS + RETRY_SECONDS)) == keep(OLD), (
@@ -97,8 +97,8 @@ def test_of_two_that_are_ready_the_older_one_stays() -> None:
 
 def test_the_word_of_a_node_that_is_not_heard_counts_for_nothing() -> None:
     cluster, copies = returned()
-    copies.hear(N2, frozenset({NEW}), NOW)
-    copies.hear(N2, None, NOW)
+    copies.observe(N2, frozenset({NEW}), NOW)
+    copies.observe(N2, None, NOW)
     assert copies.due(cluster.state, later(100)) == []
 
 
@@ -108,9 +108,9 @@ def test_what_is_to_leave_its_node_does_not_stay_however_ready_it_is() -> None:
     cluster.do(admit("n2"), DrainNode(node=N1))
     cluster.plan()
     copies = followed(cluster)
-    copies.hear(N1, frozenset({OLD}), NOW)
+    copies.observe(N1, frozenset({OLD}), NOW)
     assert copies.due(cluster.state, later(100)) == []
-    copies.hear(N2, frozenset({NEW}), later(100))
+    copies.observe(N2, frozenset({NEW}), later(100))
     assert copies.due(cluster.state, later(200)) == keep(NEW)
 
 
@@ -122,7 +122,7 @@ def test_where_all_copies_are_to_leave_and_there_is_no_other_place_the_one_that_
     cluster.plan()
     cluster.do(DrainNode(node=N2))
     copies = followed(cluster)
-    copies.hear(N1, frozenset({OLD}), NOW)
+    copies.observe(N1, frozenset({OLD}), NOW)
     assert copies.due(cluster.state, later(KNOWN_SECONDS)) == keep(OLD)
     cluster.do(*keep(OLD))
     assert cluster.job().waiting_replicas() == [0]

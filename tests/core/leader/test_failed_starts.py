@@ -33,10 +33,10 @@ def counted(attempt: AttemptId, reason: str, ready_on: NodeId | None = None) -> 
 def test_a_program_that_fails_says_nothing_of_its_node_before_it_is_ready_on_another() -> None:
     cluster, first, second = on_two_nodes()
     starts = FailedStarts()
-    starts.hear(N1, frozenset(), {first: "exit_nonzero"}, NOW)
-    starts.hear(N2, frozenset(), {second: "exit_nonzero"}, NOW)
+    starts.observe(N1, frozenset(), {first: "exit_nonzero"}, NOW)
+    starts.observe(N2, frozenset(), {second: "exit_nonzero"}, NOW)
     assert starts.due(cluster.state, NOW) == []
-    starts.hear(N2, frozenset({second}), {}, NOW)
+    starts.observe(N2, frozenset({second}), {}, NOW)
     assert starts.due(cluster.state, NOW) == [], "not with every word"
     assert starts.due(cluster.state, LATER) == [counted(first, "exit_nonzero", N2)]
 
@@ -44,13 +44,13 @@ def test_a_program_that_fails_says_nothing_of_its_node_before_it_is_ready_on_ano
 def test_a_host_that_cannot_execute_it_is_to_blame_by_itself_and_once() -> None:
     cluster, first, _ = on_two_nodes()
     starts = FailedStarts()
-    starts.hear(N1, frozenset(), {first: "spawn_failed"}, NOW)
+    starts.observe(N1, frozenset(), {first: "spawn_failed"}, NOW)
     (command,) = starts.due(cluster.state, NOW)
     assert command == counted(first, "spawn_failed")
     assert starts.due(cluster.state, LATER) == [command], "should it have come to nothing"
     cluster.do(command)
     assert starts.due(cluster.state, Instant(LATER + 10)) == []
-    starts.hear(N1, frozenset({first}), {}, LATER)
+    starts.observe(N1, frozenset({first}), {}, LATER)
     starts.due(cluster.state, Instant(LATER + 20))
     assert starts.deadline == NEVER
 
@@ -59,5 +59,5 @@ def test_what_a_node_says_of_an_attempt_that_is_not_there_is_passed_over() -> No
     cluster, first, _ = on_two_nodes()
     unknown = {AttemptId(ReplicaId(JobId("j-x"), 0), 1): "spawn_failed", AttemptId(first.replica, 9): "spawn_failed"}
     starts = FailedStarts()
-    starts.hear(N1, frozenset(), unknown, NOW)
+    starts.observe(N1, frozenset(), unknown, NOW)
     assert starts.due(cluster.state, NOW) == []

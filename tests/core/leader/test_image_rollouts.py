@@ -128,14 +128,14 @@ def facts_of(admitted):
 
 def test_a_new_leader_commits_an_engine_at_once_although_it_heard_of_it_before_it_had_a_state():
     cluster, changes, now = cluster_of(admit("n1")), NodeChanges(), node("n1", gpus=0)
-    changes.hear(now.node, facts_of(now), ClusterState(), 0.0)
+    changes.observe(now.node, facts_of(now), ClusterState(), 0.0)
     changes.follow(ClusterState(), cluster.state, 0.0)
     assert changes.due(0.0) == [replace(now, only_if_known=True)]
 
 
 def test_level_0_gets_every_change_but_the_engine_which_follows_the_raise():
     cluster, changes, now = Cluster(admit("n1")), NodeChanges(), node("n1")
-    changes.hear(now.node, facts_of(now), cluster.state, 0.0)
+    changes.observe(now.node, facts_of(now), cluster.state, 0.0)
     (first,) = changes.due(0.0)
     assert first.capabilities == replace(now.capabilities, containers=None)
     for command in (first, RaiseFeatureLevel(level=1, nodes=frozenset({now.node}))):

@@ -46,7 +46,7 @@ class Host:
 
     state: MemberState = "alive"
     answers: bool = True
-    last_word: float = 0.0
+    last_seen: float = 0.0
     is_tcp_impaired: bool = False
 
 
@@ -57,7 +57,7 @@ class World:
         self.now = 1000.0
         self.cluster = Cluster(*(admit(f"n{number}") for number in range(1, count + 1)), *commands)
         self.cluster.plan()
-        self.hosts = {f"n{number}": Host(last_word=self.now) for number in range(2, count + 1)}
+        self.hosts = {f"n{number}": Host(last_seen=self.now) for number in range(2, count + 1)}
         self.outcomes: dict[AttemptId, object] = {}
         self.losses = LossDetector(id_of("n1"), Instant(self.now))
         self.tries: list[ProbeHost] = []
@@ -105,7 +105,7 @@ class World:
                 members={
                     id_of(name): MemberView(
                         state=host.state,
-                        last_word=Instant(host.last_word),
+                        last_seen=Instant(host.last_seen),
                         outcomes=self.outcomes,  # type: ignore[arg-type]
                         is_tcp_impaired=host.is_tcp_impaired,
                     )
@@ -117,7 +117,7 @@ class World:
     def see(self, name: str, state: MemberState, *, answers: bool = False) -> None:
         host = self.hosts[name]
         if host.state == "alive" and state != "alive":
-            host.last_word = self.now
+            host.last_seen = self.now
         host.state, host.answers = state, answers
         self.look()
 
@@ -359,7 +359,7 @@ def test_a_node_that_was_let_in_and_is_not_heard_yet_gets_a_minute() -> None:
     assert not world.tries
     world.step(
         MembersObserved(
-            members={id_of(name): MemberView(state="alive", last_word=Instant(0)) for name in ("n2", "n4", "n5")}
+            members={id_of(name): MemberView(state="alive", last_seen=Instant(0)) for name in ("n2", "n4", "n5")}
         )
     )
     world.go(LOST_AFTER_SECONDS - 8)
@@ -397,10 +397,10 @@ def test_what_was_begun_a_moment_ago_has_a_lease_that_nobody_has_asked_for() -> 
     """A node may start it from current orders until the moment it is cut off."""
     world = World(4, submit(service("one", replicas=4, stop_after_seconds=20, stop_grace_seconds=10)))
     world.go(600)
-    doubted_at = world.now
+    suspected_at = world.now
     world.fall_silent("n3")
     world.go(60)
-    assert world.loss_commands[0][0] >= doubted_at + 1.1 * 30 + 5
+    assert world.loss_commands[0][0] >= suspected_at + 1.1 * 30 + 5
 
 
 # --- firewalls --------------------------------------------------------------------------------------------------------

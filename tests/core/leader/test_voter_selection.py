@@ -87,7 +87,7 @@ class Led:
     def silence(self, node: str) -> None:
         self.silent_since[NodeId(node)] = Instant(self.now - ANSWERS_WITHIN)
 
-    def hear(self, node: str) -> None:
+    def observe(self, node: str) -> None:
         self.silent_since.pop(NodeId(node), None)
 
     def crash(self, node: str, *, is_lost: bool = True) -> None:
@@ -217,7 +217,7 @@ def test_no_voter_is_added_while_another_is_down() -> None:
     led.silence("b")
     assert led.go_on(SILENT_FOR / 2) == []
     assert "while one is down: b" in led.told("d")
-    led.hear("b")
+    led.observe("b")
     assert kinds(led.go_on()) == ["grow", "standbys"]
 
 
@@ -391,7 +391,7 @@ def test_a_voter_that_answers_again_within_the_minute_stays() -> None:
     led = Led(voters="abc", learners="d")
     led.silence("b")
     led.go_on(SILENT_FOR - ANSWERS_WITHIN - 1)
-    led.hear("b")
+    led.observe("b")
     assert led.go_on(SILENT_FOR) == []
 
 
@@ -399,7 +399,7 @@ def test_a_lost_voter_that_is_back_before_anybody_took_its_place_stays() -> None
     led = Led(voters="abc")
     led.crash("b")
     led.go_on(10)
-    led.hear("b")
+    led.observe("b")
     led.set("b", state="alive")
     led.join("d")
     led.go_on(20)
@@ -597,7 +597,7 @@ def test_a_better_standby_takes_the_place_of_one_at_a_time_and_only_when_all_is_
     led.join("g", labels=in_zone("z"))
     led.silence("b")
     assert led.go_on(10) == []
-    led.hear("b")
+    led.observe("b")
     assert led.go_on(60)[0].learners == ids("df")
     assert len(led.done) == 1
     led.caught_up_since[NodeId("f")] = led.now
@@ -667,7 +667,7 @@ def test_a_voter_that_has_lost_its_log_is_given_it_again_where_nobody_else_could
     assert (change.kind, change.voters, change.learners) == ("shrink", ids("a"), ids("bc"))
     pin(change.why)
     led.commit(change)
-    led.hear("c")
+    led.observe("c")
     led.distrusted = ""
     assert kinds(led.go_on(REMOVAL_INTERVAL + CAUGHT_UP_FOR + 1)) == ["grow"]
     assert led.config == Config(voters=ids("abc"))
@@ -719,7 +719,7 @@ def test_who_leaves_gives_up_its_vote_also_where_those_that_could_have_it_are_de
     assert (change.kind, change.voters, change.learners) == ("shrink", ids("a"), ids("b"))
     led.commit(change)
     led.remove("c")
-    led.hear("d")
+    led.observe("d")
     led.set("d", state="alive", is_lost=False)
     assert kinds(led.go_on(REMOVAL_INTERVAL + CAUGHT_UP_FOR + 1)) == ["standbys", "grow"]
     assert led.config == Config(voters=ids("abd"))
@@ -748,7 +748,7 @@ def test_who_leaves_waits_a_moment_for_a_standby_that_is_busy(seconds: float, ki
     led.silence("d")
     led.set("c", state="left")
     led.go_on(seconds)
-    led.hear("d")
+    led.observe("d")
     led.go_on()
     assert led.done[0].kind == kind
 
@@ -819,7 +819,7 @@ class Life:
 
     def well(self, node: NodeId) -> None:
         led = self.led
-        led.hear(node)
+        led.observe(node)
         if led.nodes[node].state != "left":
             led.set(node, state="alive", is_lost=False)
         if led.caught_up_since.get(node) is None:

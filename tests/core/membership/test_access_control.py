@@ -62,7 +62,7 @@ def test_a_removed_node_stays_connected_only_for_the_grace_period() -> None:
     access = access_with(BOTH)
     assert access.set_registry(ALONE, LATER, 1.0) == [
         ForgetAddresses(frozenset({PEER})),
-        SetRegistry(nodes=frozenset(ALONE), parting=frozenset({PEER})),
+        SetRegistry(nodes=frozenset(ALONE), in_leave_grace=frozenset({PEER})),
     ]
     assert access.expire(0.9 + LEAVE_GRACE_SECONDS) == []
     assert access.admit_link(PEER, KNOWN, is_leader=True)

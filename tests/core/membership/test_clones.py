@@ -11,7 +11,7 @@ from gpulayer.model.member import RESTARTING, Member, Run
 
 HOME, ELSEWHERE = Address("10.0.0.1", 7451), Address("10.0.0.2", 7451)
 FIRST, SECOND = Run(NodeId("n-1"), 1, 1), Run(NodeId("n-1"), 2, 2)
-KNOWN = Member(run=FIRST, incarnation=0, state="alive", addresses=(HOME,), heard_at=5.0)
+KNOWN = Member(run=FIRST, incarnation=0, state="alive", addresses=(HOME,), last_seen_at=5.0)
 
 
 def test_a_new_run_at_another_address_may_be_a_clone() -> None:

@@ -74,11 +74,11 @@ class World:
         self.follower = OrderSubscriber(None)
         self.tell(self.leading, StateAdvanced(state=self.cluster.state))
         self.tell(self.leading, TermStarted(term=self.term))
-        self.hear(Tick())
+        self.observe(Tick())
 
     # --- components -------------------------------------------------------------------------------------------
 
-    def hear(self, event: SubscriberEvent) -> None:
+    def observe(self, event: SubscriberEvent) -> None:
         for effect in self.follower.step(event, Instant(self.now)):
             self.perform(effect)
         self.follower.check()
@@ -123,13 +123,13 @@ class World:
         self.cut()
         # It may also connect to a non-leader, until it learns better.
         self.reached = self.rng.choice([self.leading, *LEADERS])
-        self.hear(LeaderReached(node=self.reached))
+        self.observe(LeaderReached(node=self.reached))
 
     def cut(self) -> None:
         if self.reached is not None:
             gone, self.reached = self.reached, None
             self.to_node, self.to_leader = [], []
-            self.hear(LeaderUnreached())
+            self.observe(LeaderUnreached())
             self.tell(gone, NodeGone(node=HERE))
 
     def deliver(self) -> None:
@@ -144,24 +144,24 @@ class World:
             if self.to_node and self.reached is not None:
                 said = self.to_node.pop(0)
                 assert not isinstance(said, ReportAnswered)
-                self.hear(FromLeader(node=self.reached, message=said))
+                self.observe(FromLeader(node=self.reached, message=said))
                 if isinstance(said, ReturnWanted):
                     back = Reconcile(node=HERE, generation=said.generation, found=())
                     self.commit(lambda _, back=back: back)  # type: ignore[misc]
                 if self.rng.random() < 0.2:
-                    self.hear(FromLeader(node=self.reached, message=said))  # duplicate
+                    self.observe(FromLeader(node=self.reached, message=said))  # duplicate
 
     def write(self) -> None:
         if self.writing:
             self.disk = self.writing.pop()
-            self.hear(OrdersPersisted(stamp=self.disk.stamp))
+            self.observe(OrdersPersisted(stamp=self.disk.stamp))
 
     def restart(self) -> None:
         self.cut()
         self.writing = []
         held = self.disk.stamp if self.disk is not None else OrderStamp(0, 0, 0)
         self.follower, self.acted, self.highest = OrderSubscriber(self.disk), None, held
-        self.hear(Tick())
+        self.observe(Tick())
         assert self.acted is not None
         assert not self.acted[1], "current after a start"
 
@@ -185,11 +185,11 @@ class World:
             if self.books[leader].deadline <= self.now:
                 self.tell(leader, Tick())
         if self.follower.deadline <= self.now:
-            self.hear(Tick())
+            self.observe(Tick())
 
     def pause(self) -> None:
         self.now += 2.0
-        self.hear(Paused(seconds=2.0))
+        self.observe(Paused(seconds=2.0))
         assert self.acted is not None
         assert not self.acted[1]
 
@@ -213,7 +213,7 @@ def test_a_node_is_never_taken_back_and_right_in_the_end(history: list[Act], see
     world.tell(old, LeadershipLost(leader=world.leading))
     world.cut()
     world.reached = world.leading
-    world.hear(LeaderReached(node=world.leading))
+    world.observe(LeaderReached(node=world.leading))
     for _ in range(40):
         world.deliver()
         world.write()

@@ -61,9 +61,9 @@ class Node:
         self.follower = OrderSubscriber(kept)
         self.now = 50.0
         self.effects: list[SubscriberEffect] = []
-        self.hear(Tick())
+        self.observe(Tick())
 
-    def hear(self, event: SubscriberEvent) -> list[SubscriberEffect]:
+    def observe(self, event: SubscriberEvent) -> list[SubscriberEffect]:
         self.effects = self.follower.step(event, Instant(self.now))
         self.follower.check()
         return self.effects
@@ -71,21 +71,21 @@ class Node:
     def say(
         self, message: Orders | OrdersDelta | OrdersConfirmed | OrdersDenied, node: NodeId = LEADER
     ) -> list[SubscriberEffect]:
-        return self.hear(FromLeader(node=node, message=message))
+        return self.observe(FromLeader(node=node, message=message))
 
     def wait(self, seconds: float) -> list[SubscriberEffect]:
         """Run the due ticks, and return their effects."""
         end, told = self.now + seconds, list[SubscriberEffect]()
         while self.follower.deadline <= end:
             self.now = max(self.now, self.follower.deadline)
-            told += self.hear(Tick())
+            told += self.observe(Tick())
         self.now, self.effects = end, told
         return told
 
     def write(self) -> list[SubscriberEffect]:
         """Complete the pending write."""
         [wanted] = self.asked(Persist)
-        return self.hear(OrdersPersisted(stamp=wanted.stamp))
+        return self.observe(OrdersPersisted(stamp=wanted.stamp))
 
     def asked(self, kind: type[E]) -> list[E]:
         return [effect for effect in self.effects if isinstance(effect, kind)]
@@ -101,7 +101,7 @@ class Node:
 
     def follow(self, *orders: Order, stamp: OrderStamp) -> None:
         """Connect, answer and persist."""
-        self.hear(LeaderReached(node=LEADER))
+        self.observe(LeaderReached(node=LEADER))
         self.answer(*orders, stamp=stamp)
         self.write()
         assert self.told == FollowOrders(orders=orders, is_current=True)
@@ -120,13 +120,13 @@ def test_a_node_that_never_heard_anything_says_so_and_asks_nobody() -> None:
 
 def test_orders_are_durable_before_anybody_acts_on_them() -> None:
     node = Node()
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     assert node.effects == [ToLeader(node=LEADER, message=OrdersAsked(serial=1, heard=OrderStamp(0, 0, 0)))]
     node.answer(A, stamp=at(7), registry=(LEADER, HERE))
     assert node.asked(Persist) == [Persist(stamp=at(7), orders=(A,), registry=(LEADER, HERE))]
     assert node.asked(RegistryLearned) == [RegistryLearned(nodes=frozenset({LEADER, HERE}), stamp=at(7))]
     assert node.told is None
-    node.hear(OrdersPersisted(stamp=at(7)))
+    node.observe(OrdersPersisted(stamp=at(7)))
     assert node.effects == [
         ToLeader(node=LEADER, message=OrdersHeard(stamp=at(7))),
         FollowOrders(orders=(A,), is_current=True),
@@ -135,7 +135,7 @@ def test_orders_are_durable_before_anybody_acts_on_them() -> None:
 
 def test_it_asks_every_second_until_it_is_answered() -> None:
     node = Node()
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     node.wait(3.5)
     assert node.serials == [1, 1, 1]
     node.answer(A, stamp=at(7))
@@ -150,7 +150,7 @@ def test_what_was_kept_is_followed_after_a_restart_but_is_not_current() -> None:
         RegistryLearned(nodes=frozenset({LEADER}), stamp=at(7)),
         FollowOrders(orders=(A,), is_current=False),
     ]
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     node.answer(A, stamp=at(7), registry=(LEADER,))
     # The orders only became current, and are already durable.
     assert node.effects == [FollowOrders(orders=(A,), is_current=True)]
@@ -160,7 +160,7 @@ def test_what_was_kept_is_followed_after_a_restart_but_is_not_current() -> None:
 def test_orders_from_below_the_highest_stamp_are_refused_also_after_a_restart(lower: OrderStamp) -> None:
     """A stale leader, or a voter restored from a backup, must not start anything."""
     node = Node(ReceivedOrders(stamp=at(7, term=2), orders=(A,)))
-    node.hear(LeaderReached(node=OTHER))
+    node.observe(LeaderReached(node=OTHER))
     node.say(Orders(serial=1, stamp=lower, orders=(B,)), node=OTHER)
     assert node.effects == []
     assert "ignoring" in node.follower.refused
@@ -186,14 +186,14 @@ def test_a_delta_changes_what_it_names_and_is_durable_first() -> None:
 def test_an_answer_tells_how_late_the_registry_is_also_where_it_has_not_changed() -> None:
     """A node may have joined and been removed while this one was away."""
     node = Node(ReceivedOrders(stamp=at(7), registry=(LEADER, HERE)))
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     node.answer(stamp=at(20), registry=(LEADER, HERE))
     assert node.asked(RegistryLearned) == [RegistryLearned(nodes=frozenset({LEADER, HERE}), stamp=at(20))]
 
 
 def test_the_registry_follows_without_being_sent_whole() -> None:
     node = Node()
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     node.answer(stamp=at(7), registry=(LEADER, HERE))
     node.write()
     node.say(OrdersDelta(after=at(7), stamp=at(8), admitted=(OTHER,), removed=(HERE,)))
@@ -254,7 +254,7 @@ def test_deltas_that_waited_in_a_buffer_are_not_acted_on_after_a_pause() -> None
     node = Node()
     node.follow(A, stamp=at(7))
     node.now += 2.0
-    node.hear(Paused(seconds=2.0))
+    node.observe(Paused(seconds=2.0))
     assert node.told == FollowOrders(orders=(A,), is_current=False)
     serial = node.serials
     node.say(OrdersDelta(after=at(7), stamp=at(9), changed=(B,)))
@@ -268,16 +268,16 @@ def test_deltas_that_waited_in_a_buffer_are_not_acted_on_after_a_pause() -> None
 def test_a_short_pause_is_no_reason_to_ask() -> None:
     node = Node()
     node.follow(A, stamp=at(7))
-    assert node.hear(Paused(seconds=0.8)) == []
+    assert node.observe(Paused(seconds=0.8)) == []
     assert node.follower.is_current
 
 
 def test_a_link_that_comes_back_within_the_time_is_no_lapse_but_asked_over() -> None:
     node = Node()
     node.follow(A, stamp=at(7))
-    assert node.hear(LeaderUnreached()) == []
+    assert node.observe(LeaderUnreached()) == []
     node.now += 1.0
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     assert node.told is None
     assert len(node.serials) == 1
     node.now += 1.0
@@ -289,7 +289,7 @@ def test_a_link_that_comes_back_within_the_time_is_no_lapse_but_asked_over() -> 
 def test_without_a_leader_what_runs_is_looked_after_and_nobody_is_asked() -> None:
     node = Node()
     node.follow(A, stamp=at(7))
-    node.hear(LeaderUnreached())
+    node.observe(LeaderUnreached())
     node.wait(60.0)
     assert node.effects == [FollowOrders(orders=(A,), is_current=False)]
     assert node.follower.deadline == NEVER
@@ -307,7 +307,7 @@ def test_a_leader_that_does_not_lead_any_more_is_asked_again_after_a_second() ->
 def test_the_next_leader_is_believed_and_the_last_one_is_not_any_more() -> None:
     node = Node()
     node.follow(A, stamp=at(7))
-    node.hear(LeaderReached(node=OTHER))
+    node.observe(LeaderReached(node=OTHER))
     node.say(Orders(serial=2, stamp=at(8, term=2), orders=(B,)), node=OTHER)
     node.write()
     assert node.told == FollowOrders(orders=(B,), is_current=True)
@@ -317,16 +317,16 @@ def test_the_next_leader_is_believed_and_the_last_one_is_not_any_more() -> None:
 
 def test_while_the_disk_is_busy_what_comes_is_written_at_once_afterwards() -> None:
     node = Node()
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     node.answer(A, stamp=at(7))
     for index in (8, 9, 10):
         node.say(OrdersDelta(after=at(index - 1), stamp=at(index), changed=(order(f"x{index}"),)))
         assert node.asked(Persist) == []
-    node.hear(OrdersPersisted(stamp=at(7)))
+    node.observe(OrdersPersisted(stamp=at(7)))
     assert node.told == FollowOrders(orders=(A,), is_current=True)
     [wanted] = node.asked(Persist)
     assert (wanted.stamp, len(wanted.orders)) == (at(10), 4)
-    node.hear(OrdersPersisted(stamp=at(10)))
+    node.observe(OrdersPersisted(stamp=at(10)))
     assert node.told == FollowOrders(orders=wanted.orders, is_current=True)
 
 
@@ -334,26 +334,26 @@ def test_what_was_on_its_way_to_the_disk_before_the_answer_is_not_current() -> N
     node = Node()
     node.follow(A, stamp=at(7))
     node.say(OrdersDelta(after=at(7), stamp=at(8), changed=(B,)))
-    node.hear(Paused(seconds=5.0))
+    node.observe(Paused(seconds=5.0))
     node.answer(C, stamp=at(9))
-    node.hear(OrdersPersisted(stamp=at(8)))
+    node.observe(OrdersPersisted(stamp=at(8)))
     assert node.told == FollowOrders(orders=(A, B), is_current=False)
-    node.hear(OrdersPersisted(stamp=at(9)))
+    node.observe(OrdersPersisted(stamp=at(9)))
     assert node.told == FollowOrders(orders=(C,), is_current=True)
 
 
 def test_orders_that_became_durable_too_late_are_told_as_not_current() -> None:
     node = Node()
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     node.answer(A, stamp=at(7))
     node.wait(CURRENT_SECONDS)
-    node.hear(OrdersPersisted(stamp=at(7)))
+    node.observe(OrdersPersisted(stamp=at(7)))
     assert node.told == FollowOrders(orders=(A,), is_current=False)
 
 
 def test_after_damage_equal_orders_are_written_again() -> None:
     node = Node(ReceivedOrders(stamp=at(0), orders=(), is_whole=False))
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     node.answer(stamp=at(0))
     assert node.told is None
     node.write()
@@ -363,7 +363,7 @@ def test_after_damage_equal_orders_are_written_again() -> None:
 def test_an_answer_in_parts_is_acted_on_when_all_are_here() -> None:
     """With only some parts, the node would stop the other parts' replicas as leftovers."""
     node = Node()
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     parts = [
         Orders(serial=1, stamp=at(7), orders=(each,), registry=(LEADER,) if part == 0 else (), part=part, parts=3)
         for part, each in enumerate((A, B, C))
@@ -379,7 +379,7 @@ def test_an_answer_in_parts_is_acted_on_when_all_are_here() -> None:
 
 def test_parts_of_two_answers_are_not_mixed() -> None:
     node = Node()
-    node.hear(LeaderReached(node=LEADER))
+    node.observe(LeaderReached(node=LEADER))
     node.say(Orders(serial=1, stamp=at(7), orders=(A,), part=0, parts=2))
     node.say(Orders(serial=1, stamp=at(8), orders=(B,), part=1, parts=2))
     assert node.effects == []

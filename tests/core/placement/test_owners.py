@@ -332,7 +332,7 @@ def test_plans_are_deterministic_within_the_quotas_and_can_be_checked_by_their_p
         prefix = warm.plan(cluster.state, {}, why_of=(), placements_max=3).placements
         assert prefix == made.placements[: len(prefix)]
         for place, placed in enumerate(made.placements):
-            verdicts = warm.said_to(placed.job, cluster.state, {}, placed_before=place)
+            verdicts = warm.verdicts_for(placed.job, cluster.state, {}, placed_before=place)
             is_gang = cluster.job(placed.job).spec.nodes
             assert is_gang or any(each.node == placed.node and each.score for each in verdicts)
         reasons = warm.waiting_reasons(cluster.state, {})

@@ -31,7 +31,7 @@ from gpulayer.core.placement.refusal import (
     summary,
     waiting_reason,
 )
-from gpulayer.core.placement.score import told
+from gpulayer.core.placement.score import describe_score
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.ids import JobId, NodeId
 from gpulayer.model.node import excluded_by
@@ -387,7 +387,7 @@ def test_explain_says_per_node_where_a_replica_is_and_could_be() -> None:
     assert (first.is_placed, first.node) == (True, "n-n1")
     here, there = first.verdicts
     assert here.score is not None
-    pin(told(here.score))
+    pin(describe_score(here.score))
     assert there.refusal is not None
     pin(explain(there.refusal))
     assert (third.is_placed, third.node, len(third.verdicts)) == (False, None, 2)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gpulayer.core.replica import command_lint
-from gpulayer.core.replica.reasons import left_in_background, reason_for_exit, told
+from gpulayer.core.replica.reasons import describe_exit, left_in_background, reason_for_exit
 from gpulayer.core.replica.shell_line import read
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Exit
@@ -235,7 +235,7 @@ def test_what_was_left_in_the_background_is_said_with_what_started_it() -> None:
     pin(reason.text)
     pin(reason.hint)
     service = job("sh -c 'python3 serve.py &'")
-    words = told(end, reason_for_exit(end, service, "web"))
+    words = describe_exit(end, reason_for_exit(end, service, "web"))
     pin(words)
     assert command_lint.after_exit(job("sh -c 'a & exit 0'", "batch"), Exit(run=1, code=0)) is None
 

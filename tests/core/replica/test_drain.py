@@ -26,7 +26,7 @@ WITHDRAWN = Withdrawn(reason=MOVED, drain_seconds=60.0)
 def draining(connections: int) -> Story:
     story = Story(service(expose=True))
     story.ready()
-    story.hear(WITHDRAWN, ConnectionsCounted(run=1, count=connections))
+    story.observe(WITHDRAWN, ConnectionsCounted(run=1, count=connections))
     return story
 
 
@@ -60,11 +60,11 @@ def test_a_replica_on_a_failed_gpu_does_not_drain() -> None:
 def test_the_only_replica_is_unlisted_at_once_and_stopped_when_its_connections_have_closed() -> None:
     story = draining(2)
     story.wait(50.0)
-    story.hear(WITHDRAWN)
+    story.observe(WITHDRAWN)
     assert (story.status.state, story.status.endpoint, stops(story)) == ("stopping", None, [])
     assert story.status.reason.code == "draining"
     pin(story.status.reason.text)
-    story.hear(ConnectionsCounted(run=1, count=0))
+    story.observe(ConnectionsCounted(run=1, count=0))
     assert stops(story) == ["moved"]
 
 
@@ -89,16 +89,16 @@ def test_the_timeout_ends_a_drain_with_an_event() -> None:
 def test_a_cancel_or_a_shorter_timeout_ends_a_drain(again: Withdrawn) -> None:
     story = draining(1)
     story.wait(10.0)
-    story.hear(again)
+    story.observe(again)
     assert stops(story) == [again.reason.code]
 
 
 def test_an_unready_run_drains_and_a_loading_one_does_not() -> None:
     unready, loading = Story(service(expose=True)), Story(service(expose=True))
     unready.ready()
-    unready.hear(ListenerMissing(run=1, reason=Reason(code="too_busy")), WITHDRAWN)
+    unready.observe(ListenerMissing(run=1, reason=Reason(code="too_busy")), WITHDRAWN)
     loading.start()
-    loading.hear(WITHDRAWN)
+    loading.observe(WITHDRAWN)
     assert (stops(unready), stops(loading)) == ([], ["moved"])
 
 

@@ -16,7 +16,7 @@ def ordered(spec, held):
 
 
 def change(story, held):
-    story.hear(msg.OrderAmended(order=ordered(story.life.spec, held)), msg.RestartRequested(serial=1))
+    story.observe(msg.OrderAmended(order=ordered(story.life.spec, held)), msg.RestartRequested(serial=1))
 
 
 def held_story(**spec):
@@ -24,7 +24,7 @@ def held_story(**spec):
     story.start()
     change(story, held=True)
     assert [stop.why for stop in story.asked(msg.StopRun)] == ["held"]
-    story.hear(msg.RunExited(exit=Exit(run=1, signal=15, ended_by="stop:held")), msg.TreeGone(run=1))
+    story.observe(msg.RunExited(exit=Exit(run=1, signal=15, ended_by="stop:held")), msg.TreeGone(run=1))
     assert story.asked(msg.SetHold) == [msg.SetHold(run=1, held=True)]
     return story
 
@@ -32,18 +32,18 @@ def held_story(**spec):
 @pytest.mark.parametrize("policy", [{}, {"restart": "never"}, {"max_restarts": 0}])
 def test_a_hold_lasts_until_the_release_and_counts_no_restart(policy):
     story = held_story(**policy)
-    assert story.wait(3600) == story.hear(msg.TreeGone(run=1)) == []
+    assert story.wait(3600) == story.observe(msg.TreeGone(run=1)) == []
     assert (story.status.state, story.status.reason.code, story.status.endpoint) == ("unready", "held", None)
     change(story, held=False)
     assert story.effects == [msg.SetHold(run=1, held=False)]
-    story.hear(msg.TreeGone(run=1))
+    story.observe(msg.TreeGone(run=1))
     assert [(start.run, start.restarts) for start in story.asked(msg.StartRun)] == [(2, 0)]
 
 
 def test_a_hold_during_a_backoff_starts_no_run_and_clears_the_crash_loop():
     story = Story(service())
     story.start()
-    story.hear(msg.RunExited(exit=Exit(run=1, code=1)), msg.TreeGone(run=1))
+    story.observe(msg.RunExited(exit=Exit(run=1, code=1)), msg.TreeGone(run=1))
     change(story, held=True)
     assert not story.asked(msg.StartRun)
     assert (story.status.reason.code, story.status.streaks, story.status.start_failed) == ("held", Streaks(), "")
@@ -52,10 +52,10 @@ def test_a_hold_during_a_backoff_starts_no_run_and_clears_the_crash_loop():
 @pytest.mark.parametrize("end", ["cancel", "timeout"])
 def test_the_resources_are_released_only_after_the_sessions_have_ended(end):
     story = held_story(timeout_seconds=60.0)
-    story.hear(msg.Withdrawn(reason=CANCELLED)) if end == "cancel" else story.wait(60)
+    story.observe(msg.Withdrawn(reason=CANCELLED)) if end == "cancel" else story.wait(60)
     assert story.asked(msg.SetHold) == [msg.SetHold(run=1, held=False)]
     assert not lifecycle.is_over(story.life)
-    story.hear(msg.TreeGone(run=1))
+    story.observe(msg.TreeGone(run=1))
     assert lifecycle.is_over(story.life)
 
 

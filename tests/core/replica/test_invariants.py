@@ -140,12 +140,12 @@ class World(RuleBasedStateMachine):
         self.waiting: dict[ReplicaId, AttemptId] = {}
         """Refused replicas that may be placed again."""
         self.submitted = 0
-        self.hear(OrdersChanged(orders=()))
-        self.hear(AttemptsFound(found=()))
+        self.observe(OrdersChanged(orders=()))
+        self.observe(AttemptsFound(found=()))
 
     # --- the agent and its effects ------------------------------------------------------------------------------
 
-    def hear(self, event: AgentEvent) -> None:
+    def observe(self, event: AgentEvent) -> None:
         for told in self.agent.step(event, Instant(self.now)):
             host = self.hosts.setdefault(told.attempt, Host())
             if isinstance(event, OrdersChanged) and not self.is_current:
@@ -243,11 +243,11 @@ class World(RuleBasedStateMachine):
     def orders_changed(self) -> None:
         if self.is_current:
             self.heard = dict(self.log)
-            self.hear(OrdersChanged(orders=tuple(self.log.values())))
+            self.observe(OrdersChanged(orders=tuple(self.log.values())))
 
     def orders_lapse(self) -> None:
         self.is_current = False
-        self.hear(OrdersChanged(orders=tuple(self.heard.values()), is_current=False))
+        self.observe(OrdersChanged(orders=tuple(self.heard.values()), is_current=False))
 
     def orders_are_current(self) -> None:
         self.is_current = True
@@ -319,7 +319,7 @@ class World(RuleBasedStateMachine):
         picked = self.pick(number)
         if picked is not None and picked[1].draining_since is not None:
             picked[1].connections = count
-            self.hear(AttemptEvent(attempt=picked[0], event=ConnectionsCounted(run=picked[1].run, count=count)))
+            self.observe(AttemptEvent(attempt=picked[0], event=ConnectionsCounted(run=picked[1].run, count=count)))
 
     def request_restart(self, number: int) -> None:
         picked = self.pick(number)
@@ -492,7 +492,7 @@ class World(RuleBasedStateMachine):
                     host.listed_run = None
                 case _:
                     pass
-            self.hear(AttemptEvent(attempt=attempt, event=event))
+            self.observe(AttemptEvent(attempt=attempt, event=event))
 
     def all_is_quick(self, number: int, listens: bool) -> None:
         """Deliver all messages in both directions, and optionally make the run listen."""
@@ -507,7 +507,7 @@ class World(RuleBasedStateMachine):
     def time_passes(self, seconds: float) -> None:
         self.now += seconds
         if self.agent.deadline <= self.now:
-            self.hear(Tick())
+            self.observe(Tick())
             assert self.agent.deadline > self.now, "a Tick leaves nothing undone"
 
     # --- the daemon ----------------------------------------------------------------------------------------------
@@ -535,10 +535,10 @@ class World(RuleBasedStateMachine):
         told: list[AgentEvent] = [orders, AttemptsFound(found=found)] if orders_first else [AttemptsFound(found=found)]
         for event in told:
             assert not self.hosts or not any(host.requests for host in self.hosts.values()), "with half of the picture"
-            self.hear(event)
+            self.observe(event)
         if not orders_first:
             assert not any(host.requests for host in self.hosts.values()), "with half of the picture"
-            self.hear(orders)
+            self.observe(orders)
 
     def found(self, attempt: AttemptId, host: Host) -> FoundAttempt:
         last = None

@@ -117,7 +117,7 @@ class Story:
     def status(self) -> ReplicaStatus:
         return lifecycle.status(self.life)
 
-    def hear(self, *events: ReplicaEvent) -> list[ReplicaEffect]:
+    def observe(self, *events: ReplicaEvent) -> list[ReplicaEffect]:
         """Deliver events and return their effects, which are also appended to `effects`."""
         self.effects = []
         for event in events:
@@ -131,7 +131,7 @@ class Story:
         until, effects = self.now + seconds, []
         while (due := lifecycle.deadline(self.life)) <= until:
             self.now = max(self.now, due)
-            effects += self.hear(Tick())
+            effects += self.observe(Tick())
         self.now = until
         self.effects = effects
         return effects
@@ -146,21 +146,21 @@ class Story:
         """Report that the requested run has started."""
         run, self.started = self.life.run, self.now
         told: dict[str, Any] = dict(run=run, pid=100 + run, port=20000 + run, at_utc=self.utc)
-        self.hear(RunStarted(**(told | changes)))
+        self.observe(RunStarted(**(told | changes)))
 
     def ready(self) -> None:
         self.start()
-        self.hear(ListenerFound(run=self.life.run, at_utc=self.utc))
+        self.observe(ListenerFound(run=self.life.run, at_utc=self.utc))
 
     def exit(self, code: int | None = None, *, after: float = 0.3, **changes: Any) -> list[ReplicaEffect]:
         """Report that the run's process exits `after` seconds from now."""
         self.now += after
         uptime = self.now - self.started
         ended = Exit(run=self.life.run, code=code, ended_at_utc=self.utc, uptime_seconds=uptime, **changes)
-        return self.hear(RunExited(exit=ended))
+        return self.observe(RunExited(exit=ended))
 
     def gone(self) -> list[ReplicaEffect]:
-        return self.hear(TreeGone(run=self.life.run))
+        return self.observe(TreeGone(run=self.life.run))
 
     def crash(self, code: int | None = 1, **changes: Any) -> None:
         """Simulate a whole run: start, exit and TreeGone."""
@@ -185,7 +185,7 @@ def test_a_service_is_ready_and_listed_when_its_own_process_listens() -> None:
     assert (story.status.state, story.status.endpoint, story.status.port) == ("starting", None, 20001)
     assert story.status.reason is not None
     assert story.status.reason.code == "not_listening"
-    story.hear(ListenerFound(run=1, at_utc=story.utc))
+    story.observe(ListenerFound(run=1, at_utc=story.utc))
     assert story.status.state == "ready"
     assert story.status.endpoint == Endpoint(address="10.0.0.5", port=20001)
     assert story.status.ready_since_utc == story.utc
@@ -194,10 +194,10 @@ def test_a_service_is_ready_and_listed_when_its_own_process_listens() -> None:
 def test_an_endpoint_is_withdrawn_in_the_step_that_hears_that_nobody_listens_any_more() -> None:
     story = Story(service())
     story.ready()
-    story.hear(ListenerMissing(run=1, reason=Reason(code="not_listening", text="port 20001 was closed")))
+    story.observe(ListenerMissing(run=1, reason=Reason(code="not_listening", text="port 20001 was closed")))
     assert (story.status.state, story.status.endpoint) == ("unready", None)
     assert story.announced() == ["replica.unready"]
-    story.hear(ListenerFound(run=1, at_utc=story.utc))
+    story.observe(ListenerFound(run=1, at_utc=story.utc))
     assert (story.status.state, story.status.endpoint is None) == ("ready", False)
     assert story.asked(StartRun) == story.asked(StopRun) == []
 
@@ -206,12 +206,12 @@ def test_an_endpoint_is_withdrawn_in_the_step_that_hears_that_nobody_listens_any
 def test_a_service_that_loads_is_told_apart_from_one_that_will_never_be_found(code: str) -> None:
     story = Story(service())
     story.start()
-    story.hear(ListenerMissing(run=1, reason=Reason(code="not_listening")))
+    story.observe(ListenerMissing(run=1, reason=Reason(code="not_listening")))
     assert story.announced() == []
     trouble = Reason(code=code, text="it listens on 127.0.0.1:8000")
-    story.hear(ListenerMissing(run=1, reason=trouble))
+    story.observe(ListenerMissing(run=1, reason=trouble))
     assert story.announced() == ["replica.port_trouble"]
-    story.hear(ListenerMissing(run=1, reason=trouble))
+    story.observe(ListenerMissing(run=1, reason=trouble))
     assert story.announced() == []  # once is enough
     assert (story.status.state, story.status.reason) == ("starting", trouble)
 
@@ -231,7 +231,7 @@ def test_a_run_that_is_not_ready_in_time_is_stopped_and_restarted_with_its_cause
     story = Story(service(start_timeout_seconds=60.0, restart="on_failure"))
     story.start()
     elsewhere = Reason(code="listens_elsewhere", text="it listens on 127.0.0.1:8000")
-    story.hear(ListenerMissing(run=1, reason=elsewhere))
+    story.observe(ListenerMissing(run=1, reason=elsewhere))
     story.wait(59.0)
     assert story.asked(StopRun) == []
     story.wait(1.0)
@@ -254,7 +254,7 @@ def test_a_run_that_is_not_ready_in_time_is_stopped_and_restarted_with_its_cause
 def test_a_service_that_was_ready_is_not_ended_for_its_start_timeout() -> None:
     story = Story(service(start_timeout_seconds=60.0))
     story.ready()
-    story.hear(ListenerMissing(run=1, reason=Reason(code="not_listening")))
+    story.observe(ListenerMissing(run=1, reason=Reason(code="not_listening")))
     assert story.wait(600.0) == []
 
 
@@ -365,7 +365,7 @@ def test_always_with_restarts_used_up_has_succeeded_if_its_last_exit_was_zero() 
 def test_a_start_that_fails_is_tried_again_because_a_missing_program_may_come_back() -> None:
     story = Story(service(restart="on_failure"))
     missing = Reason(code="bad_command", text="serve: not found")
-    story.hear(StartFailed(run=1, reason=missing, at_utc=story.utc))
+    story.observe(StartFailed(run=1, reason=missing, at_utc=story.utc))
     assert story.status.state == "backing_off"
     assert story.status.reason is not None
     assert story.status.reason.code == "bad_command"
@@ -377,7 +377,7 @@ def test_a_start_that_fails_is_tried_again_because_a_missing_program_may_come_ba
 def test_a_service_says_why_it_was_never_ready_and_nothing_of_it_once_it_was() -> None:
     """This counts against the node, so a failure after serving must not be reported as a failed start."""
     story = Story(service())
-    story.hear(StartFailed(run=1, reason=Reason(code="spawn_failed"), at_utc=story.utc))
+    story.observe(StartFailed(run=1, reason=Reason(code="spawn_failed"), at_utc=story.utc))
     assert story.status.start_failed == "spawn_failed"
     story.wait(1.0)
     assert story.status.start_failed == "spawn_failed", "a new run has not shown yet that it is better"
@@ -399,7 +399,7 @@ def test_a_service_whose_lease_is_over_starts_soon_after_its_node_hears_the_lead
     pin(story.status.reason.text)  # neither the host nor the shim was down
     story.wait(4.0)
     for run in range(2, 20):
-        story.hear(StartFailed(run=run, reason=no_orders, at_utc=story.utc))
+        story.observe(StartFailed(run=run, reason=no_orders, at_utc=story.utc))
         assert story.status.state == "backing_off"
         assert story.status.start_failed == ""
         story.wait(4.0)
@@ -411,7 +411,7 @@ def test_a_service_whose_lease_is_over_starts_soon_after_its_node_hears_the_lead
 def test_a_start_that_fails_without_a_restart_is_the_end_with_its_own_reason(spec: JobSpec) -> None:
     story = Story(spec)
     missing = Reason(code="bad_workdir", text="/data is no directory")
-    story.hear(StartFailed(run=1, reason=missing, at_utc=story.utc))
+    story.observe(StartFailed(run=1, reason=missing, at_utc=story.utc))
     [report] = story.asked(Report)
     assert (report.outcome.result, report.outcome.reason, report.released) == ("failed", missing, True)
     assert story.effects[-1] == Discard()
@@ -503,7 +503,7 @@ def test_a_service_that_daemonises_itself_is_warned_about_while_it_restarts() ->
 def test_a_withdrawn_replica_is_stopped_its_way_and_released_when_nothing_is_left() -> None:
     story = Story(service(stop_signal="INT", stop_grace_seconds=30.0))
     story.ready()
-    story.hear(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=CANCELLED))
     assert story.asked(StopRun) == [StopRun(run=1, signal="INT", grace_seconds=30.0, why="cancelled")]
     assert (story.status.state, story.status.reason, story.status.endpoint) == ("stopping", CANCELLED, None)
     story.exit(0, ended_by="stop:cancelled")
@@ -518,9 +518,9 @@ def test_a_replica_that_another_one_takes_over_from_is_listed_no_more_before_it_
     replaced = Reason(code="replaced", text="another copy of it is ready on n2")
     story = Story(service())
     story.ready()
-    assert story.hear(Withdrawn(reason=replaced)) == []
+    assert story.observe(Withdrawn(reason=replaced)) == []
     assert (story.status.state, story.status.reason, story.status.endpoint) == ("stopping", replaced, None)
-    assert story.hear(Withdrawn(reason=replaced)) == []
+    assert story.observe(Withdrawn(reason=replaced)) == []
     story.wait(UNLISTED_SECONDS)
     assert [stop.why for stop in story.asked(StopRun)] == ["replaced"]
     story.exit(0, ended_by="stop:replaced")
@@ -531,15 +531,15 @@ def test_a_replica_that_another_one_takes_over_from_is_listed_no_more_before_it_
 def test_a_cancel_does_not_wait_for_those_who_ask_elsewhere() -> None:
     story = Story(service())
     story.ready()
-    story.hear(Withdrawn(reason=Reason(code="replaced")))
-    story.hear(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=Reason(code="replaced")))
+    story.observe(Withdrawn(reason=CANCELLED))
     assert [stop.why for stop in story.asked(StopRun)] == ["cancelled"]
 
 
 def test_one_that_ends_before_it_is_told_to_is_told_nothing() -> None:
     story = Story(service())
     story.ready()
-    story.hear(Withdrawn(reason=Reason(code="replaced")))
+    story.observe(Withdrawn(reason=Reason(code="replaced")))
     story.exit(1)
     assert story.wait(60.0) == []
     story.gone()
@@ -550,7 +550,7 @@ def test_one_that_ends_before_it_is_told_to_is_told_nothing() -> None:
 def test_withdrawn_while_backing_off_ends_at_once() -> None:
     story = Story(service())
     story.crash(1)
-    story.hear(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=CANCELLED))
     assert [report.released for report in story.asked(Report)] == [True]
     assert story.asked(StopRun) == []
     assert story.wait(60.0) == []
@@ -560,7 +560,7 @@ def test_withdrawn_between_exit_and_the_end_of_the_tree_waits_for_the_tree() -> 
     story = Story(service())
     story.start()
     story.exit(1)
-    assert story.hear(Withdrawn(reason=CANCELLED)) == []
+    assert story.observe(Withdrawn(reason=CANCELLED)) == []
     assert story.status.state == "stopping"
     story.gone()
     [report] = story.asked(Report)
@@ -569,7 +569,7 @@ def test_withdrawn_between_exit_and_the_end_of_the_tree_waits_for_the_tree() -> 
 
 def test_a_cancel_that_meets_a_start_stops_the_run_as_soon_as_there_is_one() -> None:
     story = Story(service())
-    assert story.hear(Withdrawn(reason=CANCELLED)) == []
+    assert story.observe(Withdrawn(reason=CANCELLED)) == []
     assert story.status.state == "stopping"
     story.start()
     assert [stop.run for stop in story.asked(StopRun)] == [1]
@@ -578,8 +578,8 @@ def test_a_cancel_that_meets_a_start_stops_the_run_as_soon_as_there_is_one() -> 
 
 def test_a_cancel_that_meets_a_failing_start_leaves_nothing() -> None:
     story = Story(service())
-    story.hear(Withdrawn(reason=CANCELLED))
-    story.hear(StartFailed(run=1, reason=Reason(code="bad_command"), at_utc=story.utc))
+    story.observe(Withdrawn(reason=CANCELLED))
+    story.observe(StartFailed(run=1, reason=Reason(code="bad_command"), at_utc=story.utc))
     assert [(report.outcome.result, report.released) for report in story.asked(Report)] == [("cancelled", True)]
     assert story.effects[-1] == Discard()
 
@@ -587,7 +587,7 @@ def test_a_cancel_that_meets_a_failing_start_leaves_nothing() -> None:
 def test_a_batch_that_was_faster_than_its_cancel_keeps_its_outcome() -> None:
     story = Story(batch())
     story.start(port=None)
-    story.hear(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=CANCELLED))
     story.exit(0)
     assert [report.outcome.result for report in story.asked(Report)] == ["succeeded"]
 
@@ -595,8 +595,8 @@ def test_a_batch_that_was_faster_than_its_cancel_keeps_its_outcome() -> None:
 def test_a_cancel_during_a_restart_on_request_needs_no_second_signal() -> None:
     story = Story(service())
     story.ready()
-    story.hear(RestartRequested(serial=1))
-    assert story.hear(Withdrawn(reason=CANCELLED)) == []
+    story.observe(RestartRequested(serial=1))
+    assert story.observe(Withdrawn(reason=CANCELLED)) == []
     story.exit(0, ended_by="stop:restart_requested")
     story.gone()
     assert [report.outcome.result for report in story.asked(Report)] == ["cancelled"]
@@ -606,11 +606,11 @@ def test_a_cancel_during_a_restart_on_request_needs_no_second_signal() -> None:
 def test_what_cannot_be_killed_keeps_the_replica_stopping_and_is_named() -> None:
     story = Story(service())
     story.ready()
-    story.hear(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=CANCELLED))
     story.exit(None, signal=9)
-    story.hear(Unkillable(run=1, pids=(4711,)))
+    story.observe(Unkillable(run=1, pids=(4711,)))
     assert story.announced() == ["replica.unkillable"]
-    assert story.hear(Unkillable(run=1, pids=(4711,))) == []
+    assert story.observe(Unkillable(run=1, pids=(4711,))) == []
     assert story.status.state == "stopping"
     assert story.status.reason is not None
     assert (story.status.reason.code, "4711" in story.status.reason.text) == ("unkillable", True)
@@ -625,7 +625,7 @@ def test_what_cannot_be_killed_keeps_the_replica_stopping_and_is_named() -> None
 def test_a_requested_restart_stops_the_run_and_starts_the_next_without_waiting_or_counting() -> None:
     story = Story(service(max_restarts=1))
     story.ready()
-    story.hear(RestartRequested(serial=1))
+    story.observe(RestartRequested(serial=1))
     assert [stop.why for stop in story.asked(StopRun)] == ["restart_requested"]
     assert story.status.endpoint is None
     story.exit(0, ended_by="stop:restart_requested")
@@ -641,7 +641,7 @@ def test_a_request_while_backing_off_starts_now() -> None:
         story.crash(1)
         story.wait(30.0)
     story.crash(1)
-    story.hear(RestartRequested(serial=1))
+    story.observe(RestartRequested(serial=1))
     [start] = story.asked(StartRun)
     assert (start.restarts, start.failures) == (5, 0)
     pin(start.cause)
@@ -650,14 +650,14 @@ def test_a_request_while_backing_off_starts_now() -> None:
 def test_a_request_that_was_carried_out_is_not_carried_out_again() -> None:
     story = Story(service(), serial=4)
     story.ready()
-    assert story.hear(RestartRequested(serial=4), RestartRequested(serial=3)) == []
-    assert len(story.hear(RestartRequested(serial=5), RestartRequested(serial=5))) > 0
+    assert story.observe(RestartRequested(serial=4), RestartRequested(serial=3)) == []
+    assert len(story.observe(RestartRequested(serial=5), RestartRequested(serial=5))) > 0
     assert len(story.asked(StopRun)) == 1
 
 
 def test_a_request_that_meets_a_start_replaces_that_run() -> None:
     story = Story(service())
-    story.hear(RestartRequested(serial=1))
+    story.observe(RestartRequested(serial=1))
     assert story.effects == []
     story.start()
     assert [stop.why for stop in story.asked(StopRun)] == ["restart_requested"]
@@ -666,7 +666,7 @@ def test_a_request_that_meets_a_start_replaces_that_run() -> None:
 def test_a_batch_is_not_restarted_on_request() -> None:
     story = Story(batch())
     story.start(port=None)
-    assert story.hear(RestartRequested(serial=1)) == []
+    assert story.observe(RestartRequested(serial=1)) == []
 
 
 # --- late and duplicate events, dead shims ---------------------------------------------------------------------------
@@ -677,10 +677,10 @@ def test_a_late_check_of_an_older_process_is_ignored() -> None:
     story.crash(1)
     story.wait(1.0)
     story.start()
-    assert story.hear(ListenerFound(run=1, at_utc=story.utc)) == []
+    assert story.observe(ListenerFound(run=1, at_utc=story.utc)) == []
     assert (story.status.state, story.status.endpoint) == ("starting", None)
     old = Exit(run=1, code=1)
-    assert story.hear(TreeGone(run=1), RunExited(exit=old), ShimDied(run=1, at_utc=story.utc)) == []
+    assert story.observe(TreeGone(run=1), RunExited(exit=old), ShimDied(run=1, at_utc=story.utc)) == []
 
 
 def test_what_is_heard_twice_is_done_once() -> None:
@@ -708,7 +708,7 @@ def test_a_killed_supervisor_takes_the_endpoint_and_the_run_follows_when_the_tre
     story = Story(service(restart="on_failure"))
     story.ready()
     story.now += 5.0
-    story.hear(ShimDied(run=1, at_utc=story.utc))
+    story.observe(ShimDied(run=1, at_utc=story.utc))
     assert (story.status.state, story.status.endpoint) == ("backing_off", None)
     assert story.announced()[0] == "replica.supervisor_killed"
     assert story.status.last_exit == Exit(
@@ -722,7 +722,7 @@ def test_a_killed_supervisor_takes_the_endpoint_and_the_run_follows_when_the_tre
 def test_a_batch_whose_supervisor_was_killed_has_failed_and_is_not_executed_again() -> None:
     story = Story(batch())
     story.start(port=None)
-    story.hear(ShimDied(run=1, at_utc=story.utc))
+    story.observe(ShimDied(run=1, at_utc=story.utc))
     [report] = story.asked(Report)
     assert (report.outcome.reason.code, report.released) == ("supervisor_killed", False)
     assert story.gone() == [ReportReleased(), Discard()]
@@ -730,7 +730,7 @@ def test_a_batch_whose_supervisor_was_killed_has_failed_and_is_not_executed_agai
 
 def test_a_supervisor_that_is_killed_during_a_start_counts_as_having_started() -> None:
     story = Story(batch())
-    story.hear(ShimDied(run=1, at_utc=story.utc))
+    story.observe(ShimDied(run=1, at_utc=story.utc))
     assert [report.outcome.reason.code for report in story.asked(Report)] == ["supervisor_killed"]
 
 
@@ -743,7 +743,7 @@ def test_a_run_that_went_on_without_its_daemon_is_adopted_with_its_pid_and_its_c
     assert story.asked(StartRun) == story.asked(StopRun) == []
     assert (story.status.state, story.status.pid, story.status.restarts, story.status.run) == ("starting", 99, 2, 4)
     assert story.status.endpoint is None  # not until it is seen listening
-    story.hear(ListenerFound(run=4, at_utc=story.utc))
+    story.observe(ListenerFound(run=4, at_utc=story.utc))
     assert story.status.endpoint == Endpoint(address="10.0.0.5", port=20001)
     story.exit(1, after=100.0)
     story.gone()
@@ -760,7 +760,7 @@ def test_an_adopted_replica_without_a_port_is_ready_at_once() -> None:
 def test_an_adopted_service_is_not_ended_for_a_start_that_lies_hours_back() -> None:
     story = Story(service(start_timeout_seconds=60.0), found=found_run(started_seconds_ago=7200.0))
     assert story.wait(2.0) == []
-    story.hear(ListenerFound(run=1, at_utc=story.utc))
+    story.observe(ListenerFound(run=1, at_utc=story.utc))
     assert story.wait(120.0) == []
 
 
@@ -773,7 +773,7 @@ def test_a_start_timeout_spares_what_was_adopted_and_is_only_busy(is_adopted: bo
     story = Story(service(start_timeout_seconds=60.0), found=found_run() if is_adopted else None)
     if not is_adopted:
         story.start()
-    story.hear(ListenerMissing(run=1, reason=Reason(code=code)))
+    story.observe(ListenerMissing(run=1, reason=Reason(code=code)))
     story.wait(120.0)
     assert story.status.state == state
 
@@ -922,7 +922,7 @@ def test_a_status_has_a_reason_wherever_a_replica_is_not_ready() -> None:
     seen.append(story.status)
     story.gone()
     seen.append(story.status)
-    story.hear(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=CANCELLED))
     seen.append(story.status)
     assert [status.state for status in seen] == ["starting", "starting", "backing_off", "backing_off", "ended"]
     for status in seen:
@@ -967,7 +967,9 @@ def test_a_start_that_is_refused_because_the_time_is_over_is_the_end() -> None:
     story = Story(service(timeout_seconds=4.0))
     story.crash()
     story.wait(1.0)
-    story.hear(StartFailed(run=2, reason=Reason(code="timeout", text="the attempt's 4 s are over"), at_utc=story.utc))
+    story.observe(
+        StartFailed(run=2, reason=Reason(code="timeout", text="the attempt's 4 s are over"), at_utc=story.utc)
+    )
     assert story.status.state == "ended"
     assert story.asked(Report)[0].outcome.reason.code == "timeout"
 
@@ -1033,7 +1035,7 @@ def refused(run: int = 1) -> StartRefused:
 @pytest.mark.parametrize("spec", [service(), service(restart="never"), service(max_restarts=0), batch()])
 def test_a_start_that_is_refused_is_reported_as_such_and_is_no_failure_whatever_the_policy(spec: JobSpec) -> None:
     story = Story(spec)
-    story.hear(refused())
+    story.observe(refused())
     assert story.announced() == ["replica.refused"]
     assert story.asked(ReportRefused) == [ReportRefused(reason=IN_USE, observed=(SEEN,))]
     assert story.asked(Report) == story.asked(ReportReleased) == story.asked(StartRun) == []
@@ -1049,7 +1051,7 @@ def test_a_start_that_is_refused_is_reported_as_such_and_is_no_failure_whatever_
 
 def test_what_was_refused_is_over_whatever_is_heard_afterwards() -> None:
     story = Story(batch())
-    story.hear(refused())
+    story.observe(refused())
     later = (
         refused(),
         RunStarted(run=1, pid=101, port=20001, at_utc=story.utc),
@@ -1063,7 +1065,7 @@ def test_what_was_refused_is_over_whatever_is_heard_afterwards() -> None:
         Withdrawn(reason=CANCELLED),
         Tick(),
     )
-    assert story.hear(*later) == []
+    assert story.observe(*later) == []
     assert story.wait(1000.0) == []
     assert (story.status.state, story.status.reason) == ("waiting", IN_USE)
 
@@ -1071,14 +1073,14 @@ def test_what_was_refused_is_over_whatever_is_heard_afterwards() -> None:
 def test_a_refusal_is_owed_until_the_log_shows_it_and_a_release_where_the_end_is_known() -> None:
     story = Story(service())
     assert lifecycle.owed(story.life, outcome_known=False) is None
-    story.hear(refused())
+    story.observe(refused())
     assert lifecycle.owed(story.life, outcome_known=False) == ReportRefused(reason=IN_USE, observed=(SEEN,))
     assert lifecycle.owed(story.life, outcome_known=True) == ReportReleased()
 
 
 def test_a_start_that_was_cancelled_and_is_refused_is_cancelled() -> None:
     story = Story(service())
-    story.hear(Withdrawn(reason=CANCELLED), refused())
+    story.observe(Withdrawn(reason=CANCELLED), refused())
     [report] = story.asked(Report)
     assert (report.outcome.result, report.outcome.reason, report.released) == ("cancelled", CANCELLED, True)
     assert story.asked(ReportRefused) == []
@@ -1091,7 +1093,7 @@ def test_a_restart_that_is_refused_sends_the_replica_to_the_queue_with_what_is_k
     story.crash(3)
     story.wait(1.0)
     assert story.life.run == 2
-    story.hear(refused(run=2))
+    story.observe(refused(run=2))
     assert len(story.asked(ReportRefused)) == 1
     assert (story.status.state, story.status.restarts) == ("waiting", 1)
     assert story.status.last_exit is not None
@@ -1101,10 +1103,10 @@ def test_a_restart_that_is_refused_sends_the_replica_to_the_queue_with_what_is_k
 def test_a_restart_on_request_that_is_refused_waits_too() -> None:
     story = Story(service())
     story.ready()
-    story.hear(RestartRequested(serial=1))
+    story.observe(RestartRequested(serial=1))
     story.exit(0)
     story.gone()
-    story.hear(refused(run=2))
+    story.observe(refused(run=2))
     assert story.status.state == "waiting"
     assert len(story.asked(ReportRefused)) == 1
 
@@ -1113,7 +1115,7 @@ def test_a_refusal_of_an_older_run_is_ignored() -> None:
     story = Story(service())
     story.crash()
     story.wait(1.0)
-    assert story.hear(refused(run=1)) == []
+    assert story.observe(refused(run=1)) == []
     assert story.status.state == "starting"
 
 
@@ -1124,16 +1126,16 @@ def test_a_refusal_of_what_was_started_is_ignored(phase: str) -> None:
     story.start() if phase == "starting" else story.ready()
     match phase:
         case "unready":
-            story.hear(ListenerMissing(run=1, reason=Reason(code="not_listening")))
+            story.observe(ListenerMissing(run=1, reason=Reason(code="not_listening")))
         case "stopping":
-            story.hear(Withdrawn(reason=CANCELLED))
+            story.observe(Withdrawn(reason=CANCELLED))
         case "backing_off" | "ended":
             story.exit(1)
         case _:
             pass
     before = story.life
     assert story.status.state == phase
-    assert story.hear(refused()) == []
+    assert story.observe(refused()) == []
     assert story.life == before
 
 
@@ -1151,7 +1153,7 @@ def test_a_refused_restart_that_the_log_has_not_heard_of_is_tried_again_by_the_n
     ended = Exit(run=1, code=3, ended_at_utc=EPOCH_UTC, uptime_seconds=10.0)
     story = Story(service(), found=found_run(alive=False, gone=True, exit=ended), shim_alive=False)
     assert [start.run for start in story.asked(StartRun)] == [2]
-    story.hear(refused(run=2))
+    story.observe(refused(run=2))
     assert story.status.state == "waiting"
 
 
@@ -1166,9 +1168,9 @@ def test_a_cancelled_run_is_stopping_until_its_devices_are_clear_and_says_what_i
     """A GPU is free only when the driver confirms it."""
     story = Story(service())
     story.ready()
-    story.hear(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=CANCELLED))
     story.exit(signal=15, ended_by="stop:cancelled")
-    story.hear(not_clear())
+    story.observe(not_clear())
     assert story.announced() == ["replica.devices_not_clear"]
     reason = story.status.reason
     assert reason is not None
@@ -1187,7 +1189,7 @@ def test_the_next_run_waits_for_the_devices_of_the_one_before() -> None:
     story = Story(service())
     story.ready()
     story.exit(1)
-    story.hear(not_clear())
+    story.observe(not_clear())
     assert story.status.state == "stopping"
     assert story.status.reason is not None
     assert story.status.reason.code == "devices_not_clear"
@@ -1202,7 +1204,7 @@ def test_a_run_that_waits_out_its_delay_with_clear_devices_backs_off_and_says_wh
     story = Story(service())
     story.ready()
     story.exit(1)
-    story.hear(not_clear())
+    story.observe(not_clear())
     story.gone()
     assert story.status.state == "backing_off"
     assert story.status.reason is not None
@@ -1214,7 +1216,7 @@ def test_a_batch_that_has_ended_is_released_only_when_its_devices_are_clear() ->
     story.start()
     story.exit(0)
     assert [report.released for report in story.asked(Report)] == [False]
-    story.hear(not_clear())
+    story.observe(not_clear())
     assert story.asked(ReportReleased) == story.asked(Discard) == []
     assert story.status.state == "stopping"
     assert story.status.reason is not None
@@ -1230,7 +1232,7 @@ def test_what_is_in_the_way_is_announced_once_and_again_when_it_is_something_els
     story = Story(service())
     story.ready()
     story.exit(1)
-    story.hear(not_clear(), not_clear(), not_clear(pid=8), not_clear(pid=8))
+    story.observe(not_clear(), not_clear(), not_clear(pid=8), not_clear(pid=8))
     assert story.announced() == ["replica.devices_not_clear"] * 2
     assert story.status.reason is not None
     assert "pid 8" in story.status.reason.text
@@ -1239,16 +1241,16 @@ def test_what_is_in_the_way_is_announced_once_and_again_when_it_is_something_els
 def test_a_late_word_about_the_devices_of_an_older_run_is_ignored() -> None:
     story = Story(service())
     story.crash()
-    assert story.hear(not_clear()) == [], "they are clear by now"
+    assert story.observe(not_clear()) == [], "they are clear by now"
     story.wait(1.0)
-    assert story.hear(not_clear(run=1)) == []
+    assert story.observe(not_clear(run=1)) == []
     assert story.status.state == "starting"
 
 
 def test_devices_that_are_not_clear_before_the_exit_is_heard_say_so_afterwards() -> None:
     story = Story(service())
     story.ready()
-    story.hear(not_clear())
+    story.observe(not_clear())
     assert story.status.state == "ready", "its end is not known yet"
     story.exit(1)
     assert story.status.state == "stopping"
@@ -1260,7 +1262,7 @@ def test_a_cancel_while_the_devices_are_not_clear_needs_no_stop_and_ends_with_th
     story = Story(service())
     story.ready()
     story.exit(1)
-    story.hear(not_clear(), Withdrawn(reason=CANCELLED))
+    story.observe(not_clear(), Withdrawn(reason=CANCELLED))
     assert story.asked(StopRun) == story.asked(Report) == []
     assert story.status.reason is not None
     assert story.status.reason.code == "devices_not_clear"
@@ -1271,8 +1273,8 @@ def test_a_cancel_while_the_devices_are_not_clear_needs_no_stop_and_ends_with_th
 def test_processes_that_could_be_killed_in_the_end_are_not_named_any_more() -> None:
     story = Story(service())
     story.ready()
-    story.hear(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=CANCELLED))
     story.exit(signal=9, ended_by="stop:cancelled")
-    story.hear(Unkillable(run=1, pids=(4711,)), not_clear())
+    story.observe(Unkillable(run=1, pids=(4711,)), not_clear())
     assert story.status.reason is not None
     assert story.status.reason.code == "devices_not_clear"

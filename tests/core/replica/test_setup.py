@@ -11,7 +11,7 @@ from tests.core.replica.test_lifecycle import CANCELLED, Story, batch, found_run
 
 def end(story, code):
     run = story.life.run
-    story.hear(msg.RunExited(exit=Exit(run=run, code=code)), msg.TreeGone(run=run))
+    story.observe(msg.RunExited(exit=Exit(run=run, code=code)), msg.TreeGone(run=run))
 
 
 def starts(story):
@@ -48,7 +48,7 @@ def test_a_setup_that_succeeded_without_a_daemon_is_followed_by_the_command():
 def test_a_cancelled_batch_does_not_succeed_through_its_setup():
     story = Story(batch(setup="make"))
     story.start()
-    story.hear(msg.Withdrawn(reason=CANCELLED))
+    story.observe(msg.Withdrawn(reason=CANCELLED))
     end(story, 0)
     assert [report.outcome.result for report in story.asked(msg.Report)] == ["cancelled"]
     assert starts(story) == [(True, 0)]

@@ -37,9 +37,9 @@ def member(
     *,
     cause: DeathCause | None = None,
     flags: int = 0,
-    heard_at: float = NOW - 3,
+    last_seen_at: float = NOW - 3,
     changed_at: float = NOW - 600,
-    doubted_at: float = 0.0,
+    suspected_at: float = 0.0,
 ) -> Member:
     return Member(
         run=Run(node, 4, 77),
@@ -48,9 +48,9 @@ def member(
         addresses=(Address("10.0.0.6", 7451),),
         flags=flags,
         cause=cause,
-        heard_at=heard_at,
+        last_seen_at=last_seen_at,
         changed_at=changed_at,
-        doubted_at=doubted_at,
+        suspected_at=suspected_at,
     )
 
 
@@ -67,7 +67,7 @@ ARGUMENTS: dict[str, Any] = {
     "records": {A: record("n1"), B: record("n2")},
     "registry": None,
     "now": NOW,
-    "heard_at": NOW - 0.25,
+    "last_seen_at": NOW - 0.25,
     "is_isolated": False,
     "listening_since": NOW - 700,
 }
@@ -85,12 +85,12 @@ def test_a_daemon_that_hangs_is_told_from_a_host_that_is_silent_by_the_leaders_w
     facts = record("n1").facts
     assert facts is not None
     records = {A: NodeRecord(facts=replace(facts, hosts_up=(B,))), B: record("n2")}
-    dead = member(B, "dead", cause="silent", heard_at=NOW - 42)
+    dead = member(B, "dead", cause="silent", last_seen_at=NOW - 42)
     assert seen(dead, records=records).state == "silent", "it is not the leader's word"
     one = seen(dead, records=records, leader=A)
     assert one.state == "unsupervised"
     pin(one.reason)
-    assert seen(member(B, "suspect", doubted_at=NOW - 2), records=records, leader=A).state == "suspect"
+    assert seen(member(B, "suspect", suspected_at=NOW - 2), records=records, leader=A).state == "suspect"
 
 
 @pytest.mark.parametrize("flags", [0, RESTARTING])
@@ -99,7 +99,7 @@ def test_a_host_that_went_off_after_its_daemon_is_silent_by_the_leaders_word(fla
     facts = record("n1").facts
     assert facts is not None
     records = {A: NodeRecord(facts=replace(facts, hosts_silent=(B,))), B: record("n2")}
-    dead = member(B, "dead", cause="daemon", heard_at=NOW - 42, flags=flags)
+    dead = member(B, "dead", cause="daemon", last_seen_at=NOW - 42, flags=flags)
     assert seen(dead, records=records).state == "unsupervised", "it is not the leader's word"
     one = seen(dead, records=records, leader=A)
     assert one.state == "silent"
@@ -119,7 +119,7 @@ def test_oneself_is_alive_whatever_others_made_us_believe() -> None:
 
 def test_of_a_living_node_the_age_is_that_of_the_last_word_of_anybody() -> None:
     """In a large cluster, the last direct packet from a live node may be minutes old."""
-    one = seen(member(heard_at=NOW - 400))
+    one = seen(member(last_seen_at=NOW - 400))
     assert (one.state, one.reason, one.age_seconds, one.is_verified) == ("alive", "", 0.25, True)
     assert (one.name, one.epoch, one.incarnation) == ("n2", 4, 9)
     assert one.peer_address == Address("10.0.0.6", 7451)
@@ -129,14 +129,14 @@ def test_of_a_living_node_the_age_is_that_of_the_last_word_of_anybody() -> None:
 @pytest.mark.parametrize(
     ("one", "state", "is_verified"),
     [
-        (member(B, "suspect", doubted_at=NOW - 2), "suspect", True),
-        (member(B, "dead", cause="silent", heard_at=NOW - 45, doubted_at=NOW - 42), "silent", False),
-        (member(B, "dead", heard_at=0.0, doubted_at=NOW - 42), "silent", False),
-        (member(B, "dead", cause="daemon", heard_at=NOW - 42), "unsupervised", False),
+        (member(B, "suspect", suspected_at=NOW - 2), "suspect", True),
+        (member(B, "dead", cause="silent", last_seen_at=NOW - 45, suspected_at=NOW - 42), "silent", False),
+        (member(B, "dead", last_seen_at=0.0, suspected_at=NOW - 42), "silent", False),
+        (member(B, "dead", cause="daemon", last_seen_at=NOW - 42), "unsupervised", False),
         (member(flags=RESTARTING), "unsupervised", False),
         (member(B, "suspect", flags=RESTARTING), "unsupervised", False),
         (
-            member(B, "dead", cause="silent", flags=RESTARTING, doubted_at=NOW - 5, heard_at=NOW - 9),
+            member(B, "dead", cause="silent", flags=RESTARTING, suspected_at=NOW - 5, last_seen_at=NOW - 9),
             "unsupervised",
             False,
         ),
@@ -163,15 +163,15 @@ def test_a_node_that_is_not_alive_says_why(one: Member, state: str, is_verified:
 
 def test_of_a_node_that_is_not_alive_the_age_is_how_long_it_is_quiet_as_its_reason_says() -> None:
     """We last heard it 45 s ago. Others heard it until it became suspect, 4 s before it was declared dead."""
-    found = seen(member(B, "dead", cause="silent", heard_at=NOW - 45, doubted_at=NOW - 9, changed_at=NOW - 5))
+    found = seen(member(B, "dead", cause="silent", last_seen_at=NOW - 45, suspected_at=NOW - 9, changed_at=NOW - 5))
     assert found.age_seconds == 9
     pin(found.reason)
-    assert seen(member(B, "dead", cause="silent", heard_at=0.0, doubted_at=NOW - 42)).age_seconds == 42
+    assert seen(member(B, "dead", cause="silent", last_seen_at=0.0, suspected_at=NOW - 42)).age_seconds == 42
 
 
 def test_why_nothing_is_placed_on_a_node_does_not_change_while_it_stays_away() -> None:
     """Any change of the text triggers a new plan, so it must not contain a duration."""
-    away = [seen(member(B, "dead", cause="silent", heard_at=0.0, doubted_at=NOW - seconds)) for seconds in (5, 6)]
+    away = [seen(member(B, "dead", cause="silent", last_seen_at=0.0, suspected_at=NOW - seconds)) for seconds in (5, 6)]
     assert away[0].reason != away[1].reason
     assert [why_closed(node) for node in away] == ["silent"] * 2
 
@@ -190,7 +190,7 @@ def test_a_node_that_was_admitted_later_and_never_heard_is_silent_since_then() -
 
 
 def test_a_node_that_was_removed_a_moment_ago_is_said_to_be() -> None:
-    gone = member(B, "dead", cause="silent", heard_at=NOW - 42)
+    gone = member(B, "dead", cause="silent", last_seen_at=NOW - 42)
     pin(seen(gone, registry={A: "n1"}).reason)
     assert seen(member(B), registry={A: "n1"}).state == "alive", "its admission is not known here yet"
 
@@ -216,22 +216,22 @@ def test_a_condition_keeps_new_work_also_from_the_node_that_leads(flag: int, why
 
 def test_who_is_isolated_vouches_for_nobody() -> None:
     """It cannot tell whether the fault is local, so it calls no peer dead or alive."""
-    one = member(heard_at=NOW - 90)
-    both: Mapping[NodeId, NodeView] = table(one, is_isolated=True, heard_at=NOW - 90).nodes
+    one = member(last_seen_at=NOW - 90)
+    both: Mapping[NodeId, NodeView] = table(one, is_isolated=True, last_seen_at=NOW - 90).nodes
     assert (both[A].conditions, both[A].state) == (("isolated",), "alive")
     assert (both[B].conditions, both[B].state, both[B].age_seconds) == ((), "silent", 90)
     pin(both[B].reason)
     assert not both[B].is_verified
-    gone = seen(member(B, "dead", cause="daemon", heard_at=NOW - 90), is_isolated=True)
+    gone = seen(member(B, "dead", cause="daemon", last_seen_at=NOW - 90), is_isolated=True)
     assert gone.state == "unsupervised"
 
 
 def test_the_only_other_node_is_a_suspect_before_it_is_silent() -> None:
     """In a two-node cluster, one missed probe must not make the peer `silent` and unseat the leader."""
     doubted = member(B, "suspect")
-    found = table(doubted, is_isolated=True, heard_at=NOW - 1, leader=B)
+    found = table(doubted, is_isolated=True, last_seen_at=NOW - 1, leader=B)
     assert (found.nodes[B].state, found.leader) == ("suspect", B)
-    assert seen(doubted, is_isolated=True, heard_at=NOW - 4).state == "silent"
+    assert seen(doubted, is_isolated=True, last_seen_at=NOW - 4).state == "silent"
 
 
 def test_the_record_of_an_older_run_verifies_nothing() -> None:
@@ -265,5 +265,5 @@ def test_nodes_come_sorted() -> None:
 
 
 def test_ages_are_never_below_nothing() -> None:
-    assert seen(member(), heard_at=NOW + 1).age_seconds == 0.0
-    assert seen(member(B, "dead", cause="silent", heard_at=NOW + 1, changed_at=NOW + 1)).age_seconds == 0.0
+    assert seen(member(), last_seen_at=NOW + 1).age_seconds == 0.0
+    assert seen(member(B, "dead", cause="silent", last_seen_at=NOW + 1, changed_at=NOW + 1)).age_seconds == 0.0

@@ -18,7 +18,7 @@ OWN = NodeId("n-0000000000000001")
 async def test_whoever_had_the_planner_before_it_was_warm_has_the_warm_one(tmp_path: Path) -> None:
     """Regression: a node that led right after its start kept a private planner, so the shared one stayed cold."""
     async with sole_voter(tmp_path / "log.db", OWN) as voter:
-        planning = Planning(voter, tell=lambda text: None)
+        planning = Planning(voter, report=lambda text: None)
         had = planning.planner
         await voter.propose(CreateCluster(cluster_id="c-1"))
         has = Capabilities(cpus_milli=1000, memory_mib=1024)

@@ -272,11 +272,11 @@ async def test_whom_the_leader_has_proved_wrong_does_not_disown_this_node_again(
         async def is_disowned_by_it() -> bool:
             with pytest.raises(LinkEnded):
                 await mesh.links.open_stream(OTHER, (wrong.address,))
-            return bool(mesh.disowned)
+            return bool(mesh.removal_notice)
 
         assert await is_disowned_by_it()
         tell(leader, at, OrdersConfirmed(stamp=OrderStamp(1, 1, 1)))
-        await wait_for(lambda: not mesh.disowned)
+        await wait_for(lambda: not mesh.removal_notice)
         assert not await is_disowned_by_it()
         mesh.follow(OTHER)
         assert await is_disowned_by_it()
@@ -351,7 +351,7 @@ async def test_a_node_that_is_heard_and_cannot_be_connected_to_is_told_of_until_
             began = trio.current_time()
             word = Alive(run=other.run, incarnation=0, addresses=(other.address,))
             tell(other, at, GossipFrame(payload=encode([word])))
-            await wait_for(lambda: (held := mesh.gossip.member(OTHER)) is not None and held.heard_at > began)
+            await wait_for(lambda: (held := mesh.gossip.member(OTHER)) is not None and held.last_seen_at > began)
             raise LinkEnded("timeout", "no answer")
 
         tell(other, at, GossipFrame(payload=encode([Alive(run=other.run, incarnation=0, addresses=(other.address,))])))

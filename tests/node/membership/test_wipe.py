@@ -37,7 +37,7 @@ async def test_a_node_whose_host_is_up_without_its_daemon_is_not_removed(tmp_pat
 @pytest.mark.full
 async def test_a_node_that_is_none_any_more_ends_what_it_runs_and_leaves_without_asking_anybody(tmp_path: Path) -> None:
     async with running(tmp_path, "ab") as (_a, b), b.http() as client:
-        b.disowned, b.running_here = REMOVED, 2
+        b.removal_notice, b.running_here = REMOVED, 2
         lost = (await client.get("/v1/jobs")).json()
         assert (lost["message"], "gpulayer leave --stop-all" in lost["hint"]) == (REMOVED, True)
 

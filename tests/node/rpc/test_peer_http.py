@@ -85,13 +85,13 @@ async def test_a_daemon_that_has_just_started_lists_endpoints_when_it_has_heard_
         attempt = AttemptId(ReplicaId(await a.place("web", b), 0), 1)
         a.stale.add(b.node_id)
 
-        async def hear() -> None:
+        async def observe() -> None:
             await wait_for(lambda: a.looks > 3)
             endpoint = Endpoint(address="127.0.0.1", port=1)
             a.observed[attempt] = ReplicaStatus(attempt=attempt, state="ready", endpoint=endpoint)
             a.stale.clear()
 
-        nursery.start_soon(hear)
+        nursery.start_soon(observe)
         assert [each["node"] for each in (await a.get("/v1/jobs/web/endpoints")).json()] == ["b"]
 
 

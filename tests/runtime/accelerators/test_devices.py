@@ -30,10 +30,10 @@ async def test_of_a_lost_gpu_it_is_not_said_that_processes_are_on_it(
     await nursery.start(devices.run)
     assert await devices.wait_for_first_poll()
     nvml.fault(0, "lost")
-    told, hear = trio.open_memory_channel[str](8)
+    told, observe = trio.open_memory_channel[str](8)
     nursery.start_soon(devices.wait_clear, [DeviceShare(uuid=nvml.uuids[0], milli=1000)], told.send_nowait)
     with trio.fail_after(60):
-        text = await hear.receive()
+        text = await observe.receive()
     assert nvml.uuids[0] in text
     pin(text, nvml.uuids[0])
     assert "lost" in text

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gpulayer.core.gateway.balancer import NO_DEMAND
-from gpulayer.core.gateway.demand import demand_of, model_of_json, model_of_multipart
+from gpulayer.core.gateway.balancer import NO_HINTS
 from gpulayer.core.gateway.prefixes import BLOCK_ENDS
+from gpulayer.core.gateway.request_body import model_of_json, model_of_multipart, routing_hints
 
 FORM = b"multipart/form-data; boundary=xyz"
 
 
 def prefix(**fields):
-    return demand_of("prefix", json.dumps(fields).encode(), None)
+    return routing_hints("prefix", json.dumps(fields).encode(), None)
 
 
 def text(seed, size):
@@ -32,7 +32,7 @@ def test_a_later_turn_extends_the_blocks_whatever_the_key_order_spacing_and_esca
     first = prefix(model="m", tools=tools, messages=[{"role": "user", "content": question}])
     turns = [{"content": question, "role": "user"}, {"role": "assistant", "content": text(3, 2000)}]
     body = json.dumps({"messages": turns, "seed": 4, "tools": tools}, ensure_ascii=False, indent=1).encode()
-    second = demand_of("prefix", body, None)
+    second = routing_hints("prefix", body, None)
     assert 10 < len(first.blocks) < len(second.blocks)
     assert second.blocks[: len(first.blocks)] == first.blocks
 
@@ -48,7 +48,7 @@ def test_blocks_differ_from_the_first_difference_on(field, size):
 
 def test_hashes_are_the_same_in_every_process_and_release():
     assert prefix(prompt="a" * 600).blocks == (2071842870, 2409107422)
-    assert demand_of("session", b"", b"alice").session == 2807279712608087364
+    assert routing_hints("session", b"", b"alice").session == 2807279712608087364
 
 
 def test_a_huge_prompt_has_few_blocks():
@@ -65,7 +65,7 @@ def test_inline_media_count_as_a_thousand_tokens_and_differ_by_content(shape):
 
 def test_the_session_is_the_header_then_the_cache_key_then_the_user():
     def session(header, **fields):
-        return demand_of("session", json.dumps(fields).encode(), header).session
+        return routing_hints("session", json.dumps(fields).encode(), header).session
 
     assert (
         session(b"a", prompt_cache_key="b") == session(None, prompt_cache_key="a", user="b") == session(b"", user="a")
@@ -76,7 +76,7 @@ def test_the_session_is_the_header_then_the_cache_key_then_the_user():
 
 @pytest.mark.parametrize("policy", ["least", "round-robin", "gpu"])
 def test_other_policies_need_nothing(policy):
-    assert demand_of(policy, b'{"prompt": "a", "user": "b"}', b"c") is NO_DEMAND
+    assert routing_hints(policy, b'{"prompt": "a", "user": "b"}', b"c") is NO_HINTS
 
 
 @pytest.mark.parametrize(
@@ -92,13 +92,13 @@ def test_other_policies_need_nothing(policy):
 )
 def test_an_unusable_body_has_no_model_blocks_or_session(body):
     assert model_of_json(body) is None
-    assert demand_of("prefix", body, None).blocks == ()
-    assert demand_of("session", body, None) is NO_DEMAND
+    assert routing_hints("prefix", body, None).blocks == ()
+    assert routing_hints("session", body, None) is NO_HINTS
 
 
 def test_deep_nesting_is_unusable():
     body = b'{"prompt": ' + b"[" * 100_000
-    assert (model_of_json(body), demand_of("prefix", body, None)) == (None, NO_DEMAND)
+    assert (model_of_json(body), routing_hints("prefix", body, None)) == (None, NO_HINTS)
 
 
 def test_the_model_is_the_top_level_field_even_beside_half_a_surrogate_pair():
@@ -110,7 +110,7 @@ def test_the_model_is_the_top_level_field_even_beside_half_a_surrogate_pair():
 def test_a_damaged_body_raises_nothing(at, damage):
     body = b'{"model": "m", "user": "u", "messages": [{"content": "\\u00e9", "n": 1.5}]}'
     body = body[:at] + damage + body[at + 1 :]
-    assert demand_of("prefix", body, None).blocks == demand_of("session", body, None).blocks == ()
+    assert routing_hints("prefix", body, None).blocks == routing_hints("session", body, None).blocks == ()
     assert isinstance(model_of_json(body), str | None)
 
 

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Raw, Struct
 from msgspec.json import Decoder
 
-from gpulayer.core.gateway.balancer import NO_DEMAND, Demand
+from gpulayer.core.gateway.balancer import NO_HINTS, RoutingHints
 from gpulayer.core.gateway.prefixes import BLOCK_ENDS
 from gpulayer.model.gateway import Policy
 
@@ -77,19 +77,19 @@ _BOUNDARY: Final = re.compile(rb';\s*boundary=(?:"([^"]{1,200})"|([^;\s]{1,200})
 _MODEL_PART: Final = re.compile(rb'\n(?i:content-disposition:[^\n]*;[ \t]*name)=(?:"model"|model)[ \t]*[;\r]')
 
 
-def demand_of(policy: Policy, body: bytes, session_key: bytes | None) -> Demand:
+def routing_hints(policy: Policy, body: bytes, session_key: bytes | None) -> RoutingHints:
     """Return what `policy` needs to know about a request."""
     if policy == "prefix":
-        return _prompt_demand(body)
+        return _prompt_hints(body)
     if policy != "session":
-        return NO_DEMAND
+        return NO_HINTS
     if not session_key:
         fields = _decode(_SESSION, body)
         key = fields and (fields.prompt_cache_key or fields.user)
         if not key:
-            return NO_DEMAND
+            return NO_HINTS
         session_key = str(key).encode()
-    return Demand(session=int.from_bytes(blake2b(session_key, digest_size=8).digest()) >> 1)
+    return RoutingHints(session=int.from_bytes(blake2b(session_key, digest_size=8).digest()) >> 1)
 
 
 def model_of_json(body: bytes) -> str | None:
@@ -113,22 +113,22 @@ def model_of_multipart(body: bytes, content_type: bytes) -> str | None:
     return None
 
 
-def _prompt_demand(body: bytes) -> Demand:
+def _prompt_hints(body: bytes) -> RoutingHints:
     if len(body) > MEDIA_BYTES:
         for pattern in _MEDIA:
             body = pattern.sub(_media_placeholder, body)
     # Encoding again removes differences of key order, spacing and escaping between the turns of a conversation.
     fields = _decode(_PROMPT, body) if len(body) <= NORMALIZED_BYTES_MAX else _decode(_RAW_PROMPT, body)
     if fields is None:
-        return NO_DEMAND
+        return NO_HINTS
     try:
         text = _ENCODER.encode(msgspec.structs.astuple(fields))
     except RecursionError:
-        return NO_DEMAND
+        return NO_HINTS
     # The incomplete last block is left out, because the next turn continues it differently.
     value = 0
     blocks = [value := crc32(text[block], value) for block in _BLOCKS[: bisect_right(_BYTE_ENDS, len(text)) - 1]]
-    return Demand(tuple(blocks), len(text) // BYTES_PER_TOKEN)
+    return RoutingHints(tuple(blocks), len(text) // BYTES_PER_TOKEN)
 
 
 def _media_placeholder(match: re.Match[bytes]) -> bytes:

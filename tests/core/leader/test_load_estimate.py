@@ -4,32 +4,32 @@ from __future__ import annotations
 
 import pytest
 
-from gpulayer.core.leader.demand import Demand, Sample
+from gpulayer.core.leader.load_estimate import LoadEstimate, Sample
 from tests.bench.bench_autoscaling import cost_at, generate
 from tests.bench.scaling_sim import Gpulayer, Knative, Model, RayServe, Request, Result, simulate
 
 
-def fed(demand: Demand, seconds: int, *, ready: int, in_flight: int, rate: int) -> int:
+def fed(estimate: LoadEstimate, seconds: int, *, ready: int, in_flight: int, rate: int) -> int:
     for _ in range(seconds):
         sample = Sample(seconds=1.0, arrived=rate, completed=rate, request_seconds=in_flight)
-        demand.add(sample, ready=ready, target=4, start_seconds=10.0)
-    return demand.needed(in_flight, ready=ready, target=4, start_seconds=10.0)
+        estimate.add(sample, ready=ready, target=4, start_seconds=10.0)
+    return estimate.needed(in_flight, ready=ready, target=4, start_seconds=10.0)
 
 
 def test_the_throughput_is_that_of_a_replica_at_its_target() -> None:
-    demand = Demand(None)
-    fed(demand, 30, ready=5, in_flight=6, rate=3)
-    assert demand.throughput == pytest.approx(2.0)
+    estimate = LoadEstimate(None)
+    fed(estimate, 30, ready=5, in_flight=6, rate=3)
+    assert estimate.throughput == pytest.approx(2.0)
 
 
 def test_long_streams_count_although_the_service_used_to_answer_quickly() -> None:
-    assert fed(Demand(100.0), 5, ready=1, in_flight=12, rate=0) == 3
+    assert fed(LoadEstimate(100.0), 5, ready=1, in_flight=12, rate=0) == 3
 
 
 def test_the_target_is_honoured_for_a_server_that_could_take_more() -> None:
-    demand, ready = Demand(2.0), 1
+    estimate, ready = LoadEstimate(2.0), 1
     for _ in range(5):
-        ready = fed(demand, 10, ready=ready, in_flight=22, rate=2)
+        ready = fed(estimate, 10, ready=ready, in_flight=22, rate=2)
     assert ready == 6
 
 

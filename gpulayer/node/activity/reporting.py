@@ -36,7 +36,7 @@ class Holdings(Struct, frozen=True):
     complete_since: float
 
 
-class ActivityExchange:
+class ActivityReporter:
     def __init__(self, context: NodeContext, history: History) -> None:
         self.own = Activity()
         self._context, self._history = context, history

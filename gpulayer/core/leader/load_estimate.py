@@ -74,7 +74,7 @@ class _Lasting:
             self._previous_low, self._low, self._seconds = self._low, math.inf, 0.0
 
 
-class Demand:
+class LoadEstimate:
     """The load history of one service."""
 
     def __init__(self, throughput: float | None) -> None:

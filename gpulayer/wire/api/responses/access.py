@@ -1,0 +1,81 @@
+"""The responses about tokens, callers, quotas and secrets."""
+
+from typing import Annotated, TypedDict
+
+from gpulayer.model.cluster import ROLES, Role
+from gpulayer.wire.api.jobs import Named
+from gpulayer.wire.api.schema import Count, Positive, Share, Utc, doc, one_of
+
+
+class ListedToken(TypedDict):
+    id: str
+    role: Annotated[str, one_of((*ROLES, "join"))]
+    label: str
+    job: Annotated[str | None, doc("The only service that an invoke token may call; null for all.")]
+    user: str | None
+    max_gpus: Annotated[Share | None, doc("The quota of its owner.")]
+    created_at_utc: Utc
+    uses_left: Annotated[Count | None, doc("For a join token.")]
+    expires_at_utc: Utc | None
+    node: Annotated[str | None, doc("The member that a join token readmits; null if it admits new hosts.")]
+
+
+class TokensJson(TypedDict):
+    tokens: list[ListedToken]
+
+
+class NewTokenJson(TypedDict):
+    id: str
+    role: Role
+    label: str
+    job: str | None
+    user: str | None
+    max_gpus: Annotated[Share | None, doc("The quota of its owner.")]
+    expires_at_utc: Utc | None
+    token: Annotated[str, doc("The secret. It is not shown again.")]
+
+
+class NewJoinTokenJson(TypedDict):
+    id: str
+    token: Annotated[str, doc("The secret. It is not shown again.")]
+    uses_left: Count
+    expires_at_utc: Utc
+    seed: Annotated[str, doc("The HOST:PORT to join through.")]
+    bind: Annotated[str | None, doc("The address that the joining host must bind; null for loopback.")]
+    node: Annotated[str | None, doc("The member that it readmits; null if it admits new hosts.")]
+
+
+class CallerJson(TypedDict):
+    role: Role
+    name: Annotated[str, doc("The owner of the caller's jobs and secrets.")]
+    expires_at_utc: Utc | None
+    token: Annotated[str | None, doc("The token's id; null on the unix socket.")]
+    node: Annotated[str, doc("The responding node.")]
+
+
+class QuotaJson(TypedDict):
+    owner: str
+    max_gpus: Annotated[Share | None, doc("Null if the owner has no quota.")]
+    held_gpus: Share
+
+
+class QuotasJson(TypedDict):
+    quotas: list[QuotaJson]
+
+
+class SecretUse(Named):
+    version: Annotated[Positive, doc("The oldest version that the job uses.")]
+
+
+class SecretJson(TypedDict):
+    name: str
+    owner: str
+    version: Positive
+    created_at_utc: Utc
+    set_at_utc: Utc
+    key: Annotated[str, doc("The key that encrypts it: `cluster`, or the id of a key in the nodes' key file.")]
+    jobs: Annotated[list[SecretUse], doc("The live jobs that use it.")]
+
+
+class SecretsJson(TypedDict):
+    secrets: list[SecretJson]

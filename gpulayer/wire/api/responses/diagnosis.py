@@ -1,0 +1,54 @@
+"""The responses of a node's audit and of its connectivity check."""
+
+from typing import Annotated, TypedDict
+
+from gpulayer.wire.api.schema import Count, Utc, doc
+
+
+class AuditDifference(TypedDict):
+    node: str
+    kind: str
+    text: str
+    pids: list[Count]
+    job: str
+    replica: Count | None
+    hint: str
+
+
+class AuditedNode(TypedDict):
+    node: str
+    error: Annotated[str | None, doc("Why the node was not audited.")]
+
+
+class AuditJson(TypedDict):
+    checked_at_utc: Utc
+    differences: list[AuditDifference]
+    replicas_checked: Count
+    processes_seen: Count
+    nodes: list[AuditedNode]
+
+
+PEERS_MAX = 32
+
+
+class PeerPaths(TypedDict):
+    node: str
+    error: Annotated[str | None, doc("Why the node could not run the test. The results are then null.")]
+    peer_tcp: bool | None
+    peer_udp: bool | None
+    service_ports: Annotated[bool | None, doc("Whether it reached every tested port; null if none was free.")]
+    clock_offset_seconds: Annotated[float | None, doc("How far its clock is at least ahead of this node's.")]
+
+
+class ConnectivityJson(TypedDict):
+    node: str
+    address: Annotated[str | None, doc("The advertised peer address; null if the node has no peer port.")]
+    service_ports: Annotated[str, doc("The configured range, such as 20000-29999.")]
+    service_ports_tested: list[Count]
+    peers: Annotated[list[PeerPaths], doc(f"The results of at most {PEERS_MAX} other nodes.")]
+
+
+class ProbedPaths(TypedDict):
+    peer_tcp: bool
+    service_ports: bool
+    now_utc: float

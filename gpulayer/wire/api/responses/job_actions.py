@@ -1,0 +1,73 @@
+"""The responses of the operations that list, submit and change jobs."""
+
+from typing import Annotated, NotRequired, TypeAlias, TypedDict
+
+from msgspec import Meta
+
+from gpulayer.wire.api.fields import Json
+from gpulayer.wire.api.jobs import JobJson, JobState, Named, ReasonJson
+from gpulayer.wire.api.schema import Count, Positive, Utc, doc, one_of, ref
+
+SpecificationInForce: TypeAlias = Annotated[Json, Meta(extra_json_schema=ref("SpecificationInForce"))]
+
+
+class SubmittedJson(Named):
+    revision: Positive
+    replayed: Annotated[bool, doc("The idempotency key was used before, and this is that request's result.")]
+    warning: Annotated[ReasonJson | None, doc("Why the job cannot be placed until a user intervenes.")]
+
+
+class JobsJson(TypedDict):
+    jobs: list[JobJson]
+    next: Annotated[str | None, doc("The cursor for the next page.")]
+
+
+class CancelledJson(Named):
+    state: JobState
+
+
+class RestartedJson(Named):
+    replicas: list[Count]
+    skipped: NotRequired[Annotated[list[str], doc("The replicas that were not restarted, and why.")]]
+
+
+class ScaledJson(Named):
+    replicas: Count
+    added: list[Count]
+    stopped: list[Count]
+    warning: ReasonJson | None
+
+
+class StoppedJson(Named):
+    replicas: Positive
+    stopped: list[Count]
+
+
+class RerunJson(SubmittedJson):
+    rerun_of: Annotated[str, doc("The id of the ended job.")]
+    tasks: Annotated[Count | None, doc("The number of tasks; null unless the job is an array.")]
+
+
+class PrunedJson(TypedDict):
+    jobs: list[Named]
+
+
+class HeldJson(Named):
+    replicas: list[Count]
+
+
+class UpdatedJson(Named):
+    revision: Positive
+    was: Annotated[Positive, doc("The revision before this request.")]
+    changed: Annotated[list[str], doc("The changed keys. Variables and labels are listed individually: env.MODEL.")]
+    warning: ReasonJson | None
+
+
+class ListedRevision(TypedDict):
+    revision: Positive
+    since_utc: Utc
+    state: Annotated[str, one_of(("current", "updating", "replaced", "unfinished", "failed"))]
+    reason: Annotated[ReasonJson | None, doc("Why it failed.")]
+    changed: Annotated[list[str], doc("The keys that differ from the previous revision.")]
+    image_digest: Annotated[str | None, doc("What its image resolved to.")]
+    specification: SpecificationInForce
