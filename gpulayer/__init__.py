@@ -11,7 +11,7 @@
 
 from __future__ import annotations
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 # Type checkers recognize this name, so typing need not be imported.
 TYPE_CHECKING = False
