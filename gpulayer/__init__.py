@@ -6,7 +6,8 @@
     job = client.submit(gl.service(["python", "serve.py"], replicas=2))
     print(job.endpoints(wait=120))
 
-`gpulayer.aio` is the async client. The public names are imported on first use, to keep start-up fast.
+`gpulayer.aio` is the async client, and `gpulayer.types` has the types of the results. The public names are imported on
+first use, to keep start-up fast.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ __version__ = "0.3.0"
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from gpulayer import aio
+    from gpulayer import types as types
     from gpulayer.client.balancer import Balancer
     from gpulayer.client.check import Check
     from gpulayer.client.exec_result import ExecResult
@@ -59,6 +61,7 @@ _PUBLIC = {
     "batch": "gpulayer.client.requests",
     "connect": "gpulayer.client.sync",
     "service": "gpulayer.client.requests",
+    "types": "gpulayer.types",  # not in __all__, where `import *` would shadow the standard module
 }
 
 __all__ = [

@@ -6,25 +6,28 @@ import shutil
 import sys
 import threading
 import time
-from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Final
 
 from gpulayer.cli.render import clean, note, reason_sentence
 from gpulayer.model import ranges
 from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, TasksJson
 
 _BAR_WIDTH = 24
 # Without a terminal, a changed progress line is printed at most this often.
 _LINE_SECONDS = 5.0
 _TICK_SECONDS = 1.0
 _FAILURES_SHOWN_MAX = 10
+_OTHER_STATES: Final = ("failed", "cancelled", "running")
 # Every array passes through these between two tasks.
 _ROUTINE_REASONS = frozenset(("starting", "queued", "retrying", "setting_up"))
 
 
-def progress_text(tasks: Mapping[str, int]) -> str:
+def progress_text(tasks: TasksJson) -> str:
     """Return a text such as `17/20 done, 1 failed, 2 running`, where done means succeeded."""
-    others = (f", {tasks[state]} {state}" for state in ("failed", "cancelled", "running") if tasks[state])
+    others = (f", {tasks[state]} {state}" for state in _OTHER_STATES if tasks[state])
     return f"{tasks['succeeded']}/{tasks['total']} done{''.join(others)}"
 
 
@@ -34,7 +37,7 @@ class ArrayProgress:
     def __init__(self, *, has_bar: bool) -> None:
         self._has_bar = has_bar and sys.stderr.isatty()
         self._began_at = self._printed_at = time.monotonic()
-        self._tasks: Mapping[str, int] | None = None
+        self._tasks: TasksJson | None = None
         self._printed = ""
         self._reason_code = ""
         self._failed: set[int] = set()
@@ -51,26 +54,25 @@ class ArrayProgress:
                 self._note(f"gpulayer: {progress_text(self._tasks)} in {self._elapsed()}")
             self._has_ended.set()
 
-    def tell(self, status: Mapping[str, Any]) -> None:
+    def tell(self, status: JobStatusJson) -> None:
         with self._lock:
             self._tasks = status["tasks"]
             self._report_wait(status)
-            failed = ranges.parsed(status["task_indices"]["failed"])
+            failed = ranges.parsed(status["task_indices"]["failed"] if status["task_indices"] else "")
             for task in status["replicas"]:
                 if ranges.contains(failed, task["index"]):  # a task that will be retried also ends for a moment
                     self._report_failure(task)
             self._draw()
 
-    def _report_wait(self, status: Mapping[str, Any]) -> None:
+    def _report_wait(self, status: JobStatusJson) -> None:
         reason = status["reason"]
-        is_stuck = status["state"] == "waiting" and reason and reason["code"] not in _ROUTINE_REASONS
-        if is_stuck and reason["code"] != self._reason_code:
+        if status["state"] == "waiting" and reason and reason["code"] not in (*_ROUTINE_REASONS, self._reason_code):
             self._reason_code = reason["code"]
             self._note(f"gpulayer: waiting: {reason_sentence(reason)}")
             if reason["hint"]:
                 self._note(f"hint: {clean(reason['hint'])}")
 
-    def _report_failure(self, task: Mapping[str, Any]) -> None:
+    def _report_failure(self, task: ReplicaJson) -> None:
         if task["index"] not in self._failed and len(self._failed) < _FAILURES_SHOWN_MAX:
             self._note(f"gpulayer: task {task['index']} failed: {reason_sentence(task['reason'])}")
             for line in () if self._failed else task["last_lines"]:

@@ -5,21 +5,23 @@ from __future__ import annotations
 import signal
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.arrays import ArrayProgress
 from gpulayer.cli.errors import NO_JOB_EXIT_CODE, Interrupted
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.progress import BatchProgress, ServiceProgress
-from gpulayer.cli.render import clean, exit_text, note, reason_sentence, say, say_json
-from gpulayer.client.calls import Document
+from gpulayer.cli.render import clean, exit_text, note, reason_code, reason_sentence, say, say_json
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import ENDED_STATES, ended, is_all_ready, waiting_for
 from gpulayer.model.errors import GpulayerError, JobEnded, Unreachable, WaitTimeout
 from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, RolledBack
 
 # The last lines may still be in transit when the job has ended. After this time the rest is fetched.
 _LOG_END_SECONDS_MAX = 2.0
@@ -35,7 +37,7 @@ def until_ready(
     restarts_forever: bool,
     json: bool,
     in_foreground: bool = False,
-    before: Document | None = None,
+    before: JobStatusJson | None = None,
     revision: int = 0,
 ) -> None:
     """Report a service's progress on stderr, and finally print its id and one host:port per replica on stdout.
@@ -44,7 +46,7 @@ def until_ready(
     `in_foreground` is for a local run, which shows the log anyway and stops on Ctrl-C. `before` is the status before a
     change, and only differences from it are reported. `revision` is the one that an update must reach.
     """
-    status: Document | None = None
+    status: JobStatusJson | None = None
     progress = ServiceProgress(job, restarts_forever=restarts_forever, in_foreground=in_foreground, revision=revision)
     if before is not None:
         progress.know(before)
@@ -54,14 +56,14 @@ def until_ready(
             progress.tell(status)
             if status["state"] in ENDED_STATES:
                 if not in_foreground:
-                    _say_last_lines(status)
+                    _say_last_lines(status["replicas"])
                 raise ended(status)
             back = status["rolled_back"]
             # A later update that superseded this one is rolled back together with it.
             if revision and back is not None and back["revision"] >= revision:
-                if back["reason"]["code"] != "check_rejected":
+                if reason_code(back["reason"]) != "check_rejected":
                     progress.show_successor_output()
-                raise _rolled_back(job, status)
+                raise _rolled_back(job, status, back)
             is_updated = status["rollout"] is None
             if is_updated and is_all_ready(status) and not any(replica["surplus"] for replica in status["replicas"]):
                 _say_ready(status, json=json)
@@ -69,7 +71,7 @@ def until_ready(
             gone = [replica for replica in status["replicas"] if replica["state"] == "ended"]
             others_are_ready = all(replica["state"] in ("ready", "ended") for replica in status["replicas"])
             if gone and others_are_ready and status["on_replica_end"] == "keep":
-                _say_last_lines({"replicas": gone})
+                _say_last_lines(gone)
                 raise JobEnded(
                     f"job {job.name} is {status['state']}: replica {gone[0]['index']} has ended permanently "
                     f"({reason_sentence(gone[0]['reason'])})",
@@ -90,9 +92,9 @@ def until_ready(
         progress.end()
 
 
-def _rolled_back(job: Job, status: Document) -> JobEnded:
-    revision, reason = status["rolled_back"]["revision"], status["rolled_back"]["reason"]
-    if reason["code"] == "check_rejected":
+def _rolled_back(job: Job, status: JobStatusJson, back: RolledBack) -> JobEnded:
+    revision, reason = back["revision"], back["reason"]
+    if reason_code(reason) == "check_rejected":
         hint = (
             "correct the check, or wait if the server is still loading, and update again; check options that you do "
             "not name keep their values, and --unset OPTION resets one"
@@ -108,21 +110,21 @@ def _rolled_back(job: Job, status: Document) -> JobEnded:
     )
 
 
-def _hint_of(status: Document | None) -> str:
+def _hint_of(status: JobStatusJson | None) -> str:
     """Return the first hint of a replica that is not ready, as a prefix for a longer hint."""
     replicas = status["replicas"] if status is not None else ()
     hints = [replica["reason"]["hint"] for replica in replicas if replica["state"] != "ready" and replica["reason"]]
     return f"{clean(hints[0])}; " if hints and hints[0] else ""
 
 
-def _how_to_end(job: Job, before: Document | None, revision: int) -> str:
+def _how_to_end(job: Job, before: JobStatusJson | None, revision: int) -> str:
     """Return the command that undoes a submit or an update, as a suffix for a hint."""
     if revision:
         return f"; roll back with: gpulayer job rollback {job.name}"
     return f"; stop it with: gpulayer job cancel {job.name}" if before is None else ""
 
 
-def left_running(job: Job, before: Document | None = None, revision: int = 0) -> Interrupted:
+def left_running(job: Job, before: JobStatusJson | None = None, revision: int = 0) -> Interrupted:
     """Return the error for Ctrl-C while following a job. The arguments are those of `until_ready`."""
     return Interrupted(
         f"job {job.name} ({job.id}) keeps running",
@@ -130,7 +132,7 @@ def left_running(job: Job, before: Document | None = None, revision: int = 0) ->
     )
 
 
-def _say_ready(status: Mapping[str, Any], *, json: bool) -> None:
+def _say_ready(status: JobStatusJson, *, json: bool) -> None:
     if json:
         say_json(status)
         return
@@ -140,9 +142,9 @@ def _say_ready(status: Mapping[str, Any], *, json: bool) -> None:
             say(replica["endpoint"])
 
 
-def _say_last_lines(status: Mapping[str, Any]) -> None:
+def _say_last_lines(replicas: Iterable[ReplicaJson]) -> None:
     """Print the last exit and the last output of each replica."""
-    for replica in status["replicas"]:
+    for replica in replicas:
         if replica["last_exit"]:
             note(f"replica {replica['index']}: last exit: {exit_text(replica['last_exit'])}")
         for line in replica["last_lines"]:
@@ -240,7 +242,7 @@ def until_ended(
         kept = f"a local run of over {_MERGED_TASKS_MAX} tasks does not show their output"
         note(f"gpulayer: {kept if in_foreground else f'see the output of a task with: gpulayer job logs {job.name}.N'}")
     progress.begin()
-    status: Document | None = None
+    status: JobStatusJson | None = None
     before = signal.signal(signal.SIGURG, output.interrupt_if_failed)
     try:
         if shows_output:
@@ -273,7 +275,7 @@ def until_ended(
     raise AssertionError("a watch ends with an ended state")
 
 
-def _own_exit_code(status: Mapping[str, Any]) -> int:
+def _own_exit_code(status: JobStatusJson) -> int:
     if status["state"] == "succeeded":
         return 0
     error = ended(status)
@@ -290,4 +292,4 @@ def _own_exit_code(status: Mapping[str, Any]) -> int:
         # A batch's own output usually explains its failure, but it cannot name these fixes.
         note(f"hint: {clean(error.hint)}")
     first = failed[0]
-    return int(first["code"]) if first["code"] else 128 + int(first["signal"])
+    return first["code"] or 128 + (first["signal"] or 0)

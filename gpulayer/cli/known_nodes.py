@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -15,14 +15,15 @@ from gpulayer.model.locations import API_PORT
 
 if TYPE_CHECKING:
     from gpulayer.cli.connection import Connection
+    from gpulayer.wire.api.node_types import NodeJson
 
 
-def endpoints_of(nodes: Iterable[Mapping[str, Any]]) -> list[tuple[str, int]]:
+def endpoints_of(nodes: Iterable[NodeJson]) -> list[tuple[str, int]]:
     """Return the API host and port of each node that has one."""
-    return [split_host_port(node["api"], API_PORT, "api") for node in nodes if isinstance(node.get("api"), str)]
+    return [split_host_port(api, API_PORT, "api") for node in nodes if (api := node.get("api"))]
 
 
-def refresh(connection: Connection, nodes: Iterable[Mapping[str, Any]]) -> None:
+def refresh(connection: Connection, nodes: Iterable[NodeJson]) -> None:
     """Save these nodes' addresses if the connection uses a login.
 
     The original endpoint stays first, because it may be a DNS name that no node knows.

@@ -10,10 +10,10 @@ import select
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from queue import Empty, SimpleQueue
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from gpulayer.cli.daemon_choice import DaemonChoice
 from gpulayer.cli.follow import until_ended, until_ready
@@ -23,12 +23,14 @@ from gpulayer.cli.private_node import Signals, private_node
 from gpulayer.cli.progress import waiting_line
 from gpulayer.cli.render import clean, note, say
 from gpulayer.cli.upload_progress import UploadPrinter
-from gpulayer.client.calls import Document
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES, ended, waiting_for
 from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, Refused, Unreachable, WaitTimeout
 from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson, ReasonJson, ReplicaJson
 
 # A cancel commits within milliseconds, and a hung node is killed anyway.
 CANCEL_SECONDS_MAX = 5.0
@@ -87,7 +89,7 @@ def local_client(connection: DaemonChoice, *, needs_engine: bool) -> Iterator[Cl
         yield client
 
 
-def _refuse_what_never_fits(client: Client, job: Job, warning: Mapping[str, str] | None, *, wants_gpus: bool) -> None:
+def _refuse_what_never_fits(client: Client, job: Job, warning: ReasonJson | None, *, wants_gpus: bool) -> None:
     """Fail if the job can never fit, because no other node will join. A slow GPU driver is waited for first."""
     deadline = time.monotonic() + DRIVER_SECONDS_MAX
     reason, is_told = warning, False
@@ -163,7 +165,7 @@ def _follow_service(job: _LocalJob, request: JobRequest, stopper: _Stopper, *, j
     return 0
 
 
-def _watched_to_its_end(job: _LocalJob) -> Document:
+def _watched_to_its_end(job: _LocalJob) -> JobStatusJson:
     """Report new endpoints and waits until the job ends. The log shows the starts and exits."""
     assert job.seen is not None
     said = {replica["index"]: _words_of(replica) for replica in job.seen["replicas"]}
@@ -178,7 +180,7 @@ def _watched_to_its_end(job: _LocalJob) -> Document:
     raise AssertionError("a watch ends with an ended state")
 
 
-def _words_of(replica: Mapping[str, Any]) -> str:
+def _words_of(replica: ReplicaJson) -> str:
     if replica["state"] == "ready" and replica["endpoint"]:
         return f"ready at {replica['endpoint']}"
     return waiting_line(replica).text
@@ -187,17 +189,19 @@ def _words_of(replica: Mapping[str, Any]) -> str:
 class _LocalJob(Job):
     """A job on the private node. Its hints omit commands that would need a daemon."""
 
-    seen: Document | None = None
+    seen: JobStatusJson | None = None
     """The latest status from `watch`."""
 
-    def watch(self, timeout: float | None = None) -> Generator[Document, None, None]:
+    def watch(self, timeout: float | None = None) -> Generator[JobStatusJson, None, None]:
         for status in super().watch(timeout):
-            replicas = [{**replica, "reason": _reason_for_here(replica["reason"])} for replica in status["replicas"]]
-            self.seen = {**status, "reason": _reason_for_here(status["reason"]), "replicas": replicas}
-            yield self.seen
+            status["reason"] = _reason_for_here(status["reason"])
+            for replica in status["replicas"]:
+                replica["reason"] = _reason_for_here(replica["reason"])
+            self.seen = status
+            yield status
 
 
-def _reason_for_here(reason: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+def _reason_for_here(reason: ReasonJson | None) -> ReasonJson | None:
     # Only this command cancels the job, and it explains that itself.
     if reason is None or reason["code"] == "cancelled":
         return None

@@ -5,14 +5,17 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from gpulayer.cli.render import clean, note, reason_sentence
+from gpulayer.cli.render import clean, note, reason_code, reason_sentence
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
-from gpulayer.client.waits import waiting_for
+from gpulayer.client.waits import describe_replicas
 from gpulayer.model.errors import GpulayerError
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
 
 # Reasons that every healthy start passes through. They are reported only if they persist.
 _NORMAL_START_REASONS = frozenset(("starting", "not_listening", "queued"))
@@ -49,7 +52,7 @@ class ProgressLine(NamedTuple):
     """What happens next. It may be a countdown, so a change in it is not news."""
 
 
-def waiting_line(replica: Mapping[str, Any]) -> ProgressLine:
+def waiting_line(replica: ReplicaJson | SuccessorInstance) -> ProgressLine:
     """Describe why a replica is not placed, unless it is about to be, or that its image is being pulled."""
     reason = replica["reason"]
     if reason and reason["code"] == "pulling":  # the reminders show its progress
@@ -73,7 +76,7 @@ class _Progress(ABC):
         self._told: dict[int, object] = {}
         self._hints: set[str] = set()
         self._warnings: set[str] = set()
-        self._latest: Mapping[str, Any] | None = None
+        self._latest: JobStatusJson | None = None
         self._news_at = time.monotonic()
         self._is_late = False
         self._lock = threading.Lock()
@@ -86,17 +89,17 @@ class _Progress(ABC):
     def end(self) -> None:
         self._has_ended.set()
 
-    def tell(self, status: Mapping[str, Any]) -> None:
+    def tell(self, status: JobStatusJson) -> None:
         with self._lock:
             self._latest = status
             self._tell(status)
 
-    def know(self, status: Mapping[str, Any]) -> None:
+    def know(self, status: JobStatusJson) -> None:
         """Treat this status as already reported."""
         for replica in status["replicas"]:
             self._told[replica["index"]] = (replica["attempt"], replica["run"], self._words(replica).text)
 
-    def _tell(self, status: Mapping[str, Any]) -> None:
+    def _tell(self, status: JobStatusJson) -> None:
         # Replicas with the same news share one line.
         news: dict[ProgressLine, list[int]] = {}
         for replica in status["replicas"]:
@@ -125,14 +128,14 @@ class _Progress(ABC):
             note(f"hint: {clean(hint)}")
 
     @abstractmethod
-    def _words(self, replica: Mapping[str, Any]) -> ProgressLine:
+    def _words(self, replica: ReplicaJson) -> ProgressLine:
         """Return the line that a replica's state deserves, if any."""
 
     @abstractmethod
-    def _is_held(self, replica: Mapping[str, Any]) -> bool:
+    def _is_held(self, replica: ReplicaJson) -> bool:
         """Return whether the replica belongs in a reminder."""
 
-    def _hint_for_waiting(self, held: list[Mapping[str, Any]]) -> str:
+    def _hint_for_waiting(self, held: list[ReplicaJson]) -> str:
         """Return the hint that follows a reminder, if any."""
         return ""
 
@@ -146,7 +149,7 @@ class _Progress(ABC):
                     self._is_late = True
                     self._tell(self._latest)
                 held = [replica for replica in self._latest["replicas"] if self._is_held(replica)]
-                words = clean(waiting_for({"replicas": held}))
+                words = clean(describe_replicas(held))
                 quiet_seconds = time.monotonic() - max(self._news_at, said_at)
                 if held and quiet_seconds >= (_REPEAT_SECONDS if words == said else _REMIND_SECONDS):
                     said, said_at = words, time.monotonic()
@@ -179,14 +182,14 @@ class ServiceProgress(_Progress):
         self._attempts: dict[int, int] = {}
         """By replica: the attempt from before the change."""
 
-    def know(self, status: Mapping[str, Any]) -> None:
+    def know(self, status: JobStatusJson) -> None:
         super().know(status)
         self._attempts = {replica["index"]: replica["attempt"] for replica in status["replicas"]}
         for replica in status["replicas"]:
             if replica["last_exit"]:
                 self._exits[replica["index"]] = (replica["attempt"], replica["last_exit"]["run"])
 
-    def _tell(self, status: Mapping[str, Any]) -> None:
+    def _tell(self, status: JobStatusJson) -> None:
         super()._tell(status)
         for replica in status["replicas"]:
             failed_run = self._ended_run(replica)
@@ -194,14 +197,14 @@ class ServiceProgress(_Progress):
                 self._is_explained = True
                 self._explain(replica, failed_run)
 
-    def _ended_run(self, replica: Mapping[str, Any]) -> int:
+    def _ended_run(self, replica: ReplicaJson) -> int:
         """Return the number of a newly failed run that will be restarted, or 0. Reports an exit that the state
         hides."""
         last_exit, state = replica["last_exit"], replica["state"]
         if state == "backing_off":
             is_failure = not replica["reason"] or replica["reason"]["code"] not in _NO_FAILURES
             self._exits[replica["index"]] = (replica["attempt"], replica["run"])
-            return int(replica["run"]) if is_failure else 0
+            return replica["run"] if is_failure else 0
         if last_exit is None or state in ("stopping", "ended"):
             return 0
         which = (replica["attempt"], last_exit["run"])
@@ -210,9 +213,9 @@ class ServiceProgress(_Progress):
         if is_told:
             return 0
         self._say([replica["index"]], ProgressLine(clean(last_exit["text"])))
-        return int(last_exit["run"]) if last_exit["ended_by"] == "itself" else 0
+        return last_exit["run"] if last_exit["ended_by"] == "itself" else 0
 
-    def _explain(self, replica: Mapping[str, Any], run: int) -> None:
+    def _explain(self, replica: ReplicaJson, run: int) -> None:
         """Show the output of the first failed run, and what happens next."""
         if not self._in_foreground:
             self._show_last_output(replica, run)
@@ -236,7 +239,7 @@ class ServiceProgress(_Progress):
             lines = self._last_lines(previous=True)
             _say_output(line for line in lines if line.attempt > self._attempts.get(line.replica, 0))
 
-    def _show_last_output(self, replica: Mapping[str, Any], run: int) -> None:
+    def _show_last_output(self, replica: ReplicaJson, run: int) -> None:
         lines = self._last_lines(replica=replica["index"], run=run)
         # Another attempt may have a run with the same number.
         _say_output(line for line in lines if line.attempt == replica["attempt"])
@@ -247,7 +250,7 @@ class ServiceProgress(_Progress):
         except GpulayerError:
             return []
 
-    def _words(self, replica: Mapping[str, Any]) -> ProgressLine:
+    def _words(self, replica: ReplicaJson) -> ProgressLine:
         reason = replica["reason"]
         match replica["state"]:
             case "ready" if replica["successor"]:
@@ -264,9 +267,9 @@ class ServiceProgress(_Progress):
                     return ProgressLine()
                 self._placed[replica["index"]] = replica["attempt"]
                 return ProgressLine(f"placed on {replica['node']}")
-            case "starting" if reason["code"] == "pulling":
+            case "starting" if reason_code(reason) == "pulling":
                 return waiting_line(replica)
-            case "assigned" | "starting":
+            case "assigned" | "starting" if reason:
                 return ProgressLine(reason_sentence(reason), reason["hint"])
             case "backing_off":
                 self._placed[replica["index"]] = replica["attempt"]
@@ -276,19 +279,19 @@ class ServiceProgress(_Progress):
                 # The same reason is reported in a moment, when the run has ended.
                 return ProgressLine()
             case state:
-                words = state.replace("_", " ")
+                name = state.replace("_", " ")
                 hint = reason["hint"] if reason and state == "unready" else ""
-                return ProgressLine(f"{words}: {reason_sentence(reason)}" if reason else words, hint)
+                return ProgressLine(f"{name}: {reason_sentence(reason)}" if reason else name, hint)
 
-    def _is_new(self, replica: Mapping[str, Any]) -> bool:
+    def _is_new(self, replica: ReplicaJson) -> bool:
         is_begun_since = replica["attempt"] > self._attempts.get(replica["index"], 0)
-        return is_begun_since and bool(replica["revision"] == self._revision)
+        return is_begun_since and replica["revision"] == self._revision
 
     def _unless_it_is_routine(self, words: ProgressLine) -> ProgressLine:
         """Hide the wait for capacity during an update, which is normal when all GPUs are in use."""
         return ProgressLine() if self._revision and not words.is_warning else words
 
-    def _words_of(self, successor: Mapping[str, Any]) -> ProgressLine:
+    def _words_of(self, successor: SuccessorInstance) -> ProgressLine:
         """Describe the new instance that will take over."""
         what, reason = f"revision {successor['revision']}", successor["reason"]
         if reason and reason["code"] == "pulling":
@@ -296,15 +299,15 @@ class ServiceProgress(_Progress):
         if not successor["node"]:
             if not reason or reason["code"] in _NORMAL_START_REASONS:
                 return ProgressLine()
-            words = waiting_line({"state": "waiting", "reason": reason})
+            words = waiting_line({**successor, "state": "waiting"})
             return self._unless_it_is_routine(words._replace(text=f"{what}: {words.text}"))
         return ProgressLine(f"{what} placed on {successor['node']}")
 
-    def _is_held(self, replica: Mapping[str, Any]) -> bool:
+    def _is_held(self, replica: ReplicaJson) -> bool:
         # A replica that keeps failing already gets a line for each failure.
         return bool(replica["successor"]) or replica["state"] not in ("ready", "backing_off", "ended")
 
-    def _hint_for_waiting(self, held: list[Mapping[str, Any]]) -> str:
+    def _hint_for_waiting(self, held: list[ReplicaJson]) -> str:
         if self._in_foreground:
             return ""
         if all((replica["successor"] or replica)["state"] != "starting" for replica in held):
@@ -324,13 +327,13 @@ class BatchProgress(_Progress):
         self._begun: dict[int, int] = {}
         """By replica: the attempt that was seen running."""
 
-    def _tell(self, status: Mapping[str, Any]) -> None:
+    def _tell(self, status: JobStatusJson) -> None:
         for replica in status["replicas"]:
             index, attempt = replica["index"], replica["attempt"]
             begun = self._begun.get(index, attempt)
             if index in self._begun and (replica["state"] == "waiting" or attempt > begun):
                 del self._begun[index]
-                if (replica["reason"] or {}).get("code") not in ("retrying", "gang_restart"):  # these name the cause
+                if reason_code(replica["reason"]) not in ("retrying", "gang_restart"):  # these name the cause
                     self._report_start_over(index, begun)
             if replica["pid"]:
                 self._begun[index] = attempt
@@ -349,7 +352,7 @@ class BatchProgress(_Progress):
         self._news_at = time.monotonic()
         note(f"{self.prefix}{clean(why)}")
 
-    def _words(self, replica: Mapping[str, Any]) -> ProgressLine:
+    def _words(self, replica: ReplicaJson) -> ProgressLine:
         return waiting_line(replica)
 
     def _say(self, indexes: list[int], words: ProgressLine) -> None:
@@ -359,5 +362,5 @@ class BatchProgress(_Progress):
                 f"it stays in the queue; Ctrl-C leaves it there, `gpulayer job cancel {self._job.name}` removes it"
             )
 
-    def _is_held(self, replica: Mapping[str, Any]) -> bool:
-        return bool(replica["state"] == "waiting" or (replica["reason"] or {}).get("code") == "pulling")
+    def _is_held(self, replica: ReplicaJson) -> bool:
+        return replica["state"] == "waiting" or reason_code(replica["reason"]) == "pulling"

@@ -6,11 +6,16 @@ import json
 import sys
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple, TypedDict
 
 from gpulayer.model.errors import escaped
 from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import ExitJson, JobFields, JobJson, ReasonJson
+    from gpulayer.wire.api.node_types import NodeDevice, NodeFields
+    from gpulayer.wire.api.responses.explain import NodeRefusal
 
 _GAP = "  "
 # No column is narrowed below this. The line wraps instead.
@@ -167,12 +172,18 @@ def _terminal_width() -> int:
     return shutil.get_terminal_size().columns
 
 
-def gpus_of(node: Mapping[str, Any]) -> list[dict[str, Any]]:
+def gpus_of(node: NodeFields) -> list[NodeDevice]:
     """Return a node's devices without those of kind cpu."""
     return [device for device in node["devices"] if device["kind"] != "cpu"]
 
 
-def short_names(devices: Sequence[Mapping[str, Any]], node_id: str) -> dict[str, str]:
+class DeviceIdentity(TypedDict):
+    uuid: str
+    index: int | None
+    parent: str | None
+
+
+def short_names(devices: Sequence[DeviceIdentity], node_id: str) -> dict[str, str]:
     """Return a short name for each device by UUID: its index, a UUID prefix, or its id without the node prefix."""
     own = {device["uuid"]: device["uuid"].removeprefix(f"{node_id}-") for device in devices}
     begun_by = Counter(name[:_UUID_BEGINNING] for name in own.values())
@@ -192,39 +203,52 @@ def short_names(devices: Sequence[Mapping[str, Any]], node_id: str) -> dict[str,
     return names
 
 
-def reason_sentence(reason: Mapping[str, Any] | None) -> str:
+def reason_code(reason: ReasonJson | None) -> str:
+    """Return a reason's code, or an empty string for None."""
+    return reason["code"] if reason else ""
+
+
+def reason_sentence(reason: ReasonJson | None) -> str:
     """Return a reason's text, or an empty string for None."""
     return clean(reason["text"] or reason["code"]) if reason else ""
 
 
-def reason_text(reason: Mapping[str, Any] | None) -> str:
+def reason_text(reason: ReasonJson | NodeRefusal | None) -> str:
     """Return a reason as `code: text`, or an empty string for None."""
     if not reason:
         return ""
     text = clean(reason["text"])
     if text.startswith("pulling "):
         return text
-    return f"{reason['code']}: {text}" if text else str(reason["code"])
+    return f"{reason['code']}: {text}" if text else reason["code"]
 
 
-def exit_text(last_exit: Mapping[str, Any]) -> str:
+def exit_text(last_exit: ExitJson) -> str:
     """Describe a run's exit on one line."""
     return f"run {last_exit['run']}: {clean(last_exit['text'])}, {ago(last_exit['ended_at_utc'])} ago"
 
 
-def job_state(job: Mapping[str, Any]) -> str:
+def job_state(job: JobFields) -> str:
     """Return a job's state, or `crash-looping`, which a 0.1.0 daemon does not report."""
-    return "crash-looping" if job.get("crash_looping") and job["state"] != "updating" else str(job["state"])
+    return "crash-looping" if job.get("crash_looping") and job["state"] != "updating" else job["state"]
 
 
-def location(job: Mapping[str, Any]) -> str:
+def location(job: JobJson) -> str:
     """Return a job's first endpoint or else its first node, with the number of further ones: `gpu1 +2`."""
     # A 0.1.0 daemon reports neither.
-    first, count = (job["endpoint"], job["ready"]) if job.get("endpoint") else (job.get("node"), job.get("nodes", 0))
+    return (
+        first_of(job["endpoint"], job["ready"])
+        if job.get("endpoint")
+        else first_of(job.get("node"), job.get("nodes", 0))
+    )
+
+
+def first_of(first: str | None, count: int) -> str:
+    """Format the first of `count` things with the number of further ones."""
     return f"{first} +{count - 1}" if first and count > 1 else first or ""
 
 
-def refusal_lines(refusals: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+def refusal_lines(refusals: Iterable[NodeRefusal]) -> Iterator[str]:
     """Describe why nodes refuse a replica, with one line for all nodes that have the same reason."""
     nodes: dict[str, list[str]] = {}
     for refusal in refusals:

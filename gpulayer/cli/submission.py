@@ -6,7 +6,7 @@ This module does not import cyclopts. commands/submit.py and plain_submit.py bot
 # No `from __future__ import annotations`: both parsers would evaluate each annotation as text, which is slow.
 import os
 from itertools import groupby
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from gpulayer.cli.preflight import warn_before_submit
 from gpulayer.cli.render import clean, note, pairs, refusal_lines, say, say_json
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
-from gpulayer.client.calls import Document, files_of
+from gpulayer.client.calls import files_of
 from gpulayer.client.requests import JobRequest
 from gpulayer.client.sync import Client, Job
 from gpulayer.model.errors import GpulayerError, InvalidRequest
@@ -25,6 +25,11 @@ from gpulayer.model.exposure import GROUPS
 from gpulayer.model.job import OPTIONS, REPLICAS_MAX, JobSpec
 from gpulayer.model.secret import variable_of
 from gpulayer.model.units import counted, format_bytes, parse_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import ReasonJson
+    from gpulayer.wire.api.responses.explain import DryRunJson
+    from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
 
 def submit(
@@ -160,7 +165,7 @@ def _without_gateway(spec: JobSpec) -> JobSpec:
     return replace(spec, replicas=replicas, **defaults)
 
 
-def _submitted(client: Client, request: JobRequest) -> Document:
+def _submitted(client: Client, request: JobRequest) -> "SubmittedJson":
     try:
         return client.submit_document(request)
     except KeyboardInterrupt:
@@ -170,7 +175,7 @@ def _submitted(client: Client, request: JobRequest) -> Document:
         ) from None
 
 
-def _detach(job: Job, answer: Document, *, json: bool) -> int:
+def _detach(job: Job, answer: "SubmittedJson", *, json: bool) -> int:
     if json:
         say_json(answer)
     else:
@@ -198,7 +203,7 @@ def _restarts_forever(request: JobRequest) -> bool:
     return request.spec.max_restarts is None and request.spec.restart == "always"
 
 
-def _say_warning(reason: Document | None) -> None:
+def _say_warning(reason: "ReasonJson | None") -> None:
     """Print why the job cannot start until a user intervenes, if there is such a reason."""
     if reason:
         waits = "" if reason["code"] == "never_fits" else "the job is waiting: "
@@ -220,7 +225,7 @@ def _check_bundle(request: JobRequest) -> None:
     note(f"bundle: {counted(files, 'file')}, {format_bytes(size)}, not uploaded{largest}")
 
 
-def _say_dry_run(found: Document, *, json: bool) -> int:
+def _say_dry_run(found: "DryRunJson", *, json: bool) -> int:
     """Print a dry run. Returns 0 if the job fits, and otherwise 1, without an error message."""
     if json:
         say_json(found)
@@ -234,8 +239,8 @@ def _say_dry_run(found: Document, *, json: bool) -> int:
         for line in refusal_lines(first["refusals"]):
             say(f"  {line}")
     say(clean(found["summary"]))
-    if found.get("warning"):
-        note(f"hint: {clean(found['warning']['hint'])}")
+    if warning := found.get("warning"):
+        note(f"hint: {clean(warning['hint'])}")
     return 0 if found["fits"] else 1
 
 

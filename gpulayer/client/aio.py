@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Mappi
 from contextlib import aclosing
 from functools import wraps
 from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 from weakref import WeakSet
 
 import anyio
@@ -27,7 +27,7 @@ import anyio.to_thread
 
 from gpulayer.client import calls, cluster_calls, hands_on, job_calls
 from gpulayer.client.aio_transport import AsyncTransport
-from gpulayer.client.calls import Call, Document, Feed, job_path
+from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.http_common import READY_SECONDS_MAX
@@ -40,6 +40,8 @@ from gpulayer.model.session import Copied
 if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
+    from gpulayer.wire.api.jobs import JobJson, JobStatusJson
+    from gpulayer.wire.api.responses.job_actions import CancelledJson, SubmittedJson
 
 __all__ = ["Client", "Job", "connect"]
 
@@ -168,7 +170,7 @@ class Client:
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
 
-    async def submit_document(self, request: JobRequest, idempotency_key: str | None = None) -> Document:
+    async def submit_document(self, request: JobRequest, idempotency_key: str | None = None) -> SubmittedJson:
         """Submit as `submit` does, and return the API's response: `id`, `name`, `revision`, `replayed`, `warning`."""
         call, retries = await self._uploaded(calls.submit(request, idempotency_key)), calls.SubmitRetries()
         while True:
@@ -185,7 +187,7 @@ class Client:
         *,
         mine: bool = False,
         owner: str | None = None,
-    ) -> list[Document]:
+    ) -> list[JobJson]:
         """Return a summary of each job, newest first. `stale` reads the node's own log, also without a leader.
 
         `mine` selects the jobs of this client, and `owner` those of somebody else.
@@ -277,12 +279,16 @@ class Job:
         until = UntilReady(self.name, seconds)
         return await self._watch_until(until, until.endpoints, seconds)
 
-    async def wait(self, timeout: float | None = None) -> Document:  # noqa: ASYNC109  (its error has the reason)
+    async def wait(self, timeout: float | None = None) -> JobStatusJson:  # noqa: ASYNC109  (its error has the reason)
         """Return the last status once the job has ended in any way. Raises WaitTimeout after `timeout` seconds."""
         until = UntilEnded(self.name, seconds_at_most(timeout))
         return await self._watch_until(until, lambda status: status if until.is_over(status) else None, timeout)
 
-    async def cancel(self, wait: float | bool = False) -> Document:
+    @overload
+    async def cancel(self, wait: Literal[False] = False) -> CancelledJson: ...
+    @overload
+    async def cancel(self, wait: float) -> JobStatusJson: ...
+    async def cancel(self, wait: float | bool = False) -> CancelledJson | JobStatusJson:
         """Stop every replica. Raises Refused if the job has already ended.
 
         With `wait` (seconds, or True for no limit), return the job's last status once none of its processes is left.
@@ -364,7 +370,7 @@ class Job:
                 session.interrupt()
 
     async def _watch_until(
-        self, until: UntilReady | UntilEnded, result_of: Callable[[Document], T | None], seconds: float | None
+        self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None
     ) -> T:
         try:
             async with aclosing(self.watch(seconds)) as statuses:

@@ -6,16 +6,19 @@ import logging
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from msgspec.structs import replace
 
 from gpulayer.client.bundle_source import BundleSource, UploadProgress
-from gpulayer.client.calls import Call, Document, SubmitRetries
+from gpulayer.client.calls import Call, SubmitRetries
 from gpulayer.client.transport import IdleConnections, Transport
 from gpulayer.files.bundle_pack import PackedBundle
 from gpulayer.files.bundle_scan import scan
 from gpulayer.model.errors import GpulayerError, NotFound, Refused, Unreachable
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.bundles import BundleJson
 
 T = TypeVar("T")
 
@@ -50,7 +53,7 @@ def with_bundle(
         if isinstance(error, NotFound):
             raise Refused(f"the daemon at {transport.address} does not support bundles", hint="upgrade it") from error
         raise
-    body = cast(Document, call.body)
+    body = cast(dict[str, Any], call.body)
     part = next((key for key in ("spec", "changes") if key in body), None)
     body = body | ({"bundle": digest} if part is None else {part: body[part] | {"bundle": digest}})
     return replace(call, body=body, bundle=None)
@@ -69,7 +72,7 @@ def upload(source: BundleSource, transport: Transport, report: Callable[[UploadP
         progress = replace(progress, **{"done_bytes": progress.done_bytes + count} | changes)
         report(progress)
 
-    def read_state(found: Any) -> tuple[dict[str, int], bool]:
+    def read_state(found: BundleJson) -> tuple[dict[str, int], bool]:
         return {digest: packed.size_of(digest) for digest in found["missing"]}, found["durable"]
 
     packed = PackedBundle(source.directory, entries, advance)

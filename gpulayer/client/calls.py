@@ -1,6 +1,8 @@
 """API requests as values: what is sent, and how the response is read. Pure; the transports send them.
 
 cluster_calls.py and job_calls.py build the requests of the public methods. The contract is docs/http-api.md.
+A response gets its type from the function that builds its request. `document` and `array` check only the outer shape,
+because a daemon of another release has fewer or more keys.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import os
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 from urllib.parse import quote, urlencode
 
 from msgspec import Struct
@@ -24,9 +26,11 @@ if TYPE_CHECKING:
     # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
     from gpulayer.client.bundle_source import BundleSource
     from gpulayer.client.requests import JobRequest
+    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.responses.cluster import EventJson
+    from gpulayer.wire.api.responses.job_actions import SubmittedJson
 
 T = TypeVar("T")
-Document: TypeAlias = dict[str, Any]
 
 # 6.3 s in total: longer than a daemon restart, shorter than a user's patience.
 _SUBMIT_RETRY_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
@@ -66,16 +70,16 @@ class Feed(Struct, Generic[T], frozen=True, kw_only=True):
     """The connection counts as lost after this much silence, if that is less than the default."""
 
 
-def get(path: str) -> Call[Document]:
+def get(path: str) -> Call[T]:
     return Call(path=path, read=document)
 
 
-def post(path: str, body: Mapping[str, object] | None = None) -> Call[Document]:
+def post(path: str, body: Mapping[str, object] | None = None) -> Call[T]:
     return Call(method="POST", path=path, body=body or {}, read=document)
 
 
-def event_feed(path: str, after: str | None, follow: bool) -> Feed[Document]:
-    def path_after(last: Document | None) -> str:
+def event_feed(path: str, after: str | None, follow: bool) -> Feed[EventJson]:
+    def path_after(last: EventJson | None) -> str:
         return path_of(path, after=after if last is None else last["offset"], follow=1 if follow else None)
 
     return Feed(path_after=path_after, read=document, is_resumed=follow)
@@ -85,14 +89,14 @@ def ready() -> Call[None]:
     return Call(path="/readyz", read=lambda response: None)
 
 
-def find_job(name: str, task: int | None = None) -> Call[Document]:
+def find_job(name: str, task: int | None = None) -> Call[JobStatusJson]:
     return Call(path=path_of(job_path(name), task=task), read=_job_document)
 
 
 # --- submit -----------------------------------------------------------------------------------------------------------
 
 
-def submit(request: JobRequest, idempotency_key: str | None) -> Call[Document]:
+def submit(request: JobRequest, idempotency_key: str | None) -> Call[SubmittedJson]:
     headers = {"Idempotency-Key": _key(idempotency_key)}
     return Call(
         method="POST",
@@ -113,7 +117,7 @@ def files_of(request: JobRequest) -> BundleSource | None:
     return request.bundle
 
 
-def warn_if_blocked(response: Document) -> None:
+def warn_if_blocked(response: SubmittedJson) -> None:
     """Warn the caller of `submit` if the job was accepted but cannot start without a person's action."""
     if reason := response.get("warning"):
         # If warnings are errors, the caller must still get the handle of the job that now exists.
@@ -147,7 +151,7 @@ def _key(given: str | None) -> str:
     return checked_idempotency_key(_text(given, "idempotency_key"))
 
 
-def body_of(request: JobRequest) -> Document:
+def body_of(request: JobRequest) -> dict[str, object]:
     from gpulayer.client.requests import JobRequest
 
     if not isinstance(request, JobRequest):
@@ -179,19 +183,19 @@ def segment(name: str, what: str) -> str:
     return quote(name, safe="", errors=_RAW_BYTES)
 
 
-def document(response: Any) -> Document:
+def document(response: object) -> Any:
     if not isinstance(response, dict):
         raise TypeError(f"{type(response).__name__} is not an object")
     return response
 
 
-def array(response: Any) -> list[Document]:
+def array(response: object) -> list[Any]:
     if not isinstance(response, list):
         raise TypeError(f"{type(response).__name__} is not an array")
     return response
 
 
-def _job_document(response: Any) -> Document:
+def _job_document(response: Any) -> Any:
     """Return a document that has the keys that a job's handle needs."""
     return document(response) | {"id": response["id"], "name": response["name"]}
 

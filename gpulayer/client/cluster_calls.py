@@ -5,12 +5,11 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 from gpulayer.client.calls import (
     Call,
-    Document,
     Feed,
     array,
     body_of,
@@ -25,25 +24,53 @@ from gpulayer.model.secret import checked_secret_name, checked_value
 
 if TYPE_CHECKING:
     from gpulayer.client.requests import JobName, JobRequest
+    from gpulayer.wire.api.jobs import JobJson, Named
+    from gpulayer.wire.api.node_types import NodeJson, NodeStatusJson, ResourcesJson
+    from gpulayer.wire.api.overview import Overview, OverviewJson
+    from gpulayer.wire.api.responses.access import (
+        CallerJson,
+        ListedToken,
+        NewJoinTokenJson,
+        NewTokenJson,
+        QuotaJson,
+        SecretJson,
+    )
+    from gpulayer.wire.api.responses.cluster import (
+        ClusterJson,
+        EventJson,
+        KeysJson,
+        LeaveProgress,
+        NodeCareJson,
+        RecoveredJson,
+        RemovedJson,
+        StatusJson,
+    )
+    from gpulayer.wire.api.responses.diagnosis import AuditJson, ConnectivityJson
+    from gpulayer.wire.api.responses.endpoints import TargetGroup
+    from gpulayer.wire.api.responses.explain import DryRunJson, FitsJson
+    from gpulayer.wire.api.responses.usage import NodeSeriesJson, UsageJson
+    from gpulayer.wire.backup import BackupJson
+
+T = TypeVar("T")
 
 _PAGE_JOBS = 1000
 # Longer than a node waits for an election before it responds by itself.
 _OVERVIEW_IDLE_SECONDS = 7.0
 
 
-def dry_run(self: object, request: JobRequest) -> Call[Document]:
+def dry_run(self: object, request: JobRequest) -> Call[DryRunJson]:
     """Return where the job would be placed now, and why not elsewhere: `fits`, `replicas`, `summary`."""
     return post("/v1/jobs?dry_run=1", body_of(request))
 
 
-def fits(self: object, request: JobRequest) -> Call[Document]:
+def fits(self: object, request: JobRequest) -> Call[FitsJson]:
     """Return how many `replicas` of the job could start now, and in `nodes` each node's `replicas` or `refusal`."""
     return post("/v1/resources/fits", body_of(request))
 
 
 def jobs_page(
     state: str, stale: bool, cursor: str | None, *, mine: bool, owner: str | None
-) -> Call[tuple[list[Document], str | None]]:
+) -> Call[tuple[list[JobJson], str | None]]:
     """Request one page of jobs and the cursor of the next."""
     path = path_of(
         "/v1/jobs",
@@ -65,7 +92,7 @@ def prune(
     older_than: float = 0.0,
     owner: str | None = None,
     dry_run: bool = False,
-) -> Call[list[Document]]:
+) -> Call[list[Named]]:
     """Remove ended jobs (default: all), and return the `id` and `name` of each.
 
     Their logs and files can no longer be requested. `state`, `owner` and `older_than`, in seconds since a job ended,
@@ -74,37 +101,42 @@ def prune(
     from gpulayer.client.requests import job_names
 
     names = None if jobs is None else list(job_names("jobs", jobs))
-    body: Document = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
+    body: dict[str, object] = {"jobs": names, "state": state, "older_than_seconds": older_than, "dry_run": dry_run}
     body |= {} if owner is None else {"owner": owner}
     return Call(method="POST", path="/v1/prune", body=body, read=lambda response: array(response["jobs"]))
 
 
-def status(self: object) -> Call[Document]:
+def status(self: object) -> Call[StatusJson]:
     """Return a summary of the cluster: `leader`, `nodes`, `gpus`, `jobs`, `queued`, `unhealthy`, `warnings`."""
     return get("/v1/status")
 
 
-def whoami(self: object) -> Call[Document]:
+def whoami(self: object) -> Call[CallerJson]:
     """Return this client's `name` and `role`, the id of its `token`, and the responding `node`."""
     return get("/v1/whoami")
 
 
-def overview(self: object) -> Call[Document]:
+def overview(self: object) -> Call[Overview]:
     """Return all `nodes` and `jobs` by id, `load` and `gpu_use` by node id, and `requests` by job id."""
     return get("/v1/overview")
 
 
-def follow_overview(self: object) -> Feed[Document]:
+def follow_overview(self: object) -> Feed[Overview]:
     """Yield the whole overview now, after every change, and at least every two seconds."""
-    whole: Document = {}
+    whole: Overview | None = None
 
-    def merged(received: Document) -> Document:
+    def merged(received: OverviewJson) -> Overview:
         nonlocal whole
-        tables = {name: rows for name, rows in received.items() if isinstance(rows, dict) and not received["complete"]}
-        rows = {
-            name: {key: row for key, row in (whole[name] | tables[name]).items() if row is not None} for name in tables
+        before = None if received["complete"] else whole
+        whole = {
+            **received,
+            "complete": True,
+            "nodes": _with_changes(before and before["nodes"], received["nodes"]),
+            "jobs": _with_changes(before and before["jobs"], received["jobs"]),
+            "load": _with_changes(before and before["load"], received["load"]),
+            "gpu_use": _with_changes(before and before["gpu_use"], received["gpu_use"]),
+            "requests": _with_changes(before and before["requests"], received["requests"]),
         }
-        whole = {**received, **rows, "complete": True}
         return whole
 
     return Feed(
@@ -112,7 +144,11 @@ def follow_overview(self: object) -> Feed[Document]:
     )
 
 
-def resources(self: object) -> Call[Document]:
+def _with_changes(rows: Mapping[str, T] | None, changes: Mapping[str, T | None]) -> dict[str, T]:
+    return {key: row for key, row in {**(rows or {}), **changes}.items() if row is not None}
+
+
+def resources(self: object) -> Call[ResourcesJson]:
     """Return the cluster's capacity: GPU `models` (`idle`, `all`, `held`, `foreign`, `unhealthy`,
     `largest_idle_on_one_node` and its `node`), and `nodes` (CPUs, memory, disk, drivers)."""
     return get("/v1/resources")
@@ -124,7 +160,7 @@ def usage(
     since_utc: float | None = None,
     until_utc: float | None = None,
     by: str | Iterable[str] = ("job", "node"),
-) -> Call[Document]:
+) -> Call[UsageJson]:
     """Return the GPU-hours that jobs held (default: in the last 7 days): `rows`, and their total `gpu_hours`.
 
     `by` groups by `job`, `name`, `node` or `model`. Check `is_complete`: `gaps` lists the periods without records.
@@ -133,22 +169,22 @@ def usage(
     return get(path_of("/v1/usage", since_utc=since_utc, until_utc=until_utc, by=dimensions))
 
 
-def prometheus_targets(self: object, targets: Literal["nodes", "replicas"] = "nodes") -> Call[list[Document]]:
+def prometheus_targets(self: object, targets: Literal["nodes", "replicas"] = "nodes") -> Call[list[TargetGroup]]:
     """Return the scrape targets that Prometheus discovers, each with `targets` and `labels`."""
     return Call(path=path_of("/v1/discovery/prometheus", targets=targets), read=array)
 
 
-def audit(self: object) -> Call[Document]:
+def audit(self: object) -> Call[AuditJson]:
     """Compare what runs on the hosts with what should run. `differences` is empty if they agree."""
     return get("/v1/audit?all=1")
 
 
-def check_connectivity(self: object) -> Call[Document]:
+def check_connectivity(self: object) -> Call[ConnectivityJson]:
     """Have the other nodes test the connected node's ports, and return each one's result in `peers`."""
     return post("/v1/connectivity")
 
 
-def events(self: object, after: str | None = None, follow: bool = False) -> Feed[Document]:
+def events(self: object, after: str | None = None, follow: bool = False) -> Feed[EventJson]:
     """Yield each of the cluster's events once, after the offset `after` or from the oldest that is kept.
 
     With `follow`, continue with new events, also across a daemon restart.
@@ -163,12 +199,12 @@ def _node_path(name: str) -> str:
     return f"/v1/nodes/{segment(name, 'node')}"
 
 
-def nodes(self: object) -> Call[list[Document]]:
+def nodes(self: object) -> Call[list[NodeJson]]:
     """Return each node with its devices and free capacity."""
     return Call(path="/v1/nodes", read=array)
 
 
-def node(self: object, name: str) -> Call[Document]:
+def node(self: object, name: str) -> Call[NodeStatusJson]:
     """Return one node, by name, id or unique prefix: as in `nodes()`, plus its `replicas` and `warnings`.
 
     Raises NotFound, or InvalidRequest for an ambiguous prefix.
@@ -176,24 +212,24 @@ def node(self: object, name: str) -> Call[Document]:
     return get(_node_path(name))
 
 
-def node_series(self: object, name: str, seconds: int | None = None) -> Call[Document]:
+def node_series(self: object, name: str, seconds: int | None = None) -> Call[NodeSeriesJson]:
     """Return a node's last hour, or `seconds`: `cpu_percent`, `memory_percent` and `gpus`, as in `Job.series`."""
     return get(path_of(f"{_node_path(name)}/series", seconds=seconds))
 
 
-def cordon(self: object, name: str) -> Call[Document]:
+def cordon(self: object, name: str) -> Call[NodeCareJson]:
     """Place nothing new on the node; its replicas stay. Like all changes to a node, this needs the role admin."""
     return post(f"{_node_path(name)}/cordon")
 
 
-def uncordon(self: object, name: str) -> Call[Document]:
+def uncordon(self: object, name: str) -> Call[NodeCareJson]:
     """Allow placements on the node again, and end a drain."""
     return post(f"{_node_path(name)}/uncordon")
 
 
 def block(
     self: object, name: str, *, gpu: str | None = None, lasts_seconds: float | None = None, reason: str = ""
-) -> Call[Document]:
+) -> Call[NodeCareJson]:
     """Place nothing new on a node or on one of its GPUs for a time (default 24 hours, at most 30 days).
 
     Running replicas stay. `name` is a node, or a replica such as `web.0` for the node where it runs or last ran. `gpu`
@@ -203,12 +239,12 @@ def block(
     return post(f"{_node_path(name)}/block", body)
 
 
-def unblock(self: object, name: str, *, gpu: str | None = None) -> Call[Document]:
+def unblock(self: object, name: str, *, gpu: str | None = None) -> Call[NodeCareJson]:
     """End the block of that GPU, or the blocks of the node and all its GPUs."""
     return post(f"{_node_path(name)}/unblock", {"gpu": gpu})
 
 
-def drain(self: object, name: str, *, deadline_seconds: float | None = None) -> Call[Document]:
+def drain(self: object, name: str, *, deadline_seconds: float | None = None) -> Call[NodeCareJson]:
     """Move the node's services elsewhere, starting each new instance before stopping the old one.
 
     After `deadline_seconds`, the remaining replicas are stopped and queued. Without a deadline they stay.
@@ -216,12 +252,12 @@ def drain(self: object, name: str, *, deadline_seconds: float | None = None) -> 
     return post(f"{_node_path(name)}/drain", {"deadline_seconds": deadline_seconds})
 
 
-def drained(self: object, name: str) -> Call[Document]:
+def drained(self: object, name: str) -> Call[NodeCareJson]:
     """Return the replicas that are `left` on the node, each with what it `waits_for`."""
     return get(f"{_node_path(name)}/drain")
 
 
-def remove_node(self: object, name: str, *, abandon_replicas: bool = False) -> Call[Document]:
+def remove_node(self: object, name: str, *, abandon_replicas: bool = False) -> Call[RemovedJson]:
     """Remove a node that is permanently gone.
 
     Raises Refused while the node is alive, its host is up and may run replicas, or its work has not moved yet.
@@ -230,7 +266,7 @@ def remove_node(self: object, name: str, *, abandon_replicas: bool = False) -> C
     return post(f"{_node_path(name)}/remove", {"abandon_replicas": True} if abandon_replicas else {})
 
 
-def leave(self: object, stop_all: bool = False) -> Feed[Document]:
+def leave(self: object, stop_all: bool = False) -> Feed[LeaveProgress]:
     """Make the daemon leave the cluster and exit. Yields `{"state": "stopping", "left": N}`, then `{"state": "left"}`.
 
     Raises Refused while replicas run, unless `stop_all` stops them first.
@@ -242,7 +278,7 @@ def leave(self: object, stop_all: bool = False) -> Feed[Document]:
 # --- tokens -----------------------------------------------------------------------------------------------------------
 
 
-def tokens(self: object) -> Call[list[Document]]:
+def tokens(self: object) -> Call[list[ListedToken]]:
     """Return each token's id, role, label, job, user, creation time and expiry, but never its secret.
 
     Tokens with the role `join` also have their remaining uses.
@@ -259,7 +295,7 @@ def create_token(
     user: str | None = None,
     lasts_seconds: float | None = None,
     max_gpus: float | None = None,
-) -> Call[Document]:
+) -> Call[NewTokenJson]:
     """Create a token. Returns its fields with the secret `token`, which is never shown again.
 
     `user` names the owner of its jobs and secrets, and `max_gpus` sets that owner's quota. A token with the role
@@ -272,7 +308,7 @@ def create_token(
 
 def create_join_token(
     self: object, *, uses: int = 1, lasts_seconds: float = 3600.0, advertise: str = "", node: str | None = None
-) -> Call[Document]:
+) -> Call[NewJoinTokenJson]:
     """Create a token that admits `uses` hosts.
 
     Returns `id`, `token` (never shown again), `expires_at_utc`, `seed` (the HOST:PORT to join) and `bind` (the address
@@ -291,12 +327,12 @@ def revoke_token(self: object, token_id: str) -> Call[None]:
     return Call(method="DELETE", path=f"/v1/tokens/{segment(token_id, 'token')}", read=lambda response: None)
 
 
-def quotas(self: object) -> Call[list[Document]]:
+def quotas(self: object) -> Call[list[QuotaJson]]:
     """Return the `owner`, `max_gpus` and `held_gpus` of each owner who has a quota or holds GPUs."""
     return Call(path="/v1/quotas", read=lambda response: array(response["quotas"]))
 
 
-def set_quota(self: object, owner: str, max_gpus: float) -> Call[Document]:
+def set_quota(self: object, owner: str, max_gpus: float) -> Call[QuotaJson]:
     """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped."""
     return post(f"/v1/quotas/{segment(owner, 'owner')}", {"max_gpus": max_gpus})
 
@@ -313,7 +349,7 @@ def _secret_path(name: str) -> str:
     return f"/v1/secrets/{checked_secret_name(name)}"
 
 
-def secrets(self: object, *, all: bool = False, owner: str | None = None) -> Call[list[Document]]:
+def secrets(self: object, *, all: bool = False, owner: str | None = None) -> Call[list[SecretJson]]:
     """Return the caller's secrets: `name`, `owner`, `version`, times and the live `jobs` that use each, but no value.
 
     An admin can list those of `all` owners, or of one `owner`.
@@ -322,7 +358,7 @@ def secrets(self: object, *, all: bool = False, owner: str | None = None) -> Cal
     return Call(path=path, read=lambda response: array(response["secrets"]))
 
 
-def set_secret(self: object, name: str, value: str) -> Call[Document]:
+def set_secret(self: object, name: str, value: str) -> Call[SecretJson]:
     """Create a secret of the caller or change its value, and return it as `secrets()` does.
 
     Existing jobs keep their value until `job.update(renew=True)`.
@@ -338,7 +374,7 @@ def remove_secret(self: object, name: str, *, owner: str | None = None) -> Call[
 # --- consensus --------------------------------------------------------------------------------------------------------
 
 
-def cluster(self: object) -> Call[Document]:
+def cluster(self: object) -> Call[ClusterJson]:
     """Return the leader, voters and standbys (`members`), the log's `term` and `index`, and the gossip `keys`.
 
     If the response does not come from the leader, `log_unknown` says why.
@@ -346,7 +382,7 @@ def cluster(self: object) -> Call[Document]:
     return get("/v1/cluster")
 
 
-def recover(self: object, confirmed: bool = False) -> Call[Document]:
+def recover(self: object, confirmed: bool = False) -> Call[RecoveredJson]:
     """After a permanent loss of quorum, continue with this node's log and make it the only voter.
 
     Without `confirmed`, only report what would be lost: `missing`, `last_change_utc`. Raises Refused while there is a
@@ -355,11 +391,11 @@ def recover(self: object, confirmed: bool = False) -> Call[Document]:
     return post("/v1/cluster/recover", {"confirmed": confirmed})
 
 
-def backup(self: object) -> Call[Document]:
+def backup(self: object) -> Call[BackupJson]:
     """Return the replicated state, including the cluster's secrets, as `gpulayer cluster restore` takes it."""
     return post("/v1/cluster/backup")
 
 
-def rotate_keys(self: object) -> Call[Document]:
+def rotate_keys(self: object) -> Call[KeysJson]:
     """Start replacing the gossip key, and return the keys as `cluster()` does. Raises Refused during a rotation."""
     return post("/v1/cluster/rotate-keys")

@@ -10,12 +10,12 @@ import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
 
 import msgspec
 
 from gpulayer.client import job_calls
-from gpulayer.client.calls import Document, Feed
+from gpulayer.client.calls import Feed
 from gpulayer.client.waits import ENDED_STATES, ended
 from gpulayer.core.gateway.balancer import Balancer, Lease, RoutingHints
 from gpulayer.core.gateway.ejection import Ejection
@@ -32,6 +32,11 @@ from gpulayer.model.errors import (
 from gpulayer.model.gateway import Policy, Target
 from gpulayer.model.replica import Endpoint
 from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
+    from gpulayer.wire.api.responses.specification import Specification
 
 Body: TypeAlias = bytes | str | Mapping[str, Any] | None
 
@@ -58,15 +63,14 @@ def checked_policy(policy: Policy | None) -> Policy | None:
     return policy
 
 
-def policy_of(job_name: str, spec: Document) -> Policy:
+def policy_of(job_name: str, spec: Specification) -> Policy:
     """Return the policy in a job's specification. Raises InvalidRequest for a batch."""
     if spec["kind"] != "service":
         raise InvalidRequest(f"job {job_name} is a batch, and a batch has no endpoints", hint="pass a service")
-    policy: Policy = spec.get("balance") or ("prefix" if spec.get("models") else "least")
-    return policy
+    return spec.get("balance") or ("prefix" if spec.get("model") else "least")
 
 
-def endpoint_feed(job: job_calls.Handle) -> Feed[list[Document]]:
+def endpoint_feed(job: job_calls.Handle) -> Feed[list[ReadyEndpoint]]:
     """Return a feed that does not reconnect by itself: a balancer outlasts any outage, and can be closed during one."""
     return msgspec.structs.replace(job_calls.watch_endpoints(job), is_resumed=False)
 
@@ -83,13 +87,13 @@ class EndpointPool:
         self.end: GpulayerError | None = None
         """Why no endpoint will ever be handed out again."""
 
-    def update(self, documents: Sequence[Document]) -> None:
+    def update(self, documents: Sequence[ReadyEndpoint]) -> None:
         targets = [_target(document) for document in documents]
         self._balancer.set_targets(targets)
         self._ejection.set_targets(targets, self._clock())
         self.outage = None
 
-    def stream_ended(self, status: Document) -> None:
+    def stream_ended(self, status: JobStatusJson) -> None:
         if status["state"] in ENDED_STATES:
             self.stream_failed(ended(status))
 
@@ -140,7 +144,7 @@ class EndpointPool:
         )
 
 
-def _target(document: Document) -> Target:
+def _target(document: ReadyEndpoint) -> Target:
     address, _, port = document["endpoint"].rpartition(":")
     endpoint = Endpoint(address=address.strip("[]"), port=int(port))
     return Target(endpoint=endpoint, replica=document["replica"], gpu_percent=document.get("gpu_percent"))

@@ -5,12 +5,11 @@ Pure. sync.py and aio.py turn them into blocking and async methods, so their fir
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from gpulayer.client.calls import (
     Call,
-    Document,
     Feed,
     array,
     body_of,
@@ -30,13 +29,29 @@ if TYPE_CHECKING:
     # Importing the model takes a tenth of a CLI command's time, and most commands do not need it.
     from gpulayer.client.logs import LogLine
     from gpulayer.client.requests import JobRequest
+    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.responses.cluster import EventJson
+    from gpulayer.wire.api.responses.endpoints import ReadyEndpoint, UrlJson
+    from gpulayer.wire.api.responses.explain import ExplanationJson
+    from gpulayer.wire.api.responses.job_actions import (
+        CancelledJson,
+        HeldJson,
+        ListedRevision,
+        RerunJson,
+        RestartedJson,
+        ScaledJson,
+        StoppedJson,
+        UpdatedJson,
+    )
+    from gpulayer.wire.api.responses.specification import Specification
+    from gpulayer.wire.api.responses.usage import JobSeriesJson
 
 
 class Handle(Protocol):
     id: str
 
 
-def status(self: Handle, task: int | None = None) -> Call[Document]:
+def status(self: Handle, task: int | None = None) -> Call[JobStatusJson]:
     """Return the job's `state`, `reason` and `replicas`, each with `state`, `reason`, `node`, `endpoint` and more.
 
     An array also has counts in `tasks`, and `task_indices`. Its `replicas` are the tasks in progress, the latest that
@@ -45,12 +60,12 @@ def status(self: Handle, task: int | None = None) -> Call[Document]:
     return find_job(self.id, None if task is None else _whole(task, "task"))
 
 
-def spec(self: Handle) -> Call[Document]:
+def spec(self: Handle) -> Call[Specification]:
     """Return every key of the current specification, and its `revision`."""
     return get(f"{job_path(self.id)}/spec")
 
 
-def explain(self: Handle, then: bool = False) -> Call[Document]:
+def explain(self: Handle, then: bool = False) -> Call[ExplanationJson]:
     """Explain each replica: its history, and where it can and cannot run, node by node.
 
     `then` adds each node's verdict at the time of the placement, if the log still has it.
@@ -58,7 +73,7 @@ def explain(self: Handle, then: bool = False) -> Call[Document]:
     return get(f"{job_path(self.id)}/explain" + ("?then=1" if then else ""))
 
 
-def series(self: Handle, seconds: int | None = None) -> Call[Document]:
+def series(self: Handle, seconds: int | None = None) -> Call[JobSeriesJson]:
     """Return the last hour, or `seconds`, in arrays such as `requests_per_second`, `replicas` and `gpu_percent`.
 
     Each array has a value for every `step_seconds` from `start_utc`, and None for a gap.
@@ -66,12 +81,12 @@ def series(self: Handle, seconds: int | None = None) -> Call[Document]:
     return get(path_of(f"{job_path(self.id)}/series", seconds=seconds))
 
 
-def history(self: Handle) -> Call[list[Document]]:
+def history(self: Handle) -> Call[list[ListedRevision]]:
     """Return the revisions, newest first: `revision`, `state`, `since_utc`, `changed`, `reason`, `specification`."""
     return Call(path=f"{job_path(self.id)}/history", read=array)
 
 
-def endpoint_documents(self: Handle) -> Call[list[Document]]:
+def endpoint_documents(self: Handle) -> Call[list[ReadyEndpoint]]:
     """Return the ready replicas, each with `endpoint`, `replica`, `node`, `verified` and `age_seconds`."""
     return Call(path=f"{job_path(self.id)}/endpoints", read=array)
 
@@ -79,8 +94,9 @@ def endpoint_documents(self: Handle) -> Call[list[Document]]:
 def endpoints(self: Handle) -> Call[list[str]]:
     """Request `host:port` of each ready replica, by index."""
 
-    def read(response: Any) -> list[str]:
-        return [item["endpoint"] for item in sorted(array(response), key=lambda item: int(item["replica"]))]
+    def read(response: object) -> list[str]:
+        ready: list[ReadyEndpoint] = array(response)
+        return [item["endpoint"] for item in sorted(ready, key=lambda item: item["replica"])]
 
     return Call(path=f"{job_path(self.id)}/endpoints", read=read)
 
@@ -90,7 +106,7 @@ def url(self: Handle, replica: int | None = None) -> Call[str]:
     return Call(path=path_of(f"{job_path(self.id)}/url", replica=replica), read=lambda response: str(response["url"]))
 
 
-def url_document(self: Handle, replica: int | None = None, *, wait: bool = True) -> Call[Document]:
+def url_document(self: Handle, replica: int | None = None, *, wait: bool = True) -> Call[UrlJson]:
     """Return `url`, `public`, `models`, `base_url` (for OpenAI clients), `tcp`, and the addresses on all `nodes`.
 
     With `wait`, the daemon waits a few seconds for a gateway that is still starting.
@@ -101,7 +117,7 @@ def url_document(self: Handle, replica: int | None = None, *, wait: bool = True)
 # --- streams ----------------------------------------------------------------------------------------------------------
 
 
-def watch(self: Handle, timeout: float | None = None) -> Feed[Document]:
+def watch(self: Handle, timeout: float | None = None) -> Feed[JobStatusJson]:
     """Yield the status now and after every change, until the job ends. Raises WaitTimeout after `timeout` seconds."""
     return Feed(
         path_after=lambda last: f"{job_path(self.id)}/watch",
@@ -112,12 +128,12 @@ def watch(self: Handle, timeout: float | None = None) -> Feed[Document]:
     )
 
 
-def watch_endpoints(self: Handle) -> Feed[list[Document]]:
+def watch_endpoints(self: Handle) -> Feed[list[ReadyEndpoint]]:
     """Yield the list of `endpoint_documents()` now and after every change, until the job ends."""
     return Feed(path_after=lambda last: f"{job_path(self.id)}/endpoints?watch=1", read=array, is_resumed=True)
 
 
-def events(self: Handle, after: str | None = None, follow: bool = False) -> Feed[Document]:
+def events(self: Handle, after: str | None = None, follow: bool = False) -> Feed[EventJson]:
     """Yield the job's events, as `Client.events` does."""
     return event_feed(f"{job_path(self.id)}/events", after, follow)
 
@@ -141,7 +157,7 @@ def logs(
     """
     from gpulayer.client.logs import log_line
 
-    def path_after(last: Document | None) -> str:
+    def path_after(last: Mapping[str, object] | None) -> str:
         return path_of(
             f"{job_path(self.id)}/logs",
             replica=replica,
@@ -160,17 +176,17 @@ def logs(
 # --- changes ----------------------------------------------------------------------------------------------------------
 
 
-def cancel(self: Handle) -> Call[Document]:
+def cancel(self: Handle) -> Call[CancelledJson]:
     """Request that every replica is stopped."""
     return post(f"{job_path(self.id)}/cancel")
 
 
-def rerun_document(self: Handle, failed: bool = False) -> Call[Document]:
+def rerun_document(self: Handle, failed: bool = False) -> Call[RerunJson]:
     """Rerun as `rerun` does, and return the API's response: `id`, `name`, `rerun_of`, `tasks`, `warning`."""
     return post(f"{job_path(self.id)}/rerun", {"failed": failed})
 
 
-def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[Document]:
+def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[RestartedJson]:
     """Start a new run of each of `replicas` (default: all) on the same node."""
     if replicas is not None and (isinstance(replicas, str | bytes) or not isinstance(replicas, Sequence)):
         raise InvalidRequest(
@@ -183,17 +199,17 @@ def restart(self: Handle, replicas: Sequence[int] | None = None) -> Call[Documen
     return post(f"{job_path(self.id)}/restart", {} if replicas is None else {"replicas": list(replicas)})
 
 
-def hold(self: Handle, replica: int | None = None) -> Call[Document]:
+def hold(self: Handle, replica: int | None = None) -> Call[HeldJson]:
     """Request that a replica (default: the first) stops its command and checks, but keeps its sandbox and GPUs."""
     return post(f"{job_path(self.id)}/hold", {} if replica is None else {"replica": replica})
 
 
-def release(self: Handle, replica: int | None = None) -> Call[Document]:
+def release(self: Handle, replica: int | None = None) -> Call[HeldJson]:
     """Start the command of a held replica (default: of every held one) again."""
     return post(f"{job_path(self.id)}/release", {} if replica is None else {"replica": replica})
 
 
-def scale(self: Handle, replicas: int) -> Call[Document]:
+def scale(self: Handle, replicas: int) -> Call[ScaledJson]:
     """Set a service's number of replicas, and return which are `added` or `stopped`. The others keep running.
 
     `endpoints(wait=…)` waits until all are ready. 0 parks the service until it is scaled again. Raises Refused for a
@@ -202,7 +218,7 @@ def scale(self: Handle, replicas: int) -> Call[Document]:
     return post(f"{job_path(self.id)}/scale", {"replicas": _whole(replicas, "replicas")})
 
 
-def stop(self: Handle, replica: int, shrink: bool = False) -> Call[Document]:
+def stop(self: Handle, replica: int, shrink: bool = False) -> Call[StoppedJson]:
     """Cancel one task of an array, or stop one replica of a service, which is replaced unless `shrink` is true."""
     return post(f"{job_path(self.id)}/stop", {"replica": _whole(replica, "replica"), "shrink": shrink})
 
@@ -217,7 +233,7 @@ def update(
     renew: bool = False,
     revision: int | None = None,
     **changes: Any,
-) -> Call[Document]:
+) -> Call[UpdatedJson]:
     """Start a rolling update of a service, and return its new `revision` and the keys that `changed`.
 
     `max_unavailable` replicas are replaced at a time, and each must be ready for `min_healthy` seconds before the next.
@@ -246,7 +262,7 @@ def update(
         )
     # A request's default of one replica must not scale the service down.
     whole = {} if request is None else {key: each for key, each in body_of(request).items() if key != "replicas"}
-    body: Document = {"changes": changed} if request is None else {"spec": whole | changed}
+    body: dict[str, object] = {"changes": changed} if request is None else {"spec": whole | changed}
     if renew:
         body["renew"] = True
     if revision is not None:
@@ -258,7 +274,7 @@ def update(
 
 def rollback(
     self: Handle, to: int | None = None, *, max_unavailable: int = 1, min_healthy: float = 5.0
-) -> Call[Document]:
+) -> Call[UpdatedJson]:
     """Update the service to revision `to`, as `update` does.
 
     The default is the revision before the update in progress, or else the last one that all replicas ran.
@@ -267,7 +283,7 @@ def rollback(
     return post(f"{job_path(self.id)}/rollback", body)
 
 
-def _pace(max_unavailable: int, min_healthy: float) -> Document:
+def _pace(max_unavailable: int, min_healthy: float) -> dict[str, object]:
     return {"max_unavailable": _whole(max_unavailable, "max_unavailable"), "min_healthy_seconds": min_healthy}
 
 

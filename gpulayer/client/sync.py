@@ -4,8 +4,9 @@
     job = client.submit(service(["python", "serve.py"], replicas=2))
     job.endpoints(wait=120)
 
-Results are the API's JSON documents (docs/http-api.md), as dicts. Failures raise a subclass of GpulayerError. Methods
-that send one request are written once, in cluster_calls.py and job_calls.py, and shared with aio.py.
+Results are the API's JSON documents (docs/http-api.md), as dicts with the types of `gpulayer.types`. Failures raise a
+subclass of GpulayerError. Methods that send one request are written once, in cluster_calls.py and job_calls.py, and
+shared with aio.py.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from gpulayer.client import calls, cluster_calls, job_calls
-from gpulayer.client.calls import Call, Document, Feed, job_path
+from gpulayer.client.calls import Call, Feed, job_path
 from gpulayer.client.discovery import find_address
 from gpulayer.client.exec_result import ExecResult
 from gpulayer.client.http_common import READY_SECONDS_MAX
@@ -31,12 +32,12 @@ from gpulayer.model.errors import Unreachable, WaitTimeout
 if TYPE_CHECKING:
     from gpulayer.client.bundle_source import UploadProgress
     from gpulayer.client.requests import JobRequest
+    from gpulayer.client.session import Session
     from gpulayer.model.session import Copied
+    from gpulayer.wire.api.jobs import JobJson, JobStatusJson
+    from gpulayer.wire.api.responses.job_actions import CancelledJson, SubmittedJson
 
 __all__ = ["Client", "Job", "connect"]
-
-if TYPE_CHECKING:
-    from gpulayer.client.session import Session
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -157,7 +158,7 @@ class Client:
         calls.warn_if_blocked(response)
         return Job(self, response["id"], response["name"])
 
-    def submit_document(self, request: JobRequest, idempotency_key: str | None = None) -> Document:
+    def submit_document(self, request: JobRequest, idempotency_key: str | None = None) -> SubmittedJson:
         """Submit as `submit` does, and return the API's response: `id`, `name`, `revision`, `replayed`, `warning`."""
         call, retries = self._uploaded(calls.submit(request, idempotency_key)), calls.SubmitRetries()
         while True:
@@ -174,7 +175,7 @@ class Client:
         *,
         mine: bool = False,
         owner: str | None = None,
-    ) -> list[Document]:
+    ) -> list[JobJson]:
         """Return a summary of each job, newest first. `stale` reads the node's own log, also without a leader.
 
         `mine` selects the jobs of this client, and `owner` those of somebody else.
@@ -261,12 +262,16 @@ class Job:
         until = UntilReady(self.name, seconds)
         return self._watch_until(until, until.endpoints, seconds)
 
-    def wait(self, timeout: float | None = None) -> Document:
+    def wait(self, timeout: float | None = None) -> JobStatusJson:
         """Return the last status once the job has ended in any way. Raises WaitTimeout after `timeout` seconds."""
         until = UntilEnded(self.name, seconds_at_most(timeout))
         return self._watch_until(until, lambda status: status if until.is_over(status) else None, timeout)
 
-    def cancel(self, wait: float | bool = False) -> Document:
+    @overload
+    def cancel(self, wait: Literal[False] = False) -> CancelledJson: ...
+    @overload
+    def cancel(self, wait: float) -> JobStatusJson: ...
+    def cancel(self, wait: float | bool = False) -> CancelledJson | JobStatusJson:
         """Stop every replica. Raises Refused if the job has already ended.
 
         With `wait` (seconds, or True for no limit), return the job's last status once none of its processes is left.
@@ -336,7 +341,7 @@ class Job:
         return copy_to(partial(open_session, self._client, self.id), source, path, replica, exclude)
 
     def _watch_until(
-        self, until: UntilReady | UntilEnded, result_of: Callable[[Document], T | None], seconds: float | None
+        self, until: UntilReady | UntilEnded, result_of: Callable[[JobStatusJson], T | None], seconds: float | None
     ) -> T:
         try:
             with closing(self.watch(seconds)) as statuses:

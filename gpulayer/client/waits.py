@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from gpulayer.model.errors import InvalidRequest, JobEnded, NotFound, WaitTimeout
 from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson, ReplicaJson, SuccessorInstance
 
 ENDED_STATES = frozenset(("succeeded", "failed", "cancelled", "lost"))
 _ENDED_AS = {"succeeded": "has ended", "failed": "failed", "cancelled": "was cancelled", "lost": "was lost"}
@@ -23,9 +26,9 @@ class UntilReady:
     def __init__(self, job_name: str, seconds: float) -> None:
         self._job_name = job_name
         self._seconds = seconds
-        self._status: Mapping[str, Any] | None = None
+        self._status: JobStatusJson | None = None
 
-    def endpoints(self, status: Mapping[str, Any]) -> list[str] | None:
+    def endpoints(self, status: JobStatusJson) -> list[str] | None:
         """Return the endpoints once every replica is ready, and None before. Raises JobEnded."""
         self._status = status
         if status["state"] in ENDED_STATES:
@@ -55,7 +58,7 @@ class UntilEnded:
         self._seconds = seconds
         self._state = "unknown"
 
-    def is_over(self, status: Mapping[str, Any]) -> bool:
+    def is_over(self, status: JobStatusJson) -> bool:
         self._state = status["state"]
         return self._state in ENDED_STATES
 
@@ -93,37 +96,45 @@ def _seconds(what: str, value: float) -> float:
     return float(value)
 
 
-def is_all_ready(status: Mapping[str, Any]) -> bool:
+def is_all_ready(status: JobStatusJson) -> bool:
     """Return whether every replica is ready, ignoring those that scaling has removed."""
     return all(replica["state"] == "ready" or replica.get("surplus") for replica in status["replicas"])
 
 
-def ended(status: Mapping[str, Any]) -> JobEnded:
+def ended(status: JobStatusJson) -> JobEnded:
     """Return the error for a job that ended during a wait for something else."""
-    reason = status["reason"] or {}
-    text = f": {reason['text'] or reason['code']}" if reason else ""
+    reason = status["reason"]
+    message = f"job {status['name']} {_ENDED_AS.get(status['state'], status['state'])}"
+    if not reason:
+        return JobEnded(message, state=status["state"])
+    code, text, hint = reason["code"], reason["text"], reason["hint"]
     return JobEnded(
-        f"job {status['name']} {_ENDED_AS.get(status['state'], status['state'])}{text}",
-        hint=reason.get("hint") or "",
+        f"{message}: {text or code}",
+        hint=hint,
         state=status["state"],
-        reason=status["reason"],
+        reason={"code": code, "text": text, "hint": hint},
     )
 
 
-def waiting_for(status: Mapping[str, Any] | None) -> str:
+def waiting_for(status: JobStatusJson | None) -> str:
     """Describe the first few replicas that are not ready."""
     if status is None:
         return "the daemon sent no status"
-    held = [replica for replica in status["replicas"] if replica["state"] != "ready" or replica["successor"]]
-    said = [f"replica {replica['index']} is {replica_words(replica)}" for replica in held[:3]]
-    return "; ".join(said) + (f"; and {len(held) - 3} more" if len(held) > 3 else "")
+    return describe_replicas([each for each in status["replicas"] if each["state"] != "ready" or each["successor"]])
 
 
-def replica_words(replica: Mapping[str, Any]) -> str:
-    """Describe a replica's state and reason, to follow `replica 0 is`."""
-    if replica["state"] == "ready" and replica["successor"]:
-        newer = replica["successor"]
-        return f"being replaced by revision {newer['revision']}, which is {replica_words(newer | {'successor': None})}"
-    reason = replica["reason"]
-    state = replica["state"].replace("_", " ")
+def describe_replicas(replicas: Sequence[ReplicaJson]) -> str:
+    """Describe the state and reason of the first few replicas, and count the others."""
+    clauses = [f"replica {replica['index']} is {_replica_text(replica)}" for replica in replicas[:3]]
+    return "; ".join(clauses) + (f"; and {len(replicas) - 3} more" if len(replicas) > 3 else "")
+
+
+def _replica_text(replica: ReplicaJson) -> str:
+    if replica["state"] == "ready" and (newer := replica["successor"]):
+        return f"being replaced by revision {newer['revision']}, which is {_state_text(newer)}"
+    return _state_text(replica)
+
+
+def _state_text(instance: ReplicaJson | SuccessorInstance) -> str:
+    state, reason = instance["state"].replace("_", " "), instance["reason"]
     return f"{state}: {reason['text'] or reason['code']}" if reason else state

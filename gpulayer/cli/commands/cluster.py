@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Json
 from gpulayer.cli.render import Row, clean, fitted_table, note, pairs, say, say_json, say_wrapped, utc
 from gpulayer.model.units import format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.node_types import VersionGroup
+    from gpulayer.wire.api.responses.cluster import GossipKey, LogMemberState, LogState
 
 # All but seven nodes have no log, so only a few are explained.
 OTHERS_MAX = 5
@@ -60,7 +63,7 @@ def cluster_status(*, json: Json = False, connection: Connection = LOCAL) -> Non
         fitted_table(("KEY", "STATE", "INSTALLED"), [_key(key, keys["rotation"]) for key in keys["ring"]])
 
 
-def _version_line(group: Mapping[str, Any]) -> str:
+def _version_line(group: VersionGroup) -> str:
     """Format one version as `version 0.2.0 (supports level 1): gpu1, gpu2`."""
     names, more = ", ".join(group["nodes"][:NAMES_PER_VERSION_MAX]), len(group["nodes"]) - NAMES_PER_VERSION_MAX
     level = "" if group["supported_level"] is None else f" (supports level {group['supported_level']})"
@@ -68,7 +71,7 @@ def _version_line(group: Mapping[str, Any]) -> str:
     return clean(f"version {version}{level}: {names}") + (f" and {more} more" if more > 0 else "")
 
 
-def _member(found: Mapping[str, Any]) -> Row:
+def _member(found: LogMemberState) -> Row:
     """Return the row for a voter or standby."""
     log = f"{found['lag']} behind" if found["lag"] else "" if found["match"] is None else "current"
     silence = found["answered_seconds_ago"]
@@ -77,7 +80,7 @@ def _member(found: Mapping[str, Any]) -> Row:
     return Row((found["name"], found["part"], found["state"], log, answered), remark)
 
 
-def _say_disk(log: Mapping[str, Any]) -> None:
+def _say_disk(log: LogState) -> None:
     """Describe the responding node's log and disk."""
     waits = log["waiting_write_seconds"]
     disk = f"the last disk write took {log['last_write_seconds'] * 1000:.1f} ms"
@@ -90,7 +93,7 @@ def _say_disk(log: Mapping[str, Any]) -> None:
     )
 
 
-def _key(key: Mapping[str, Any], rotation: str | None) -> Row:
+def _key(key: GossipKey, rotation: str | None) -> Row:
     state = "active" if key["seals"] else "being distributed" if rotation == "installing" else "decrypts only"
     plan = "retired once all live nodes use the new key" if state == "decrypts only" else "replaced automatically"
     remark = [f"known to a removed host; will be {plan}"] if key.get("exposed") else []
@@ -106,7 +109,7 @@ def cluster_rotate_keys(*, json: Json = False, connection: Connection = LOCAL) -
     if json:
         say_json(keys)
         return
-    newest = max(keys["ring"], key=lambda key: str(key["installed_at_utc"]))["id"]  # it may already be in use
+    newest = max(keys["ring"], key=lambda key: key["installed_at_utc"])["id"]  # it may already be in use
     note(
         f"distributing key {newest}, which is used once all live nodes have it; the old key still decrypts for a "
         "day, or until the next rotation. gpulayer cluster status shows the progress"

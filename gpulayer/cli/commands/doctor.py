@@ -94,7 +94,7 @@ def _findings(config: Config) -> Iterator[Finding]:
     yield from diagnosis.check_cgroups(pid or os.getpid(), config.cgroups)
     yield from diagnosis.check_limits(pid or os.getpid())
     yield from diagnosis.check_disk(detect_host(config.data_dir), config.disk_free_min_mib)
-    yield from diagnosis.check_clock(report["peers"] if report else [])
+    yield from diagnosis.check_clock([*report["peers"]] if report else [])
     if report:
         yield from diagnosis.check_network(report)
     else:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import math
 import re
 import time
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.commands.jobs import check_replica, job_handle
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import Detach, JobName, JobOrReplica, Json, Wait, job_and_replica, whole_job
 from gpulayer.cli.render import clean, note, reason_sentence, say_json
-from gpulayer.client.calls import Document
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import UntilEnded, ended
 from gpulayer.model.errors import GpulayerError, InvalidRequest, JobEnded, WaitTimeout
 from gpulayer.model.units import counted, format_duration, parse_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson, Named
+    from gpulayer.wire.api.responses.job_actions import CancelledJson
 
 _NUMBER = re.compile(r"[+-]?[0-9]{1,9}")
 
@@ -39,7 +43,7 @@ def job_wait(*job: str, timeout: str | None = None, json: Json = False, connecti
     client = connection.client()
     handles = [client.job(name) for name in job]
     deadline = time.monotonic() + seconds
-    statuses: list[Document] = []
+    statuses: list[JobStatusJson] = []
     failed: list[JobEnded] = []
     late: list[WaitTimeout] = []
     for asked in handles:
@@ -121,7 +125,7 @@ def job_scale(
     follow_change(asked, before, answer, told, wait_seconds, detach=detach, json=json)
 
 
-def _number_of_replicas(text: str, status: Document) -> int:
+def _number_of_replicas(text: str, status: JobStatusJson) -> int:
     """Parse the number. A relative one such as `+1` is refused, because a retry would apply it twice."""
     number = int(text)
     if text[0] not in "+-":
@@ -179,8 +183,8 @@ def wait_limit(wait: str | None, detach: bool) -> float | None:
 
 def follow_change(
     job: Job,
-    before: Document,
-    answer: Document,
+    before: JobStatusJson,
+    answer: Named,
     told: str,
     wait_seconds: float | None,
     *,
@@ -230,7 +234,7 @@ def job_cancel(*job: str, wait: str | None = None, json: Json = False, connectio
         if len(job) == 1:
             raise
         raise type(error)(f"{error.message}; nothing was cancelled", hint=error.hint, code=error.code) from error
-    answers: dict[str, Document] = {}
+    answers: dict[str, CancelledJson | JobStatusJson] = {}
     failed: list[GpulayerError] = []
     for asked in handles:
         try:

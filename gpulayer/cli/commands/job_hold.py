@@ -6,7 +6,7 @@ import time
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import JobOrReplica, Json, job_and_replica
-from gpulayer.cli.render import note, say_json
+from gpulayer.cli.render import note, reason_code, say_json
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import WaitTimeout
 from gpulayer.model.units import format_duration, parse_duration
@@ -44,7 +44,7 @@ def job_hold(job: JobOrReplica, /, *, wait: str = "2m", json: Json = False, conn
 
 def _is_held(job: Job, index: int) -> bool:
     replicas = (each for each in job.status()["replicas"] if each["index"] == index)
-    return any(each["state"] == "unready" and each["reason"]["code"] == "held" for each in replicas)
+    return any(each["state"] == "unready" and reason_code(each["reason"]) == "held" for each in replicas)
 
 
 def job_release(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import closing
-from typing import Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 from cyclopts import Parameter
 from msgspec.structs import asdict, replace
@@ -14,10 +14,12 @@ from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.log_printer import LogPrinter, followed_lines
 from gpulayer.cli.options import Follow, JobOrReplica, JsonLines, job_and_replica, parse_time
 from gpulayer.cli.render import clean, note, say_json
-from gpulayer.client.calls import Document
 from gpulayer.client.logs import LogLine
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest, NotFound, Unreachable
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
 
 
 def job_logs(
@@ -69,7 +71,7 @@ def job_logs(
         raise InvalidRequest("--previous and --run cannot be combined", hint="remove one of them")
     since_utc = None if since is None else parse_time("since", since)
     client = connection.client()
-    status: Document | None = None
+    status: JobStatusJson | None = None
     try:
         asked = client.job(name)
         status = asked.status()

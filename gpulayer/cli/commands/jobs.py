@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final, Literal
 
 from gpulayer.cli.arrays import progress_text
 from gpulayer.cli.commands.status import say_events
@@ -22,6 +22,7 @@ from gpulayer.cli.render import (
     location,
     note,
     pairs,
+    reason_code,
     reason_sentence,
     reason_text,
     refusal_lines,
@@ -32,11 +33,25 @@ from gpulayer.cli.render import (
     utc,
 )
 from gpulayer.cli.urls import url_lines
-from gpulayer.client.calls import Document
 from gpulayer.client.sync import Client, Job
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.errors import NotFound
 from gpulayer.model.units import counted, format_duration, parse_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import (
+        AutoscalingJson,
+        CheckResult,
+        JobGateway,
+        JobJson,
+        JobStatusJson,
+        ReasonJson,
+        ReplicaJson,
+        TaskIndicesJson,
+        TasksJson,
+    )
+    from gpulayer.wire.api.responses.endpoints import ReadyEndpoint
+    from gpulayer.wire.api.responses.explain import ExplainedReplica
 
 # An endpoint that has disappeared again meanwhile would never be listed.
 GOSSIP_SECONDS_MAX = 3.0
@@ -44,6 +59,7 @@ GOSSIP_SECONDS_MAX = 3.0
 _ENDPOINT_WIDTH = 25
 _RANGES_SHOWN_MAX = 40
 _TASKS_SHOWN_MAX = 8
+_TASK_STATES: Final = ("succeeded", "failed", "cancelled", "running", "waiting")
 _LIMITS = {
     "max_replicas": "the service is at --max-replicas",
     "no_capacity": "no capacity is free for another replica; the running replicas continue",
@@ -111,13 +127,13 @@ def job_list(
     fitted_table(headers, rows, names=names, optional=optional, cuts_last=True, is_whole_elsewhere=True)
 
 
-def _list_reason(job: Mapping[str, Any]) -> str:
+def _list_reason(job: JobJson) -> str:
     reason = job["warning"] if job_state(job) == "crash-looping" else job["reason"] or job["warning"]
     # On a terminal, the code would leave no room for the text.
     text = reason_sentence(reason) if sys.stdout.isatty() else reason_text(reason)
-    if not job.get("tasks"):
+    if not (tasks := job.get("tasks")):
         return text
-    return progress_text(job["tasks"]) + (f"; {text}" if text and job["state"] != "succeeded" else "")
+    return progress_text(tasks) + (f"; {text}" if text and job["state"] != "succeeded" else "")
 
 
 def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connection = LOCAL) -> None:
@@ -140,7 +156,7 @@ def job_status(job: JobOrReplica, /, *, json: Json = False, connection: Connecti
     say_status(found, count, url_lines(handle, wait=False) if is_served else ())
 
 
-def say_status(found: Mapping[str, Any], count: int, addresses: Sequence[str] = ()) -> None:
+def say_status(found: JobStatusJson, count: int, addresses: Sequence[str] = ()) -> None:
     """Print the status of a job that has `count` replicas."""
     say(
         pairs(
@@ -167,10 +183,10 @@ def say_status(found: Mapping[str, Any], count: int, addresses: Sequence[str] = 
         say(line)
     if back := found["rolled_back"]:
         say(f"rolled back: revision {back['revision']} failed: {reason_text(back['reason'])}")
-    if found.get("autoscaling"):  # absent from a 0.1.0 daemon's response
-        _say_autoscaling(found["autoscaling"])
-    if found.get("tasks"):
-        _say_array(found)
+    if scaling := found.get("autoscaling"):  # absent from a 0.1.0 daemon's response
+        _say_autoscaling(scaling)
+    if (tasks := found.get("tasks")) and (indices := found["task_indices"]):
+        _say_array(found, tasks, indices)
         return
     told = None
     if count != 1 or not _is_same(found["reason"], found["replicas"][0]["reason"]):
@@ -180,13 +196,13 @@ def say_status(found: Mapping[str, Any], count: int, addresses: Sequence[str] = 
         _say_replica(alike[0], told, last=alike[-1]["index"])
 
 
-def _say_array(found: Mapping[str, Any]) -> None:
-    tasks, has_ended = found["tasks"], found["state"] in ENDED_STATES
+def _say_array(found: JobStatusJson, tasks: TasksJson, indices: TaskIndicesJson) -> None:
+    has_ended = found["state"] in ENDED_STATES
     limits = pairs(parallelism=None if has_ended else tasks["parallelism"], retries_used=tasks["retries"] or None)
     say(f"tasks: {progress_text(tasks)}{limits and f' ({limits})'}")
-    for state, indices in found["task_indices"].items():
-        if indices:
-            listed = indices.split(",")
+    for state in _TASK_STATES:
+        if indices[state]:
+            listed = indices[state].split(",")
             more = f",… ({tasks[state]} in all; see --json)" if len(listed) > _RANGES_SHOWN_MAX else ""
             label = "not started" if state == "waiting" and has_ended else state
             say(f"  {label}: {','.join(listed[:_RANGES_SHOWN_MAX])}{more}")
@@ -199,7 +215,7 @@ def _say_array(found: Mapping[str, Any]) -> None:
         say(f"see any other task with: gpulayer job status {found['name']}.N")
 
 
-def _say_autoscaling(scaling: Mapping[str, Any]) -> None:
+def _say_autoscaling(scaling: AutoscalingJson) -> None:
     say(
         f"autoscaling: {scaling['min_replicas']} to {scaling['max_replicas']} replicas, "
         f"target concurrency {scaling['target_concurrency']}, "
@@ -220,7 +236,7 @@ def _say_autoscaling(scaling: Mapping[str, Any]) -> None:
         say(f"  last decision: {last['was']} to {last['replicas']}, {ago(last['at_utc'])} ago: {clean(last['text'])}")
 
 
-def _gateway_text(gateway: Mapping[str, Any]) -> str:
+def _gateway_text(gateway: JobGateway) -> str:
     return pairs(
         balance=gateway["balance"],
         public="yes" if gateway["public"] else None,
@@ -230,14 +246,14 @@ def _gateway_text(gateway: Mapping[str, Any]) -> str:
     )
 
 
-def _is_same(reason: Mapping[str, Any] | None, of_replica: Mapping[str, Any] | None) -> bool:
+def _is_same(reason: ReasonJson | None, of_replica: ReasonJson | None) -> bool:
     """Return whether a job's reason only repeats that of its replica."""
-    return (reason or {}).get("code") == (of_replica or {}).get("code")
+    return reason_code(reason) == reason_code(of_replica)
 
 
-def _grouped(replicas: Iterable[Mapping[str, Any]]) -> list[list[Mapping[str, Any]]]:
+def _grouped(replicas: Iterable[ReplicaJson]) -> list[list[ReplicaJson]]:
     """Group neighbouring replicas that were never placed and have the same status."""
-    groups: list[list[Mapping[str, Any]]] = []
+    groups: list[list[ReplicaJson]] = []
     for replica in replicas:
         before = groups[-1][-1] if groups else None
         is_alike = before is not None and replica == {**before, "index": replica["index"]}
@@ -248,7 +264,7 @@ def _grouped(replicas: Iterable[Mapping[str, Any]]) -> list[list[Mapping[str, An
     return groups
 
 
-def _say_replica(replica: Mapping[str, Any], told: Mapping[str, Any] | None, *, last: int) -> None:
+def _say_replica(replica: ReplicaJson, told: ReasonJson | None, *, last: int) -> None:
     """Print a replica, or a group up to index `last`. The hint of `told`, the job's reason, is not repeated."""
     devices = ",".join(
         device["uuid"] if device["share"] == 1 else f"{device['uuid']}:{device['share']:g}"
@@ -278,7 +294,7 @@ def _say_replica(replica: Mapping[str, Any], told: Mapping[str, Any] | None, *, 
     for old in replica.get("draining", ()):
         say(f"  attempt {old['attempt']} on {old['node']}: {reason_text(old['reason'])}")
     if (check := replica.get("check")) and check["last"]:
-        say(f"  check: {_check_text(check)}")
+        say(f"  check: {_check_text(check['last'], check['failures'])}")
     if replica["last_exit"]:
         say(f"  last exit: {exit_text(replica['last_exit'])}")
     if replica["warning"]:
@@ -289,19 +305,18 @@ def _say_replica(replica: Mapping[str, Any], told: Mapping[str, Any] | None, *, 
             say(f"    {clean(line)}")
 
 
-def _check_text(check: Mapping[str, Any]) -> str:
+def _check_text(last: CheckResult, failures: int) -> str:
     """`passed 2s ago: HTTP 200 in 3 ms: {"status":"ok"}`."""
-    last = check["last"]
     text = f"{'passed' if last['passed'] else 'failed'} {ago(last['at_utc'] + last['latency_seconds'])} ago"
-    if check["failures"]:
-        text += f" ({check['failures']} in a row)"
+    if failures:
+        text += f" ({failures} in a row)"
     text += f": {last['summary']}"
     if last["status"] is not None:
         text += f" in {last['latency_seconds'] * 1000:.0f} ms"
     return clean(f"{text}: {last['output']}" if last["output"] else text)
 
 
-def _say_reason(reason: Mapping[str, Any] | None, indent: str, told: Mapping[str, Any] | None = None) -> None:
+def _say_reason(reason: ReasonJson | None, indent: str, told: ReasonJson | None = None) -> None:
     if reason:
         say(f"{indent}reason: {reason_text(reason)}")
         if reason["hint"] and not (told and told["hint"] == reason["hint"]):
@@ -361,7 +376,7 @@ def job_explain(
             _say_explanation(replica, told, is_about_then=then)
 
 
-def _say_explanation(replica: Mapping[str, Any], told: Mapping[str, Any] | None, *, is_about_then: bool) -> None:
+def _say_explanation(replica: ExplainedReplica, told: ReasonJson | None, *, is_about_then: bool) -> None:
     devices = ",".join(device["uuid"] for device in replica["devices"] or ())
     say(pairs(replica=replica["index"], state=replica["state"], node=replica["node"], devices=devices or None))
     _say_reason(replica["reason"], "  ", told)
@@ -430,7 +445,7 @@ def job_url(job: JobOrReplica, /, *, json: Json = False, connection: Connection 
         say(clean(found["url"]))
 
 
-def _once_gossiped(asked: Job, ready: Sequence[str]) -> list[Document]:
+def _once_gossiped(asked: Job, ready: Sequence[str]) -> list[ReadyEndpoint]:
     """List the endpoints, waiting briefly until gossip has caught up with those that the leader reported as ready."""
     deadline = time.monotonic() + GOSSIP_SECONDS_MAX
     while True:
@@ -440,14 +455,14 @@ def _once_gossiped(asked: Job, ready: Sequence[str]) -> list[Document]:
         time.sleep(0.05)
 
 
-def _note_unverified(listed: Sequence[Mapping[str, Any]]) -> None:
+def _note_unverified(listed: Sequence[ReadyEndpoint]) -> None:
     for item in listed:
         if not item["verified"]:
             age = format_duration(max(1, round(item["age_seconds"])))
             note(f"{item['endpoint']} is unverified: its node {item['node']} was last seen {age} ago")
 
 
-def check_replica(status: Mapping[str, Any], index: int) -> None:
+def check_replica(status: JobStatusJson, index: int) -> None:
     """Raise NotFound if the job has no such replica. An array's status omits tasks, so the daemon checks those."""
     if not status.get("tasks") and all(replica["index"] != index for replica in status["replicas"]):
         raise NotFound(f"job {status['name']} has no replica {index}", hint=f"see gpulayer job status {status['name']}")

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
@@ -17,6 +16,10 @@ from gpulayer.client.sync import Client
 from gpulayer.model.errors import InvalidRequest, Unreachable
 from gpulayer.model.node import BLOCK_SECONDS_MAX
 from gpulayer.model.units import counted, format_duration, format_time, parse_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.node_types import Block
+    from gpulayer.wire.api.responses.cluster import NodeCareJson, RemainingReplica
 
 POLL_SECONDS = 0.5
 
@@ -93,7 +96,7 @@ def node_unblock(
     say("; ".join([f"{done['name']}: unblocked {gpu or ''}".rstrip(), *left]))
 
 
-def _blocks_of(state: Mapping[str, Any], gpu: str | None) -> list[Mapping[str, Any]]:
+def _blocks_of(state: NodeCareJson, gpu: str | None) -> list[Block]:
     """Return the blocks of one GPU, or of the node itself if `gpu` is None."""
     return [each for each in state["blocks"] if each["gpu"] == gpu]
 
@@ -167,7 +170,7 @@ def node_remove(
     say_json(done) if json else say(f"{done['name']}: removed from the cluster")
 
 
-def _wait_until_empty(client: Client, state: Mapping[str, Any]) -> dict[str, Any]:
+def _wait_until_empty(client: Client, state: NodeCareJson) -> NodeCareJson:
     told: list[str] = []
     while state["left"]:
         lines = why_left(state)
@@ -180,10 +183,10 @@ def _wait_until_empty(client: Client, state: Mapping[str, Any]) -> dict[str, Any
             )
         time.sleep(POLL_SECONDS)
         state = _poll_drain(client, state["id"])
-    return dict(state)
+    return state
 
 
-def _poll_drain(client: Client, node: str) -> Mapping[str, Any]:
+def _poll_drain(client: Client, node: str) -> NodeCareJson:
     """Poll the drain, retrying through an election or a daemon restart, because a drain may take hours."""
     lost_at = time.monotonic()
     is_told = False
@@ -201,14 +204,14 @@ def _poll_drain(client: Client, node: str) -> Mapping[str, Any]:
             return state
 
 
-def why_left(state: Mapping[str, Any]) -> list[str]:
+def why_left(state: NodeCareJson) -> list[str]:
     """Describe each remaining replica: `web.0 fits nowhere else: 0 of 1 GPU free on n2`."""
     by_utc = state["stops_at_utc"]
     until = format_time(by_utc, seen_from_utc=time.time()) if by_utc is not None else ""
     return [f"{left['name']}.{left['replica']} {_why_left(left, until)}" for left in state["left"]]
 
 
-def _why_left(left: Mapping[str, Any], until: str) -> str:
+def _why_left(left: RemainingReplica, until: str) -> str:
     waits_for = left["waits_for"]
     if waits_for is not None and waits_for["code"] == "draining":
         return f"is draining: {reason_sentence(waits_for)}"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.known_nodes import refresh
@@ -21,6 +21,9 @@ from gpulayer.cli.render import (
     short_names,
 )
 from gpulayer.model.units import counted, format_duration, format_size
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.node_types import AwayNodeJson, NodeDevice, NodeFacts, NodeFields, NodeLiveness, NodeReplica
 
 NODE_HEADERS = ("NODE", "STATE", "ADDRESS", "CPUS FREE", "MEMORY FREE", "GPUS FREE")
 
@@ -49,7 +52,7 @@ def node_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
     )
 
 
-def _version_cell(node: Mapping[str, Any]) -> str:
+def _version_cell(node: NodeFields) -> str:
     """Format the version and its feature level as `0.2.0/1`. A daemon of release 0.1.0 reports no levels."""
     version, level = node["gpulayer_version"] or "-", node.get("supported_level")
     return version if level is None else f"{version}/{level}"
@@ -61,7 +64,7 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
     if json:
         say_json(found)
         return
-    load = found["load"] or {}
+    load = found["load"]
     _say_pairs(
         node=found["name"],
         id=found["id"],
@@ -74,9 +77,9 @@ def node_status(node: NodeName, /, *, json: Json = False, connection: Connection
     )
     for trouble in [*troubles(found), *found["warnings"]]:
         say_wrapped(trouble, indent="  ")
-    gateway = found.get("gateway") or {}
     _say_pairs(address=found["address"] or None, api=found["api"], peers=found["peer_address"])
-    _say_pairs(gateway=gateway.get("url"), domain=gateway.get("domain"))
+    if gateway := found.get("gateway"):
+        _say_pairs(gateway=gateway["url"], domain=gateway["domain"])
     _say_pairs(
         cpus=f"{found['cpus_free']:g}/{found['cpus']:g}",
         memory=f"{format_size(found['memory_free_mib'])}/{format_size(found['memory_mib'])}",
@@ -113,7 +116,7 @@ def _say_pairs(**fields: object) -> None:
         say_wrapped(words, indent="  ", first="")
 
 
-def _replica_row(replica: Mapping[str, Any]) -> Row:
+def _replica_row(replica: NodeReplica) -> Row:
     return Row(
         (
             f"{replica['name']}.{replica['replica']}",
@@ -129,64 +132,66 @@ def _replica_row(replica: Mapping[str, Any]) -> Row:
 # --- shared with `gpulayer status` ------------------------------------------------------------------------------------
 
 
-def node_cells(node: Mapping[str, Any]) -> tuple[object, ...]:
+def node_cells(node: NodeFields) -> tuple[object, ...]:
     gpus = gpus_of(node)
     free = sum(device["share_free"] for device in gpus)
+    is_open = accepts_replicas(node, node["conditions"])
     return (
         node["name"],
         _state_and_marks(node),
         node["address"] or "-",
-        free_of(node, f"{node['cpus_free']:g}", f"{node['cpus']:g}"),
-        free_of(node, format_size(node["memory_free_mib"]), format_size(node["memory_mib"])),
-        free_of(node, f"{free:g}", len(gpus)) if gpus else "-",
+        free_of(is_open, f"{node['cpus_free']:g}", f"{node['cpus']:g}"),
+        free_of(is_open, format_size(node["memory_free_mib"]), format_size(node["memory_mib"])),
+        free_of(is_open, f"{free:g}", len(gpus)) if gpus else "-",
     )
 
 
-def free_of(node: Mapping[str, Any], free: object, total: object) -> str:
+def free_of(is_open: bool, free: object, total: object) -> str:
     """Format `free/total`. A node that accepts no new replicas shows `-/total`, because 0 would make it look full."""
-    return f"{free if _accepts_replicas(node) else '-'}/{total}"
+    return f"{free if is_open else '-'}/{total}"
 
 
-def _accepts_replicas(node: Mapping[str, Any]) -> bool:
-    return node["state"] == "alive" and not node["marks"] and set(node.get("conditions", ())) <= {"isolated"}
+def accepts_replicas(node: NodeFacts, conditions: Iterable[str] = ()) -> bool:
+    return node["state"] == "alive" and not node["marks"] and set(conditions) <= {"isolated"}
 
 
-def _state_and_marks(node: Mapping[str, Any]) -> str:
+def _state_and_marks(node: NodeFields) -> str:
     return ",".join([state_of(node), *node["marks"], *node["conditions"]])
 
 
-def state_of(node: Mapping[str, Any]) -> str:
+def state_of(node: NodeLiveness) -> str:
     """Return `alive`, or the state with the time since the node was last seen: `silent 42s`."""
     if node["state"] == "alive":
         return "alive"
     return f"{node['state']} {format_duration(max(1, round(node['age_seconds'])))}"
 
 
-def troubles(node: Mapping[str, Any]) -> list[str]:
+def troubles(node: NodeFields, *, with_gpus: bool = True) -> list[str]:
     """Describe each of the node's problems."""
-    found = [str(node["reason"])] if node["reason"] else []
+    found = [node["reason"]] if node["reason"] else []
     if node["record"] != "current" and node["state"] == "alive" and not node["is_self"]:
         found.append(_PENDING_RECORD_NOTES[node["record"]])
     found += [
         f"{device['index'] if device['index'] is not None else device['uuid']} ({device['model']}) is unhealthy: "
         f"{device['unhealthy']}"
         for device in gpus_of(node)
-        if device["unhealthy"]
+        if with_gpus and device["unhealthy"]
     ]
     found += [
         block["text"] if block["gpu"] is None else f"{block['gpu']} is {block['text']}" for block in node["blocks"]
     ]
-    found += [f"gateway: {problem}" for problem in (node.get("gateway") or {}).get("problems", ())]
+    if gateway := node.get("gateway"):
+        found += [f"gateway: {problem}" for problem in gateway["problems"]]
     # Detection notes are irrelevant on a node without GPUs.
     found += node["undetected"] if node["gpu_detect"] == "error" else []
     return found
 
 
-def is_troubled(node: Mapping[str, Any]) -> bool:
+def is_troubled(node: NodeFields) -> bool:
     return node["state"] != "alive" or bool(node["marks"] or node["conditions"] or troubles(node))
 
 
-def say_devices(nodes: Iterable[Mapping[str, Any]]) -> None:
+def say_devices(nodes: Iterable[NodeFields]) -> None:
     fitted_table(
         ("NODE", "GPU", "MODEL", "MEMORY", "FREE", "HELD BY"),
         [row for node in nodes for row in _device_rows(node)],
@@ -194,13 +199,13 @@ def say_devices(nodes: Iterable[Mapping[str, Any]]) -> None:
     )
 
 
-def _device_rows(node: Mapping[str, Any]) -> list[Row]:
+def _device_rows(node: NodeFields) -> list[Row]:
     gpus = gpus_of(node)
     names = short_names(gpus, node["id"])
     return [_device_row(node, names[device["uuid"]], device) for device in gpus]
 
 
-def _device_row(node: Mapping[str, Any], name: str, device: Mapping[str, Any]) -> Row:
+def _device_row(node: NodeFields, name: str, device: NodeDevice) -> Row:
     """Return a GPU's row, with the details of any problem as notes."""
     held = [
         f"{holder['name']}.{holder['replica']}" + ("" if holder["share"] == 1 else f" {holder['share']:g}")
@@ -211,13 +216,13 @@ def _device_row(node: Mapping[str, Any], name: str, device: Mapping[str, Any]) -
     held[:0] = ["unhealthy"] if device["unhealthy"] else []
     notes = [f"unhealthy: {device['unhealthy']}"] if device["unhealthy"] else []
     notes += [f"used by others: {device['foreign']}"] if device["foreign"] else []
-    free = f"{device['share_free']:g}" if _accepts_replicas(node) and not device["blocked"] else "-"
+    free = f"{device['share_free']:g}" if accepts_replicas(node, node["conditions"]) and not device["blocked"] else "-"
     return Row(
         (node["name"], name, device["model"], format_size(device["memory_mib"]), free, ", ".join(held) or "-"), notes
     )
 
 
-def away_sentences(away: Sequence[Mapping[str, Any]]) -> list[str]:
+def away_sentences(away: Sequence[AwayNodeJson]) -> list[str]:
     """Describe each node that is not alive."""
     return [
         f"{node['name']} is {clean(state_of(node))}"

@@ -6,9 +6,8 @@ import json as json_format
 import logging
 import os
 import sys
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
@@ -17,6 +16,9 @@ from gpulayer.cli.options import Json
 from gpulayer.cli.render import clean, note, say_json, utc
 from gpulayer.model.errors import InvalidRequest, StorageFailed, Unreachable
 from gpulayer.model.units import counted
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.cluster import RecoveredJson
 
 
 def cluster_recover(*, yes: bool = False, json: Json = False, connection: Connection = LOCAL) -> None:
@@ -50,7 +52,7 @@ def cluster_recover(*, yes: bool = False, json: Json = False, connection: Connec
         )
 
 
-def _say_plan(plan: Mapping[str, Any]) -> None:
+def _say_plan(plan: RecoveredJson) -> None:
     note(f"the log of {plan['node']} ends at entry {plan['last_index']}, written at {utc(plan['last_change_utc'])}")
     for name, why in plan["missing"].items():
         note(f"missing: {name}: {clean(why)}")

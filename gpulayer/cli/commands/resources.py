@@ -5,9 +5,9 @@ from __future__ import annotations
 import gc
 import os
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
-from gpulayer.cli.commands.nodes import away_sentences, free_of
+from gpulayer.cli.commands.nodes import accepts_replicas, away_sentences, free_of
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.job_options import FLAGS, add_job_options, given_keys, request_from_keys
 from gpulayer.cli.options import Json
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from gpulayer.node.config import Config
     from gpulayer.runtime.accelerators.survey import Survey, SurveyedDevice, User
     from gpulayer.runtime.host.detect import Host
+    from gpulayer.wire.api.node_types import ModelCapacity, NodeCapacity
 
 USERS_SHOWN_MAX = 8
 _LABEL_WIDTH = 9
@@ -77,7 +78,7 @@ def _drivers(host: Host, found: Survey, given: Config) -> dict[str, str]:
     return dict(sorted({**declared_drivers(given.accelerators), **dict(host.drivers), **dict(found.drivers)}.items()))
 
 
-def _document(host: Host, found: Survey, given: Config) -> dict[str, Any]:
+def _document(host: Host, found: Survey, given: Config) -> dict[str, object]:
     from gpulayer.wire.api.job_spec import share
 
     return {
@@ -102,11 +103,12 @@ def _document(host: Host, found: Survey, given: Config) -> dict[str, Any]:
     }
 
 
-def _device_document(found: SurveyedDevice) -> dict[str, Any]:
+def _device_document(found: SurveyedDevice) -> dict[str, object]:
     from gpulayer.wire.api.job_spec import share
     from gpulayer.wire.api.nodes import accelerator_to_json
 
-    return accelerator_to_json(found.device) | {
+    return {
+        **accelerator_to_json(found.device),
         "state": found.state,
         "share_free": share(found.usable_milli),
         "why_not": found.why_not or None,
@@ -375,7 +377,7 @@ def _say_fits(keys: Mapping[str, Any], file: str | None, connection: Connection,
             say(line)
 
 
-def _model_row(model: Mapping[str, Any]) -> Row:
+def _model_row(model: ModelCapacity) -> Row:
     """Return a model's row, with a note about the GPUs that are not idle."""
     taken = [f"{model[use]} {words}" for use, words in _USES.items() if model[use]]
     taken += [f"{model['share_open']:g} available as shares"] if model["share_open"] else []
@@ -390,7 +392,7 @@ def _model_row(model: Mapping[str, Any]) -> Row:
     return Row(cells, [", ".join(taken)] if taken else [])
 
 
-_USES = {
+_USES: Mapping[Literal["held", "foreign", "blocked", "unhealthy", "away"], str] = {
     "held": "held",
     "foreign": "used by others",
     "blocked": "blocked or cordoned",
@@ -399,16 +401,16 @@ _USES = {
 }
 
 
-def _node_row(node: Mapping[str, Any]) -> Row:
+def _node_row(node: NodeCapacity) -> Row:
     drivers = dict(node["drivers"])
-    cuda = drivers.pop("cuda", "-")
+    cuda, is_open = drivers.pop("cuda", "-"), accepts_replicas(node)
     remarks = node["marks"] if node["state"] == "alive" else [node["state"]]
     cells = (
         f"{node['name']} ({','.join(remarks)})" if remarks else node["name"],
-        free_of(node, f"{node['cpus_idle']:g}", f"{node['cpus']:g}"),
-        free_of(node, format_size(node["memory_idle_mib"]), format_size(node["memory_mib"])),
-        free_of(node, node["gpus_idle"], node["gpus"]) if node["gpus"] else "-",
-        free_of(node, format_size(node["disk_idle_mib"]), format_size(node["disk_usable_mib"])),
+        free_of(is_open, f"{node['cpus_idle']:g}", f"{node['cpus']:g}"),
+        free_of(is_open, format_size(node["memory_idle_mib"]), format_size(node["memory_mib"])),
+        free_of(is_open, node["gpus_idle"], node["gpus"]) if node["gpus"] else "-",
+        free_of(is_open, format_size(node["disk_idle_mib"]), format_size(node["disk_usable_mib"])),
         drivers.get("nvidia") or ", ".join(drivers.values()) or "-",
         cuda,
     )

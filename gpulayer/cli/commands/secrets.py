@@ -6,15 +6,18 @@ import getpass
 import os
 import re
 import sys
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.errors import value_as_argument
 from gpulayer.cli.options import Json, needing_current_version
 from gpulayer.cli.render import Row, ago, clean, fitted_table, note, say_json
-from gpulayer.client.calls import Document
 from gpulayer.files.text import TEXT_BYTES_MAX, decode_text, read_bytes
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.secret import checked_secret_name, checked_value
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.access import SecretJson
 
 _JOBS_SHOWN_MAX = 5
 
@@ -103,7 +106,7 @@ def secret_list(
     fitted_table(("NAME", "OWNER", "VERSION", "AGE", "KEY", "JOBS"), rows, is_whole_elsewhere=True)
 
 
-def _jobs_of(secret: Document) -> str:
+def _jobs_of(secret: SecretJson) -> str:
     names = [
         clean(job["name"]) + ("" if job["version"] == secret["version"] else f" (version {job['version']})")
         for job in secret["jobs"]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.commands.nodes import NODE_HEADERS, is_troubled, node_cells, say_devices, troubles
 from gpulayer.cli.connection import LOCAL, Connection
@@ -24,6 +24,9 @@ from gpulayer.cli.render import (
 )
 from gpulayer.model.units import format_duration
 
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.cluster import EventJson, StatusJson
+
 # Larger clusters list only the nodes that have a problem.
 NODES_EACH_MAX = 12
 TROUBLED_SHOWN_MAX = 10
@@ -42,7 +45,7 @@ def status(*, json: Json = False, connection: Connection = LOCAL) -> None:
         say_cluster(found)
 
 
-def say_cluster(found: Mapping[str, Any]) -> None:
+def say_cluster(found: StatusJson) -> None:
     """Print the status on one screen, however many nodes there are."""
     say_wrapped(
         pairs(
@@ -86,8 +89,8 @@ def say_cluster(found: Mapping[str, Any]) -> None:
     if len(services) > SERVICES_SHOWN_MAX:
         _say_job("more services are running: gpulayer job list")
     queued = {job["id"] for job in found["queued"]}
-    for job in found["queued"]:
-        _say_job(f"{job['name']} is waiting: {reason_text(job['reason']) or 'about to be placed'}")
+    for waiting in found["queued"]:
+        _say_job(f"{waiting['name']} is waiting: {reason_text(waiting['reason']) or 'about to be placed'}")
     for job in found["unhealthy"]:
         if job["id"] not in queued:
             why = reason_text(job["reason"])
@@ -95,7 +98,7 @@ def say_cluster(found: Mapping[str, Any]) -> None:
             _say_job(f"{job['name']} is {job_state(job)}, {ready}{why and ': ' + why}")
 
 
-def _say_nodes(found: Mapping[str, Any], *, is_folded: bool) -> None:
+def _say_nodes(found: StatusJson, *, is_folded: bool) -> None:
     told = set(found["warnings"])  # the responding node's warnings have been printed
     shown = [node for node in found["nodes"] if not is_folded or is_troubled(node)]
     if is_folded:
@@ -137,11 +140,11 @@ def events(
     say_events(client.events(after=since, follow=follow), json=json, follow=follow, offsets=offsets)
 
 
-def say_events(found: Iterable[dict[str, Any]], *, json: bool, follow: bool, offsets: bool) -> None:
+def say_events(found: Iterable[EventJson], *, json: bool, follow: bool, offsets: bool) -> None:
     """Print one line per event: time, subject, node and text."""
     if not (json or follow or offsets):
         # A node that was unreachable delivers its events late, so sort them by time.
-        found = sorted(found, key=lambda event: float(event["at_utc"]))
+        found = sorted(found, key=lambda event: event["at_utc"])
     for event in found:
         if json:
             say_json(event, indent=None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
@@ -14,6 +14,9 @@ from gpulayer.cli.render import Row, fitted_table, note, say, say_json, utc
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.token_cache import APPROVED_SECONDS, APPROVED_SECONDS_ALONE
 from gpulayer.model.units import format_duration, parse_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.access import ListedToken, NewJoinTokenJson
 
 
 def token_create(
@@ -71,23 +74,10 @@ def token_create(
         if user is not None or max_gpus is not None:
             raise InvalidRequest("--user and --max-gpus require --role", hint="remove them, or remove --join")
         seconds = parse_duration(lasts if lasts is not None else "1h", "--for")
-        made = client.create_join_token(
+        join_token = client.create_join_token(
             uses=1 if uses is None else uses, lasts_seconds=seconds, advertise=advertise or "", node=node
         )
-        if json:
-            say_json(made)
-            return
-        say(_command_to_join(made))
-        within, revoke = format_duration(seconds), f"revoke it with: gpulayer token revoke {made['id']}"
-        if made["node"] is not None:
-            note(
-                f"readmits node {made['node']} within {within}; run this there with its usual options, such as "
-                f"--data-dir; {revoke}"
-            )
-            return
-        hosts = "1 host" if made["uses_left"] == 1 else f"{made['uses_left']} hosts"
-        own = " and its own --data-dir" if made["bind"] is None and made["uses_left"] > 1 else ""
-        note(f"admits {hosts} within {within}, each with this command{own}; {revoke}")
+        say_json(join_token) if json else _say_join_token(join_token, seconds)
         return
     if role is None:
         raise InvalidRequest(
@@ -109,11 +99,25 @@ def token_create(
     scope = f" for {'all services' if job is None else f'service {job}'}" if role == "invoke" else ""
     scope += f" for {user}" if user else ""
     scope += "" if made.get("max_gpus") is None else f", with a GPU quota of {made['max_gpus']:g}"
-    scope += "" if lasts is None else f", until {utc(made['expires_at_utc'])}"
+    scope += "" if lasts is None or made["expires_at_utc"] is None else f", until {utc(made['expires_at_utc'])}"
     note(f"role {made['role']}{scope}; revoke it with: gpulayer token revoke {made['id']}")
 
 
-def _command_to_join(made: dict[str, Any]) -> str:
+def _say_join_token(made: NewJoinTokenJson, seconds: float) -> None:
+    say(_command_to_join(made))
+    within, revoke = format_duration(seconds), f"revoke it with: gpulayer token revoke {made['id']}"
+    if made["node"] is not None:
+        note(
+            f"readmits node {made['node']} within {within}; run this there with its usual options, such as "
+            f"--data-dir; {revoke}"
+        )
+        return
+    hosts = "1 host" if made["uses_left"] == 1 else f"{made['uses_left']} hosts"
+    own = " and its own --data-dir" if made["bind"] is None and made["uses_left"] > 1 else ""
+    note(f"admits {hosts} within {within}, each with this command{own}; {revoke}")
+
+
+def _command_to_join(made: NewJoinTokenJson) -> str:
     """Return the join command. The token is in a variable, because other users can read process arguments."""
     if made["bind"] is not None:
         where = f"--bind {made['bind']} "
@@ -146,16 +150,16 @@ def token_list(*, json: Json = False, connection: Connection = LOCAL) -> None:
     fitted_table(("ID", "ROLE", "JOB", "USER", "CREATED", "LABEL"), rows, is_whole_elsewhere=True)
 
 
-def _job_of(token: dict[str, Any]) -> str:
-    return str(token.get("job") or ("(all)" if token["role"] == "invoke" else "-"))
+def _job_of(token: ListedToken) -> str:
+    return token.get("job") or ("(all)" if token["role"] == "invoke" else "-")
 
 
-def _left_of(token: dict[str, Any]) -> str:
+def _left_of(token: ListedToken) -> str:
     if token["uses_left"] is None:
         return _expiry(token["expires_at_utc"])
     uses = "1 use" if token["uses_left"] == 1 else f"{token['uses_left']} uses"
     whose = f"for node {token['node']}: " if token["node"] is not None else ""
-    return f"{whose}{uses} left, until {utc(token['expires_at_utc'])}"
+    return f"{whose}{uses} left, {_expiry(token['expires_at_utc'])}"
 
 
 def _expiry(at_utc: float | None) -> str:

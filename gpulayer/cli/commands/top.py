@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.connection import LOCAL, Connection
 from gpulayer.cli.options import needing_current_version
@@ -13,10 +14,12 @@ from gpulayer.cli.render import say, say_json
 from gpulayer.cli.top import terminal
 from gpulayer.cli.top.screen import Link, View, layout, pressed, snapshot
 from gpulayer.cli.top.tables import Tables
-from gpulayer.client.calls import Document
 from gpulayer.client.stream import OutageReporter
 from gpulayer.client.sync import Client
 from gpulayer.model.errors import GpulayerError, PermissionDenied
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.overview import Overview
 
 # The age of the data is redrawn this often.
 _TICK_SECONDS = 1.0
@@ -51,7 +54,7 @@ def top(*, once: bool = False, json: bool = False, connection: Connection = LOCA
     return 0
 
 
-def _show(client: Client, overview: Document) -> None:
+def _show(client: Client, overview: Overview) -> None:
     with terminal.Terminal() as screen:
         follower, tables, view = _Follower(client, overview, screen.wake), Tables(overview), View()
         threading.Thread(target=follower.run, daemon=True).start()
@@ -74,7 +77,7 @@ def _show(client: Client, overview: Document) -> None:
 class _Follower:
     """Keeps the latest overview, and reconnects for as long as it takes."""
 
-    def __init__(self, client: Client, overview: Document, wake: Callable[[], None]) -> None:
+    def __init__(self, client: Client, overview: Overview, wake: Callable[[], None]) -> None:
         self.latest = overview, time.monotonic()
         self.error = ""
         self.failure: Exception | None = None

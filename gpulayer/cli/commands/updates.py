@@ -1,7 +1,7 @@
 """gpulayer job update, rollback and history."""
 
 # No `from __future__ import annotations`: cyclopts would evaluate each annotation as text, which is slow.
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
@@ -15,13 +15,16 @@ from gpulayer.cli.preflight import secret_notes
 from gpulayer.cli.render import Row, ago, clean, fitted_table, note, reason_sentence, say_json
 from gpulayer.cli.upload_progress import UploadPrinter
 from gpulayer.cli.urls import url_lines
-from gpulayer.client.calls import Document
 from gpulayer.client.requests import changes_of
 from gpulayer.client.sync import Job
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.options import InvalidOption
 from gpulayer.model.secret import merged_references
 from gpulayer.model.units import parse_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import JobStatusJson
+    from gpulayer.wire.api.responses.job_actions import UpdatedJson
 
 _OPTIONS = tuple(key for key, flag in FLAGS.items() if flag.option.updatable and key != "env_file")
 _ONE_SECRET = "secret."
@@ -116,7 +119,7 @@ def job_update(
 
 def _secrets_after(job: Job, dropped: list[str], added: list[str] | None) -> list[str] | None:
     """Return the job's references without those that have a `dropped` name or variable, and with the `added` ones."""
-    old: list[str] = job.spec().get("secrets", [])
+    old = job.spec().get("secrets", [])
     for word in dropped:
         if not any(word in each.split("=") for each in old):
             hint = f"it uses {', '.join(old) or 'none'}"
@@ -174,8 +177,8 @@ def _changes(asked: dict[str, Any], unset: tuple[str, ...]) -> dict[str, Any]:
 
 def _followed(
     job: Job,
-    before: Document,
-    answer: Document,
+    before: "JobStatusJson",
+    answer: "UpdatedJson",
     wait_seconds: float | None,
     *,
     detach: bool,

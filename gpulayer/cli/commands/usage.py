@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Mapping
-from typing import Annotated, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
@@ -15,6 +15,9 @@ from gpulayer.cli.render import Row, clean, fitted_table, note, say, say_json, s
 from gpulayer.cli.spreadsheet import csv_line
 from gpulayer.model.errors import InvalidRequest
 from gpulayer.model.units import counted, format_duration
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.responses.usage import UsageJson, UsageRow
 
 _MERGED_JOBS = "(merged jobs)"
 # The year 3000. The API refuses much later times, and ends every window at the present.
@@ -71,13 +74,19 @@ def _moment(option: str, text: str | None) -> float | None:
     return None if text is None else min(max(0.0, parse_time(option, text)), _LATEST_UTC)
 
 
-def _print_csv(report: Mapping[str, Any]) -> None:
-    columns = [*report["columns"], "gpu_hours"]
-    sys.stdout.write(csv_line(columns))
-    sys.stdout.writelines(csv_line(row[column] for column in columns) for row in report["rows"])
+def _print_csv(report: UsageJson) -> None:
+    columns = report["columns"]
+    sys.stdout.write(csv_line([*columns, "gpu_hours"]))
+    sys.stdout.writelines(csv_line([*_group_of(row, columns).values(), row["gpu_hours"]]) for row in report["rows"])
 
 
-def _print_table(report: Mapping[str, Any]) -> None:
+def _group_of(row: UsageRow, columns: Sequence[str]) -> dict[str, str]:
+    """Return a row's value in each of the columns by which the report is grouped."""
+    values = dict(row)
+    return {column: str(values[column] or "") for column in columns}
+
+
+def _print_table(report: UsageJson) -> None:
     columns, rows = report["columns"], report["rows"]
     window = f"from {_time(report['since_utc'])} to {_time(report['until_utc'])}"
     if not rows:
@@ -88,7 +97,7 @@ def _print_table(report: Mapping[str, Any]) -> None:
     cells = (
         [
             _hours(row["gpu_hours"]).rjust(width),
-            *(row[key] or (_MERGED_JOBS if key == "job" else "-") for key in columns),
+            *(value or (_MERGED_JOBS if key == "job" else "-") for key, value in _group_of(row, columns).items()),
         ]
         for row in rows
     )
@@ -108,7 +117,7 @@ def _print_table(report: Mapping[str, Any]) -> None:
             say(f"{_hours(hours).rjust(width)}  {clean(model)}")
 
 
-def _warn(report: Mapping[str, Any]) -> None:
+def _warn(report: UsageJson) -> None:
     for gap in report["gaps"]:
         note(
             f"warning: incomplete: the records from {_time(gap['since_utc'])} to {_time(gap['until_utc'])} "

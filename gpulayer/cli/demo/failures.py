@@ -6,15 +6,19 @@ import os
 import signal
 import sys
 import time
+from typing import TYPE_CHECKING
 
 from gpulayer.cli.demo.cluster import LEAVE_SECONDS_MAX, NODES, READY_SECONDS_MAX, Cluster, Node, wait_for
 from gpulayer.cli.demo.service import SERVER, Traffic
 from gpulayer.cli.render import say_now
-from gpulayer.client.calls import Document
 from gpulayer.client.requests import batch, service
 from gpulayer.client.sync import Job
 from gpulayer.client.waits import is_all_ready
 from gpulayer.model.errors import GpulayerError, WaitTimeout
+
+if TYPE_CHECKING:
+    from gpulayer.wire.api.jobs import ReplicaJson
+    from gpulayer.wire.api.node_types import NodeJson
 
 RESTART_SECONDS_MAX = 60.0
 CANCEL_SECONDS_MAX = 60.0
@@ -75,7 +79,7 @@ def _audit(node: Node) -> None:
             raise GpulayerError(f"audit of {node.name}: {differences[0]['text']}", hint="report this as a bug")
 
 
-def _when_ready(job: Job) -> list[Document]:
+def _when_ready(job: Job) -> list[ReplicaJson]:
     """Wait until the job is ready, and return its replicas."""
     for status in job.watch(READY_SECONDS_MAX):
         if is_all_ready(status):
@@ -83,10 +87,11 @@ def _when_ready(job: Job) -> list[Document]:
     raise GpulayerError("the service ended before it was ready", hint="report this as a bug")
 
 
-def _kill_replica(cluster: Cluster, job: Job, victim: Document, traffic: Traffic) -> Document:
+def _kill_replica(cluster: Cluster, job: Job, victim: ReplicaJson, traffic: Traffic) -> ReplicaJson:
     cluster.tell(
         f"kill -9 {victim['pid']} (replica 0); {traffic.answered} requests succeeded so far, {traffic.failed} failed"
     )
+    assert victim["pid"] is not None, "a ready replica has a process"
     os.kill(victim["pid"], signal.SIGKILL)
     killed_at = time.monotonic()
     after = _restarted(job, victim)
@@ -146,14 +151,14 @@ def _kill_leader(cluster: Cluster) -> None:
     wait_for(lambda: _seen_by(other, led.name)["state"] == "alive", f"{led.name} to be alive again")
 
 
-def _seen_by(node: Node, name: str) -> Document:
+def _seen_by(node: Node, name: str) -> NodeJson:
     return next(each for each in node.client.nodes() if each["name"] == name)
 
 
-def _restarted(job: Job, victim: Document) -> Document:
+def _restarted(job: Job, victim: ReplicaJson) -> ReplicaJson:
     try:
         for status in job.watch(RESTART_SECONDS_MAX):
-            replica: Document = status["replicas"][0]
+            replica = status["replicas"][0]
             if replica["state"] == "ready" and replica["pid"] not in (None, victim["pid"]):
                 return replica
     except WaitTimeout:

@@ -9,15 +9,17 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 from gpulayer.cli.commands.nodes import is_troubled, state_of, troubles
-from gpulayer.cli.render import gpus_of, job_state, location, reason_sentence, short_names
+from gpulayer.cli.render import first_of, gpus_of, job_state, reason_sentence, short_names
 from gpulayer.cli.top.text import LEVELS, Cell, Column, Line, Part, Style, Table
 from gpulayer.client.waits import ENDED_STATES
 from gpulayer.model.units import counted, format_duration
 
-Json: TypeAlias = Mapping[str, Any]
+if TYPE_CHECKING:
+    from gpulayer.wire.api.node_types import NodeDevice
+    from gpulayer.wire.api.overview import Overview, OverviewJobJson, OverviewNodeJson
 
 # A shorter pause is normal between requests, or while a model loads.
 IDLE_SECONDS_MIN = 60.0
@@ -75,7 +77,7 @@ _QUEUE_COLUMNS = (
 
 
 class _Gpu(NamedTuple):
-    device: Json
+    device: NodeDevice
     is_known: bool
     """Whether its node is up. Otherwise it has no readings."""
     held: float
@@ -88,7 +90,7 @@ class _Gpu(NamedTuple):
 class Tables:
     """The content of one overview. Each table is built when it is first shown."""
 
-    def __init__(self, overview: Json) -> None:
+    def __init__(self, overview: Overview) -> None:
         self.overview = overview
         self._nodes = sorted(overview["nodes"].values(), key=lambda node: _natural(node["name"]))
         self._gpus = {node["id"]: [self._gpu(node, device) for device in gpus_of(node)] for node in self._nodes}
@@ -96,13 +98,15 @@ class Tables:
         self._queued = [job for job in overview["jobs"].values() if job["state"] == "waiting"]
         self._started = [job for job in overview["jobs"].values() if job["state"] != "waiting"]
 
-    def _gpu(self, node: Json, device: Json) -> _Gpu:
+    def _gpu(self, node: OverviewNodeJson, device: NodeDevice) -> _Gpu:
         is_known = node["state"] in ("alive", "suspect")
-        use = self.overview["gpu_use"].get(node["id"], {}).get(device["uuid"], {}) if is_known else {}
+        use = self.overview["gpu_use"].get(node["id"], {}).get(device["uuid"]) if is_known else None
         held = sum(holder["share"] for holder in device["held_by"])
-        idle = self.overview["at_utc"] - since if held and (since := use.get("idle_since_utc")) is not None else 0.0
+        if use is None:
+            return _Gpu(device, is_known, held, None, None, 0.0)
+        idle = self.overview["at_utc"] - since if held and (since := use["idle_since_utc"]) is not None else 0.0
         idle = idle if idle >= IDLE_SECONDS_MIN else 0.0
-        return _Gpu(device, is_known, held, use.get("percent"), use.get("memory_used_mib"), idle)
+        return _Gpu(device, is_known, held, use["percent"], use["memory_used_mib"], idle)
 
     def _age(self, at_utc: float) -> str:
         return _duration(self.overview["at_utc"] - at_utc)
@@ -140,18 +144,18 @@ class Tables:
 
     @cached_property
     def nodes(self) -> Table:
-        def urgency(node: Json) -> tuple[bool, ...]:
+        def urgency(node: OverviewNodeJson) -> tuple[bool, ...]:
             has_idle = any(gpu.idle_seconds for gpu in self._gpus[node["id"]])
             return node["state"] == "alive", not (is_troubled(node) or node["warnings"]), not has_idle
 
         return Table(_NODE_COLUMNS, [self._node_row(node) for node in sorted(self._nodes, key=urgency)])
 
-    def _node_row(self, node: Json) -> list[Cell]:
+    def _node_row(self, node: OverviewNodeJson) -> list[Cell]:
         gpus, is_alive = self._gpus[node["id"]], node["state"] == "alive"
         load = self.overview["load"].get(node["id"]) if is_alive else None
         state = ",".join([state_of(node), *(mark for mark in node["marks"] if mark != node["state"])])
         style: Style = "bad" if not is_alive else "warning" if node["marks"] else "good"
-        notes = [*troubles({**node, "devices": []}), *node["conditions"], *node["warnings"]]
+        notes = [*troubles(node, with_gpus=False), *node["conditions"], *node["warnings"]]
         if unhealthy := sum(bool(gpu.device["unhealthy"]) for gpu in gpus):
             notes.append(f"{counted(unhealthy, 'GPU')} unhealthy")
         if idle := sum(bool(gpu.idle_seconds) for gpu in gpus):
@@ -214,7 +218,7 @@ class Tables:
         """How many of the first rows of `jobs` have not ended."""
         return sum(job["state"] not in ENDED_STATES for job in self._started)
 
-    def _job_row(self, job: Json, holdings: list[tuple[float, _Gpu]]) -> list[Cell]:
+    def _job_row(self, job: OverviewJobJson, holdings: list[tuple[float, _Gpu]]) -> list[Cell]:
         state, rate, tasks = job_state(job), self.overview["requests"].get(job["id"]), job["tasks"]
         has_ended, gpus = job["state"] in ENDED_STATES, {id(gpu): gpu for _, gpu in holdings}.values()
         notes = [reason_sentence(job["warning"] or job["reason"])] if state != "succeeded" else []
@@ -239,7 +243,7 @@ class Tables:
             (_rate(rate["errors_per_second"]), "bad" if rate["errors_per_second"] else "") if rate else "",
             str(job["restarts"] or ""),
             self._age(job["submitted_at_utc"]),
-            location({"node": job["node"], "nodes": job["nodes"]}),
+            first_of(job["node"], job["nodes"]),
             ("; ".join(filter(None, notes)), "dim" if has_ended else "warning" if idle or _has_problem(job) else ""),
             " ".join(job["node_names"]),
         ]
@@ -264,11 +268,11 @@ class Tables:
         return Table(_QUEUE_COLUMNS, rows)
 
 
-def _has_problem(job: Json) -> bool:
+def _has_problem(job: OverviewJobJson) -> bool:
     return bool(job["warning"] or job["crash_looping"] or job["state"] == "degraded")
 
 
-def _gpu_note(node: Json, gpu: _Gpu) -> Part:
+def _gpu_note(node: OverviewNodeJson, gpu: _Gpu) -> Part:
     device = gpu.device
     if not gpu.is_known:
         return f"node {node['state']}", "bad"

@@ -54,7 +54,7 @@ class ExitJson(TypedDict):
     text: str
 
 
-class _CheckResult(TypedDict):
+class CheckResult(TypedDict):
     passed: bool
     at_utc: Utc
     latency_seconds: float
@@ -67,17 +67,17 @@ class CheckStatusJson(TypedDict):
     stage: Annotated[CheckStage, doc("trial: the check was changed and has not passed yet.")]
     failures: Annotated[Count, doc("Consecutive failures. None are counted during start-up.")]
     restart_due: bool
-    last: _CheckResult | None
+    last: CheckResult | None
 
 
-class _Successor(TypedDict):
+class SuccessorInstance(TypedDict):
     revision: Positive
     state: ReplicaState
     node: str | None
     reason: ReasonJson | None
 
 
-class _Draining(TypedDict):
+class DrainingInstance(TypedDict):
     attempt: Count
     node: str
     reason: ReasonJson | None
@@ -102,8 +102,10 @@ class ReplicaJson(TypedDict):
     last_exit: ExitJson | None
     warning: ReasonJson | None
     revision: Annotated[Positive | None, doc("The running revision; null if the replica is not placed.")]
-    successor: Annotated[_Successor | None, doc("The instance of a newer revision that takes over when it is ready.")]
-    draining: Annotated[list[_Draining], doc("Its previous instances that are finishing their requests.")]
+    successor: Annotated[
+        SuccessorInstance | None, doc("The instance of a newer revision that takes over when it is ready.")
+    ]
+    draining: Annotated[list[DrainingInstance], doc("Its previous instances that are finishing their requests.")]
     check: CheckStatusJson | None
     crash_looping: Annotated[bool, doc("Its runs keep ending early.")]
     surplus: Annotated[bool, doc("Removed by scaling and still stopping. It does not count towards the job.")]
@@ -133,7 +135,7 @@ class TaskIndicesJson(TypedDict):
     waiting: str
 
 
-class _JobFields(Named):
+class JobFields(Named):
     owner: Annotated[str | None, doc("Who submitted it; null if that was not recorded.")]
     user_job: Annotated[bool, doc("It was submitted with the role user, and runs under an unprivileged account.")]
     kind: Kind
@@ -152,26 +154,26 @@ class _JobFields(Named):
     tasks: Annotated[TasksJson | None, doc("The number of tasks in each state; null unless the job is an array.")]
 
 
-class JobJson(_JobFields):
+class JobJson(JobFields):
     replicas: Count
     node: Annotated[str | None, doc("The node of its first placed replica.")]
     nodes: Annotated[Count, doc("The number of nodes that its replicas are or were placed on.")]
     endpoint: Annotated[str | None, doc("The endpoint of its first ready replica.")]
 
 
-class _Rollout(TypedDict):
+class RolloutSettings(TypedDict):
     since_utc: Utc
     max_unavailable: Positive
     min_healthy_seconds: float
     back_to: Annotated[Positive | None, doc("The revision to roll back to if the new one fails.")]
 
 
-class _RolledBack(TypedDict):
+class RolledBack(TypedDict):
     revision: Positive
     reason: ReasonJson | None
 
 
-class _Load(TypedDict):
+class ScalingLoad(TypedDict):
     in_flight: Annotated[Count, doc("Requests at all gateways, including the held ones.")]
     held: Annotated[Count, doc("Requests that are waiting for a ready replica.")]
     requests_per_second: float
@@ -181,7 +183,7 @@ class _Load(TypedDict):
     ]
 
 
-class _Decision(TypedDict):
+class ScalingDecision(TypedDict):
     at_utc: Utc
     was: Count
     replicas: Count
@@ -196,11 +198,11 @@ class AutoscalingJson(TypedDict):
     scale_down_after_seconds: Annotated[float, doc("The delay for the next replica to stop.")]
     start_seconds: Annotated[float | None, doc("The measured time from placement to readiness.")]
     throughput: Annotated[float | None, doc("The measured requests per second of one fully used replica.")]
-    load: Annotated[_Load | None, doc("null unless the leader responds.")]
-    last_decision: _Decision | None
+    load: Annotated[ScalingLoad | None, doc("null unless the leader responds.")]
+    last_decision: ScalingDecision | None
 
 
-class _Gateway(TypedDict):
+class JobGateway(TypedDict):
     http: Annotated[bool, doc("False if only the TCP port is exposed.")]
     public: bool
     keep_prefix: bool
@@ -211,19 +213,19 @@ class _Gateway(TypedDict):
     drain_timeout_seconds: float
 
 
-class _Image(TypedDict):
+class JobImage(TypedDict):
     reference: str
     digest: Annotated[str | None, doc("What every replica of the revision runs; null until a node has the image.")]
 
 
-class JobStatusJson(_JobFields):
-    gateway: Annotated[_Gateway | None, doc("How the service is exposed; null if it is not.")]
+class JobStatusJson(JobFields):
+    gateway: Annotated[JobGateway | None, doc("How the service is exposed; null if it is not.")]
     autoscaling: Annotated[AutoscalingJson | None, doc("null unless the job is a live, autoscaled service.")]
     command: Annotated[list[str], doc("Empty for a user who does not own the job, like all of its output.")]
-    image: Annotated[_Image | None, doc("null for a job that runs without a container.")]
+    image: Annotated[JobImage | None, doc("null for a job that runs without a container.")]
     on_replica_end: Literal["stop", "keep"]
-    rollout: Annotated[_Rollout | None, doc("Set while an update is in progress.")]
-    rolled_back: Annotated[_RolledBack | None, doc("The failed revision, after an automatic rollback.")]
+    rollout: Annotated[RolloutSettings | None, doc("Set while an update is in progress.")]
+    rolled_back: Annotated[RolledBack | None, doc("The failed revision, after an automatic rollback.")]
     task_indices: Annotated[TaskIndicesJson | None, doc("An array's indices in each state, such as 0-4,7.")]
     replicas: Annotated[list[ReplicaJson], doc("For an array: the tasks in progress, and the latest that failed.")]
 
@@ -278,7 +280,7 @@ def job_summary(view: JobView, spec: JobSpec) -> JobJson:
     }
 
 
-def _job_fields(view: JobView, spec: JobSpec) -> _JobFields:
+def _job_fields(view: JobView, spec: JobSpec) -> JobFields:
     return {
         "id": view.id,
         "name": view.name,
@@ -412,7 +414,7 @@ def image_digest(spec: JobSpec) -> str | None:
     return None if spec.image_pin is None else str(spec.image_pin)
 
 
-def _gateway_to_json(spec: JobSpec) -> _Gateway | None:
+def _gateway_to_json(spec: JobSpec) -> JobGateway | None:
     if not spec.is_exposed:
         return None
     return {
@@ -465,7 +467,7 @@ def replica_status(
     }
 
 
-def _successor_to_json(successor: Successor | None) -> _Successor | None:
+def _successor_to_json(successor: Successor | None) -> SuccessorInstance | None:
     if successor is None:
         return None
     return {

@@ -37,7 +37,7 @@ class Holder(TypedDict):
     share: Share
 
 
-class _Device(AcceleratorFields):
+class NodeDevice(AcceleratorFields):
     blocked: Annotated[str | None, doc("Why it is temporarily excluded from placement.")]
     share_free: Share
     held_by: list[Holder]
@@ -64,19 +64,19 @@ class ContainersJson(TypedDict):
     error: Annotated[str | None, doc("Why it is unusable.")]
 
 
-class _NumaNode(TypedDict):
+class NumaNode(TypedDict):
     id: Count
     cpus: Annotated[str, doc("In the kernel's notation: 0-15,32-47.")]
     memory_mib: Mib
 
 
-class _Liveness(TypedDict):
+class NodeLiveness(TypedDict):
     state: Annotated[str, one_of(NODE_STATES)]
     reason: Annotated[str | None, doc("Why the node is not alive.")]
     age_seconds: Annotated[float, doc("Time since the last contact with the cluster, or with a node that is down.")]
 
 
-class _Capacity(_Liveness):
+class NodeFacts(NodeLiveness):
     name: str
     marks: Marks
     cpus: float
@@ -88,13 +88,13 @@ class _Capacity(_Liveness):
     undetected: Annotated[list[str], doc("What could not be detected, and why.")]
 
 
-class _NodeGateway(TypedDict):
+class NodeGateway(TypedDict):
     url: Annotated[str | None, doc("Null while it is not listening.")]
     domain: str | None
     problems: Annotated[list[str], doc("Such as a port that is taken.")]
 
 
-class NodeFields(_Capacity):
+class NodeFields(NodeFacts):
     id: str
     conditions: Annotated[
         list[str], doc("sluggish, impaired, tcp_impaired, isolated, restarting, duplicate, disk_low.")
@@ -105,7 +105,7 @@ class NodeFields(_Capacity):
     record: Annotated[str, one_of(("current", "earlier", "none")), doc("Which run of its daemon reported these facts.")]
     address: Annotated[str, doc("The address in its endpoints.")]
     api: Annotated[str | None, doc("host:port of its API; null if other hosts cannot reach it.")]
-    gateway: Annotated[_NodeGateway | None, doc("Null until a service is exposed.")]
+    gateway: Annotated[NodeGateway | None, doc("Null until a service is exposed.")]
     peer_address: Annotated[str | None, doc("host:port for other nodes.")]
     epoch: Annotated[Count, doc("Increases with every start of its daemon.")]
     incarnation: Annotated[Count, doc("Increases when it refutes a suspicion.")]
@@ -117,9 +117,9 @@ class NodeFields(_Capacity):
     disk_free_mib: Annotated[Count, doc("MiB that no replica has requested.")]
     volumes: Annotated[dict[str, str], doc("Directories by name.")]
     containers: Annotated[ContainersJson | None, doc("Its container engine; null if it has none.")]
-    numa: list[_NumaNode]
+    numa: list[NumaNode]
     gpus_excluded: Annotated[Count, doc("GPUs that the configuration excludes.")]
-    devices: list[_Device]
+    devices: list[NodeDevice]
 
 
 class NodeJson(NodeFields):
@@ -148,7 +148,7 @@ class NodeStatusJson(NodeJson):
     replicas: list[NodeReplica]
 
 
-class AwayNodeJson(Named, _Liveness):
+class AwayNodeJson(Named, NodeLiveness):
     gpus: Count
 
 
@@ -182,7 +182,7 @@ class ModelCapacity(TypedDict):
     node: Annotated[str | None, doc("The node with the most idle GPUs of this model.")]
 
 
-class NodeCapacity(_Capacity):
+class NodeCapacity(NodeFacts):
     cpus_idle: float
     memory_idle_mib: Mib
     disk_idle_mib: Mib

@@ -39,7 +39,7 @@ class RequestRateJson(TypedDict):
     errors_per_second: float
 
 
-class OverviewJson(TypedDict):
+class OverviewFields(TypedDict):
     complete: Annotated[bool, doc("If false, the tables have only the changed rows, and null for a removed one.")]
     at_utc: Utc
     cluster_id: str
@@ -48,11 +48,24 @@ class OverviewJson(TypedDict):
     log_unknown: Annotated[str | None, doc("Why jobs may be outdated or missing; normally null.")]
     log_age_seconds: Annotated[float | None, doc("An upper bound on the age of `jobs`; null if the node has no log.")]
     waiting_omitted: Annotated[Count, doc("The jobs at the end of a long queue, which `jobs` lacks.")]
+
+
+class OverviewJson(OverviewFields):
     nodes: Annotated[dict[str, OverviewNodeJson | None], doc("By id.")]
     jobs: Annotated[dict[str, OverviewJobJson | None], doc("By id: the live jobs, and those that ended last.")]
     load: Annotated[dict[str, LoadPercent | None], doc("By node id.")]
     gpu_use: Annotated[dict[str, dict[str, GpuUseJson] | None], doc("By node id and UUID.")]
     requests: Annotated[dict[str, RequestRateJson | None], doc("By job id, summed over all gateways.")]
+
+
+class Overview(OverviewFields):
+    """A complete overview, as the clients return it. Unlike a difference, it has no null rows."""
+
+    nodes: dict[str, OverviewNodeJson]
+    jobs: dict[str, OverviewJobJson]
+    load: dict[str, LoadPercent]
+    gpu_use: dict[str, dict[str, GpuUseJson]]
+    requests: dict[str, RequestRateJson]
 
 
 def changes(before: OverviewJson, after: OverviewJson) -> OverviewJson:

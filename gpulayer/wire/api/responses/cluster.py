@@ -1,6 +1,6 @@
 """The responses about the cluster as a whole, its events and the maintenance of its nodes."""
 
-from typing import Annotated, Literal, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 from gpulayer.wire.api.jobs import JobJson, Named, ReasonJson
 from gpulayer.wire.api.node_types import AwayNodeJson, Block, GpuCount, Marks, NodeJson, VersionGroup
@@ -120,6 +120,12 @@ class NodeCareJson(Named):
 
 class RemovedJson(Named):
     """The node that was removed."""
+
+
+class LeaveProgress(TypedDict):
+    state: Literal["stopping", "left"]
+    left: NotRequired[Annotated[Count, doc("While stopping: the replicas that have not ended yet.")]]
+    warning: NotRequired[Annotated[str, doc("What remains to be done manually.")]]
 
 
 class EventJson(TypedDict):

@@ -1,0 +1,97 @@
+"""The clients' results have the daemon's response types, so that a type checker finds a wrong key."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import get_args, get_type_hints, is_typeddict
+
+import pytest
+
+import gpulayer as gl
+from gpulayer import types
+from gpulayer.client.endpoint_pool import policy_of
+from gpulayer.model.check import OPTIONS as CHECK_OPTIONS
+from gpulayer.wire.api.job_spec import SPEC_KEYS, spec_to_json
+
+PACKAGE = Path(gl.__file__).parent
+RESULT_TYPES = [getattr(types, name) for name in types.__all__]
+# These handle options, request bodies, files or undecoded JSON, whose keys no type describes.
+WITH_UNTYPED_DICTS = {
+    *(f"cli/{name}" for name in ("check_options", "job_file", "job_options", "plain_submit")),
+    *(f"cli/commands/{name}" for name in ("job_logs", "resources", "systemd", "updates")),
+    *(f"client/{name}" for name in ("bundle_upload", "check", "endpoint_pool", "logs", "requests", "session")),
+}
+SOURCES = {
+    str(path.relative_to(PACKAGE).with_suffix("")): path.read_text()
+    for folder in ("cli", "client")
+    for path in (PACKAGE / folder).rglob("*.py")
+}
+
+
+@pytest.mark.parametrize("kind", [gl.Client, gl.Job, gl.aio.Client, gl.aio.Job])
+def test_no_method_returns_an_untyped_result(kind: type) -> None:
+    methods = {name: each for name, each in vars(kind).items() if inspect.isfunction(each) and name[0] != "_"}
+    results = {name: each.__annotations__["return"] for name, each in methods.items()}
+    assert not {name: result for name, result in results.items() if re.search(r"\b(Any|dict|Mapping|Json)\b", result)}
+
+
+def test_only_the_listed_modules_have_untyped_dicts() -> None:
+    assert {name for name, source in SOURCES.items() if re.search(r"\[str, Any\]", source)} == WITH_UNTYPED_DICTS
+
+
+def test_every_key_that_is_read_with_get_exists() -> None:
+    """mypy accepts any key in `get`, which is how the keys that an older daemon lacks are read."""
+    keys = {key for each in RESULT_TYPES for key in each.__annotations__}
+    unknown = {
+        (name, key)
+        for name in (SOURCES.keys() - WITH_UNTYPED_DICTS) | {"client/endpoint_pool"}
+        for key in re.findall(r"""(?<!keys)\.get\(["']([a-z_]+)["']""", SOURCES[name])
+        if key not in keys
+    }
+    assert not unknown
+
+
+def test_every_nested_type_is_public() -> None:
+    pending = [hint for each in RESULT_TYPES for hint in get_type_hints(each).values()]
+    while pending:
+        hint = pending.pop()
+        assert not is_typeddict(hint) or hint in RESULT_TYPES, f"add {hint} to gpulayer/types.py"
+        pending += get_args(hint)
+
+
+def test_the_specification_has_a_key_for_each_option() -> None:
+    assert types.Specification.__annotations__.keys() == {"revision", *SPEC_KEYS}
+    assert types.CheckSpecification.__annotations__.keys() == CHECK_OPTIONS.keys()
+
+
+@pytest.mark.parametrize("options", [{}, {"model": "m"}, {"model": "m", "balance": "session"}])
+def test_a_balancer_defaults_to_the_policy_of_the_gateway(options: dict[str, str]) -> None:
+    """It looked for the key `models`, and so never chose `prefix` for a service with a model."""
+    spec = gl.service(["serve"], **options).spec
+    assert policy_of("llm", spec_to_json(spec)) == spec.policy
+
+
+def test_the_client_does_not_load_the_types() -> None:
+    source = "import sys, gpulayer.client.sync; print([name for name in sys.modules if 'wire.api' in name])"
+    assert subprocess.run([sys.executable, "-c", source], capture_output=True, text=True).stdout == "[]\n"
+
+
+@pytest.mark.full
+def test_a_type_checker_finds_a_mistyped_key(tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text("""
+import gpulayer as gl
+from gpulayer.types import ReplicaJson
+
+async def main(job: gl.Job, other: gl.aio.Job) -> None:
+    replica: ReplicaJson = job.cancel(wait=30)["replicas"][0]
+    status: gl.types.JobStatusJson = await other.status()
+    print(replica["endpiont"], job.spec()["models"], (await other.status())["stat"], job.cancel()["replicas"])
+""")
+    command = [sys.executable, "-m", "mypy", "--strict", str(tmp_path / "program.py")]
+    output = subprocess.run(command, cwd=PACKAGE.parent, capture_output=True, text=True, timeout=300).stdout
+    assert re.findall(r'has no key "(\w+)"', output) == ["endpiont", "models", "stat", "replicas"], output
+    assert output.count(": error: ") == 4, output
