@@ -49,7 +49,7 @@ class OverviewBuilder:
 
     async def build(self, current: ClusterView) -> OverviewJson:
         """Return the overview. Calls must not overlap, but may be cancelled."""
-        node, activity = current.node, current.node.activity()
+        node, activity = current.node, current.node.metrics.activity()
         if self._selected[0] is not current.state.jobs:
             self._selected = current.state.jobs, *_select_jobs(current.state)
         nodes, touched = await self._node_rows(current)
@@ -64,9 +64,9 @@ class OverviewBuilder:
             "at_utc": current.now_utc,
             "cluster_id": current.state.cluster_id,
             "node": node.node_name,
-            "leader": node.leader_name or None,
-            "log_unknown": None if node.leads else why_no_leader(current.table),
-            "log_age_seconds": round(node.age_seconds, 3) if node.has_log else None,
+            "leader": node.lifecycle.leader_name or None,
+            "log_unknown": None if node.cluster.leads else why_no_leader(current.table),
+            "log_age_seconds": round(node.cluster.age_seconds, 3) if node.cluster.has_log else None,
             "waiting_omitted": self._selected[2],
             "nodes": {id: row for id, (_, row) in nodes.items()},
             "jobs": {id: row.document for id, row in jobs.items()},
@@ -81,8 +81,8 @@ class OverviewBuilder:
         """Return the rows with their inputs, and the jobs on the nodes that changed."""
         rows: dict[NodeId, tuple[object, OverviewNodeJson]] = {}
         touched: set[JobId] = set()
-        for seen, node, holders in holdings_of(current.table, current.state if current.node.leads else None):
-            warnings = current.node.warnings if seen.is_self else seen.facts.warnings if seen.facts else ()
+        for seen, node, holders in holdings_of(current.table, current.state if current.node.cluster.leads else None):
+            warnings = current.node.lifecycle.warnings if seen.is_self else seen.facts.warnings if seen.facts else ()
             inputs, known = (_inputs_of(seen, node, holders), warnings), self._nodes.get(node.id)
             if known is None or known[0] != inputs:
                 row = node_fields(node_capacity(seen, node, holders))

@@ -7,7 +7,7 @@ import json
 import structlog
 import trio
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_leader
 from gpulayer.api.remote.bundle_copies import find_holders, replicate
 from gpulayer.api.routes.bundles import NEEDED_PATH
@@ -34,9 +34,9 @@ async def evict_chunks(node: NodeFacade) -> None:
         try:
             if not await node.bundles.in_thread(node.bundles.store.root.exists):
                 continue
-            if node.leads:
-                await node.read()
-                needed = needed_bundles(node.state)
+            if node.cluster.leads:
+                await node.cluster.read()
+                needed = needed_bundles(node.cluster.state)
             else:
                 needed = json.loads(await ask_leader(node, head))["bundles"]
             if removed := await node.bundles.in_thread(node.bundles.store.evict, needed):
@@ -50,10 +50,10 @@ async def restore_copies(node: NodeFacade) -> None:
     due = 0.0
     while True:
         await next_tick(POLL_SECONDS)
-        if not node.leads or not (needed := needed_bundles(node.state)):
+        if not node.cluster.leads or not (needed := needed_bundles(node.cluster.state)):
             counted_with = set()
             continue
-        alive = {(each.id, each.epoch) for each in node.table().nodes.values() if each.state == "alive"}
+        alive = {(each.id, each.epoch) for each in node.peers.table().nodes.values() if each.state == "alive"}
         if alive != counted_with or trio.current_time() >= due:
             pauses = [await _restore(node, digest) for digest in needed]
             counted_with, due = alive, trio.current_time() + min(pauses)

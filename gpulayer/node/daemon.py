@@ -2,7 +2,7 @@
 
 Start: open the log and the peer links, adopt the running replicas, then serve. Stop: notify the peers, stop serving,
 and leave the replicas running. A crash in any task ends the daemon; the shims and their replicas survive it.
-startup.py creates the daemon, and api_backend.py is the API's view of it.
+startup.py creates the daemon, and components/ implements the API's interfaces to it.
 """
 
 from __future__ import annotations
@@ -10,39 +10,39 @@ from __future__ import annotations
 import json
 import os
 import secrets
-from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 import structlog
 import trio
 from msgspec.structs import replace
 
 from gpulayer import __version__
+from gpulayer.api.components.changes import Changes
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.components.metrics import Metrics
+from gpulayer.api.components.replicas import LocalReplicas
 from gpulayer.api.http.application import make_app, make_peer_app
 from gpulayer.api.http.server import BoundSockets, serve
+from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.remote.usage_gaps import keep_filling_gaps
-from gpulayer.core.agent.core import Agent
-from gpulayer.core.agent.gpu_health import Inventory
-from gpulayer.core.agent.gpu_mask import masks_of
 from gpulayer.core.consensus.configuration import Config as LogConfig
 from gpulayer.core.consensus.messages import Message, SendSnapshot
+from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.core.leader.node_loss import while_away
-from gpulayer.core.orders.messages import FollowOrders, RegistryLearned
-from gpulayer.core.orders.reports import LogReport, merged, report_of
-from gpulayer.core.replica.messages import AgentEffect, Announce, AttemptsFound, Order, OrdersChanged
+from gpulayer.core.orders.messages import RegistryLearned
 from gpulayer.model.address import Address
-from gpulayer.model.errors import GpulayerError
-from gpulayer.model.ids import AttemptId, NodeId
+from gpulayer.model.ids import NodeId
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.member import Run
-from gpulayer.model.replica import DeviceShare
+from gpulayer.node.activity.collector import SeriesCollector
 from gpulayer.node.activity.monitor import ActivityMonitor
-from gpulayer.node.api_backend import Facade
 from gpulayer.node.bootstrap import bootstrap, raise_level_if_only_member
 from gpulayer.node.bundle_upkeep import evict_chunks, restore_copies
-from gpulayer.node.config import Config, DeviceOwner
+from gpulayer.node.components.cluster import RaftCluster
+from gpulayer.node.components.lifecycle import NodeLifecycle
+from gpulayer.node.components.peers import MeshPeers
+from gpulayer.node.config import Config
 from gpulayer.node.gateway.catalog_store import CatalogStore
 from gpulayer.node.gateway.manager import Gateway
 from gpulayer.node.leader.leadership import Leadership
@@ -57,32 +57,22 @@ from gpulayer.node.raft.raft_server import RaftServer
 from gpulayer.node.rpc.peer_http import BulkRequests, PeerApi
 from gpulayer.node.rpc.peer_router import PeerRouter
 from gpulayer.node.sd_notify import ServiceNotifier
-from gpulayer.node.worker.agent_loop import AgentLoop
 from gpulayer.node.worker.event_relay import EventRelay
 from gpulayer.node.worker.health_flags import watch_disk, watch_supervision
 from gpulayer.node.worker.leader_session import LeaderSession, SessionTransport
 from gpulayer.node.worker.node_events import NodeEvents
-from gpulayer.node.worker.node_record import OwnRecord
-from gpulayer.runtime.accelerators.declared import declared_accelerators
-from gpulayer.runtime.accelerators.device_locks import SHARED_DIRECTORIES, DeviceLocks, shared_directory
-from gpulayer.runtime.accelerators.devices import Devices
-from gpulayer.runtime.accelerators.exclude import is_excluded
-from gpulayer.runtime.accelerators.nvml import pci_gpus
-from gpulayer.runtime.host.detect import detect_host
+from gpulayer.node.worker.replica_host import ReplicaHost
+from gpulayer.runtime.net.bundle_fetch import BundleFetcher
 from gpulayer.runtime.net.peer_sockets import PeerSockets
 from gpulayer.runtime.observe.lag import LagMonitor
 from gpulayer.runtime.pki.keystore import TrustFiles
-from gpulayer.runtime.pki.secret_keys import SecretKeys
-from gpulayer.runtime.process.account_lookup import AccountSettings
-from gpulayer.runtime.process.supervisor import Supervisor
+from gpulayer.runtime.storage.chunk_store import ChunkStore
 from gpulayer.runtime.storage.data_dir import DataDir, Membership, atomic_write, membership
 from gpulayer.runtime.storage.event_store import EventStore
-from gpulayer.runtime.storage.known_devices import KnownDevices
 from gpulayer.runtime.storage.order_store import open_order_store
 from gpulayer.runtime.storage.peer_cache import PeerCache
 from gpulayer.runtime.storage.usage_ledger import UsageLedger
 from gpulayer.runtime.timing import gossip_profile
-from gpulayer.runtime.watch import Watch
 from gpulayer.wire.peer.messages import CatalogGiven
 
 log = structlog.get_logger()
@@ -109,15 +99,34 @@ class Daemon:
         self._config, self._data, self._events = config, data, events
         self._node: NodeId = data.node_id
         self._run = Run(node=data.node_id, epoch=data.epoch, run_id=secrets.randbits(63))
-        self._nursery: trio.Nursery | None = None
-        self._view: Watch[int] = Watch(0)
-        self._lag = LagMonitor()
-
-        self._context = NodeContext(
+        self._changes = changes = Changes()
+        self._context = context = NodeContext(
             data.node_id, raft, to_self=lambda frame: self._router.route_frame(self._run, frame)
         )
-        self._placeable = Placeable(self._node, self._context, table=lambda: self.facade.table())
-        self._planning = Planning(raft, report=lambda text: self._own_events.report_plan_difference(text))
+        self._own_events = NodeEvents(events, node=self._node, name=config.name, epoch=data.epoch)
+        self._host = host = ReplicaHost(
+            config,
+            data,
+            context,
+            self._own_events,
+            nofile=nofile,
+            provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
+            on_change=changes.notify,
+        )
+        self._peers = MeshPeers(config.name, context, host.own_record, host.agent)
+        self._cluster = RaftCluster(config, context, host.own_record, self._peers, changes)
+        self._placeable = Placeable(self._node, context, table=self._peers.table)
+        self._planning = Planning(raft, report=self._own_events.report_plan_difference)
+        self._trust = TrustFiles(data.path)
+        self._certificates = Certificates(node=self._node, config=config, files=self._trust, context=context)
+        self._catalogs = CatalogStore(data.path)
+        self._traffic = TrafficTotals()
+        self._monitor = ActivityMonitor(context, host, self._traffic)
+        self._lifecycle = self._make_lifecycle(usage)
+        self._membership = MembershipFile(data, has_left=lambda: self._lifecycle.has_left)
+        self._leadership = self._make_leadership()
+        self.facade = self._make_facade(usage)
+        self._router: PeerRouter
         raft.callbacks = replace(
             raft.callbacks,
             on_plan=self._planning.audit,
@@ -125,130 +134,92 @@ class Daemon:
             send_snapshot=self._send_snapshot,
             on_members=self._members_changed,
         )
-        self._trust = TrustFiles(data.path)
-        self._certificates = Certificates(node=self._node, config=config, files=self._trust, context=self._context)
 
-        self._agent = Agent(self._node, config.advertise)
-        self._agent_loop = AgentLoop(self._agent, perform=self._perform, on_stepped=lambda: self._own_record.publish())
-        self._reports: list[LogReport] = []
-        self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
-        cards = pci_gpus()
-        known = self._context.state.nodes.get(self._node)
-        self._known_devices = KnownDevices(data.path)
-        owner = config.shares_devices_with or DeviceOwner(data_dir=data.path, node_id=self._node)
-        self._attempts_found = trio.Event()
-        self._devices = Devices(
-            inventory=Inventory(
-                declared=declared_accelerators(config.accelerators, node_id=owner.node_id),
-                known=known.capabilities.accelerators if known is not None else self._known_devices.accelerators,
-                is_excluded=lambda device: is_excluded(device, config.devices_excluded),
-                masks=masks_of(os.environ),
-                foreign_processes=config.foreign_processes,
-                forgets_missing=config.forgets_missing_devices,
-            ),
-            locks=DeviceLocks(_lock_directory(), owner.data_dir),
-            assigned=self._assigned_devices,
-            changed=lambda: self._own_record.publish(),
-            cards=cards,
-            attempts_found=self._attempts_found,
-        )
-        self._secret_keys = SecretKeys(config.name, config.secrets_keys)
-        self._supervisor = Supervisor(
-            data_dir=data.path,
-            node_id=self._node,
-            node_name=config.name,
-            advertise=config.advertise,
-            emit=self._agent_loop.put_nowait,
-            log_max_bytes=config.log_max_bytes,
-            log_keep=config.log_keep,
-            cgroups=config.cgroups,
-            base_env=os.environ,
-            node_env=dict(config.env),
-            secret_keys=self._secret_keys,
-            volumes=dict(config.volumes),
-            devices=self._devices,
-            gpu_ids=config.gpu_ids,
-            ports=config.service_ports,
-            nofile=nofile,
-            wanted=lambda: self._context.orders,
-            is_withdrawn=self._context.is_withdrawn,
-            tethered=config.tethered,
-            provide_bundle=lambda digest, work: self.facade.bundles.provide(digest, work),
-            engine=config.containers,
-            engine_changed=lambda: self._own_record.publish(),
-            # A local run is its user's own process.
-            accounts=AccountSettings() if config.tethered else config.accounts,
-            accounts_changed=lambda: self._own_record.publish(),
-            report=self._report,
-            count_check=lambda attempt, outcome: self.facade.service_counts.checked(attempt, outcome),
-        )
-
-        self._own_record = OwnRecord(
-            node=self._node,
-            config=config,
-            data_dir=data.path,
-            host=detect_host(data.path),
-            cards=cards,
-            devices=self._devices,
-            statuses=self._agent.statuses,
-            reuse_keys=self._supervisor.reuse_keys,
-            containers=lambda: self._supervisor.images.state,
-            accounts=self._supervisor.accounts,
-            unenforced=self._supervisor.limit_groups.unenforced,
+    def _make_lifecycle(self, usage: UsageLedger) -> NodeLifecycle:
+        return NodeLifecycle(
+            config=self._config,
+            data=self._data,
             context=self._context,
-            on_published=self._bump,
-        )
-        self._own_events = NodeEvents(events, node=self._node, name=config.name, epoch=data.epoch)
-        self._catalogs = CatalogStore(data.path)
-        self._monitor = ActivityMonitor(
-            self._context,
-            self._devices.inventory,
-            shim_pid=self._supervisor.shim_pid,
-            statuses=self._agent.statuses,
-            traffic=lambda: self.facade.traffic(),
-        )
-        self.facade = Facade(
-            monitor=self._monitor,
-            catalogs=self._catalogs,
-            config=config,
-            data=data,
-            context=self._context,
-            own_record=self._own_record,
+            cluster=self._cluster,
+            peers=self._peers,
+            host=self._host,
             placeable=self._placeable,
-            planning=self._planning,
-            certificates=self._certificates,
-            agent=self._agent,
-            supervisor=self._supervisor,
-            devices=self._devices,
-            events=events,
             usage=usage,
-            own_events=self._own_events,
-            view=self._view,
-            lag=self._lag,
+            changes=self._changes,
         )
-        self._membership = MembershipFile(data, has_left=lambda: self.facade.has_left)
-        self._leadership = Leadership(
+
+    def _make_leadership(self) -> Leadership:
+        return Leadership(
             self._context,
-            config,
-            own_record=self._own_record,
+            self._config,
+            own_record=self._host.own_record,
             own_events=self._own_events,
             planning=self._planning,
             placeable=self._placeable,
             membership_file=self._membership,
-            table=self.facade.table,
-            on_change=self._bump,
+            table=self._peers.table,
+            on_change=self._changes.notify,
         )
-        self._router: PeerRouter
+
+    def _make_facade(self, usage: UsageLedger) -> NodeFacade:
+        config, host = self._config, self._host
+        chunks = ChunkStore(self._data.path, config.disk_free_min_mib * 2**20)
+        return NodeFacade(
+            node_id=self._node,
+            node_name=config.name,
+            advertise=config.advertise,
+            bind_address=config.bind,
+            service_ports=range(config.service_ports[0], config.service_ports[1] + 1),
+            cluster=self._cluster,
+            peers=self._peers,
+            lifecycle=self._lifecycle,
+            replicas=LocalReplicas(
+                agent=host.agent,
+                supervisor=host.supervisor,
+                orders=lambda: self._context.orders,
+                audit=host.audit,
+                report_access=self._own_events.report_access,
+            ),
+            metrics=self._make_metrics(),
+            changes=self._changes,
+            planner=self._planning.planner,
+            placeable=self._placeable,
+            bundles=BundleFetcher(chunks, config.name, self._peers.table, partial(ask_node, self._peers)),
+            events=self._events,
+            usage=usage,
+            catalog=self._catalogs.catalog,
+            ca_pem=lambda: self._certificates.ca_pem,
+        )
+
+    def _make_metrics(self) -> Metrics:
+        context, monitor = self._context, self._monitor
+        collector = SeriesCollector(
+            monitor.history,
+            table=self._peers.table,
+            holdings=monitor.reporter.holdings,
+            ask=partial(ask_node, self._peers),
+        )
+        return Metrics(
+            service_counts=self._host.service_counts,
+            leader_counts=context.raft.counts,
+            traffic=self._traffic,
+            loop_lag=LagMonitor(),
+            history=monitor.history,
+            counters=lambda: {**(context.mesh.counters() if context.mesh else {}), **self._planning.counters()},
+            activity=monitor.reporter.activity,
+            replica_gpu_use=monitor.replica_gpu_use,
+            job_series=collector.job_series,
+            load_of=lambda job: context.leader_loop.autoscaler.load_of(job) if context.leader_loop else None,
+        )
 
     # --- lifecycle ----------------------------------------------------------------------------------------------
 
     async def run(self, sockets: BoundSockets, peers: PeerSockets | None, notifier: ServiceNotifier) -> None:
-        """Run until the facade's `stop_requested` is set. `peers` is None for a private node.
+        """Run until a stop is requested. `peers` is None for a private node.
 
         Replicas are adopted before the API is served, so that the first response is accurate.
         """
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
             self._router = PeerRouter(
                 self._context,
                 self._leadership,
@@ -259,40 +230,33 @@ class Daemon:
                 nursery,
             )
             if sockets.port is not None:
-                self._own_record.api_address = Address(self._config.advertise, sockets.port)
+                self._host.own_record.api_address = Address(self._config.advertise, sockets.port)
             await nursery.start(self.facade.bundles.run)
-            await nursery.start(self._devices.run)
-            await nursery.start(self._supervisor.images.run)
-            await self._own_record.check_volumes()
+            await self._host.start_detection(nursery)
             has_all_orders = await self._start_cluster_services(nursery, peers)
             if self._is_alone and self._context.raft.missing:
                 self._own_events.report_lost_entries(self._context.raft.missing)
             mesh = self._context.mesh
-            await nursery.start(self._supervisor.run)
-            found = await self._supervisor.find_attempts(skip_finished=has_all_orders)
-            self._attempts_found.set()
-            self._agent_loop.put_nowait(AttemptsFound(found=found))
-            self._supervisor.start_events()
-            nursery.start_soon(self._agent_loop.run)
+            adopted = await self._host.adopt(nursery, has_all_orders=has_all_orders)
             # Replicas are supervised by now. Wait for the devices, so that the first response lists them.
-            await self._wait_for_devices()
+            await self._host.wait_for_devices()
             shutdown = trio.Event()
             if mesh is not None:
                 self._router.start_serving(PeerApi(make_peer_app(self.facade), shutdown))
                 await nursery.start(mesh.run)
                 nursery.start_soon(self._certificates.run)
-                nursery.start_soon(watch_supervision, mesh, self._agent_loop, self._supervisor)
+                nursery.start_soon(watch_supervision, mesh, self._host.agent_loop, self._host.supervisor)
                 nursery.start_soon(watch_disk, mesh, self._data.path, self._config.disk_free_min_mib)
                 nursery.start_soon(self._run_gateway)
                 nursery.start_soon(restore_copies, self.facade)
                 nursery.start_soon(evict_chunks, self.facade)
                 nursery.start_soon(keep_filling_gaps, self.facade)
-            nursery.start_soon(self._own_record.run)
-            nursery.start_soon(self._lag.run)
+            nursery.start_soon(self._host.own_record.run)
+            nursery.start_soon(self.facade.metrics.loop_lag.run)
             nursery.start_soon(self._monitor.run)
             nursery.start_soon(self._planning.run)
             nursery.start_soon(self.facade.usage.run)
-            nursery.start_soon(self._known_devices.run, lambda: self._devices.inventory.accelerators)
+            nursery.start_soon(self._host.remember_devices)
             nursery.start_soon(self._placeable.run)
             await nursery.start(self._leadership.run)
             if self._is_alone:
@@ -302,33 +266,33 @@ class Daemon:
                         not (self._context.leads and self._context.session.is_current)
                         and self._context.raft.failed is None
                     ):
-                        await self.facade.wait_for_change(self._view.value)
+                        await self._changes.wait(self._changes.version)
             served = trio.Event()
             port = await nursery.start(self._serve, sockets, shutdown, served)
             api = str(Address(self._config.bind, port)) if port is not None else str(self._data.path / SOCKET_NAME)
             self._write_address(port)
-            self.facade.is_ready = True
-            self._bump()
+            self._lifecycle.is_ready = True
+            self._changes.notify()
             log.info(
                 "daemon.ready",
                 node=self._config.name,
                 api=api,
                 **({"peers": str(Address(self._config.advertise, peers.port))} if peers is not None else {}),
                 data_dir=str(self._data.path),
-                adopted=sum(1 for attempt in found if attempt.shim_alive),
+                adopted=adopted,
                 pid=os.getpid(),
                 version=__version__,
             )
             notifier.send("READY=1", f"STATUS=serving on {api}")
             if notifier.watchdog_interval_seconds is not None:
                 nursery.start_soon(_feed_watchdog, notifier)
-            await self.facade.stop_requested.wait()
+            await self._lifecycle.stop_requested.wait()
             notifier.send("STOPPING=1")
             specs = [] if self._config.stop_replicas else [order.spec for order in self._context.orders.values()]
-            others = sum(not node.is_self and node.state != "left" for node in self.facade.table().nodes.values())
+            others = sum(not node.is_self and node.state != "left" for node in self._peers.table().nodes.values())
             hint = while_away(specs, others=others)
             log.info("daemon.stopping", replicas_left_running=len(specs), **({"hint": hint} if hint else {}))
-            if mesh is not None and not self.facade.has_left:
+            if mesh is not None and not self._lifecycle.has_left:
                 await self._leadership.hand_over()
                 await mesh.announce_restart()
             shutdown.set()
@@ -351,7 +315,7 @@ class Daemon:
             log.warning("orders.recovered", text=text)
         heard = recovered.heard
         if peers is not None:
-            self._secret_keys.node_key = self._trust.secrets_key()
+            self._host.secret_keys.node_key = self._trust.secrets_key()
         self._context.leader_session = LeaderSession(
             store,
             heard,
@@ -363,11 +327,11 @@ class Daemon:
                 voters=self._context.voters,
                 on_leader=self._leader_changed,
             ),
-            on_orders=self._follow_orders,
+            on_orders=self._host.follow_orders,
             on_registry=self._leadership.registry_learned,
-            found=self._agent.found_here,
-            on_lease=self._supervisor.renew_leases,
-            secrets_key=self._secret_keys.node_key,
+            found=self._host.agent.found_here,
+            on_lease=self._host.supervisor.renew_leases,
+            secrets_key=self._host.secret_keys.node_key,
         )
         if peers is not None:
             assert member is not None, "the node has bootstrapped or joined a cluster"
@@ -400,7 +364,7 @@ class Daemon:
             on_link=self._router.link_changed,
             on_member=self._leadership.member_changed,
             on_record=self._leadership.record_changed,
-            on_change=self._bump,
+            on_change=self._changes.notify,
             on_join=self._context.session.admit,
             on_bulk=self._router.serve_stream,
             is_led=lambda: self._context.session.is_current,
@@ -432,13 +396,14 @@ class Daemon:
         return replicated is not None and replicated.consensus.config.voters == {self._node}
 
     async def _bootstrap(self, *, with_peers: bool) -> None:
-        async def detect_devices() -> None:
-            self._attempts_found.set()
-            await self._wait_for_devices()
-
-        raft, record = self._context.raft, self._own_record
+        raft, record = self._context.raft, self._host.own_record
         await bootstrap(
-            raft, self._config, self._data.path, record, with_peers=with_peers, detect_devices=detect_devices
+            raft,
+            self._config,
+            self._data.path,
+            record,
+            with_peers=with_peers,
+            detect_devices=self._host.wait_for_devices,
         )
         self._membership.create(raft.state.value.cluster_id, self._config.name)
         if with_peers:
@@ -471,10 +436,10 @@ class Daemon:
             self._config,
             self._context,
             self._catalogs,
-            self.facade.traffic_totals,
-            table=self.facade.table,
-            view=self._view,
-            on_facts=self._own_record.set_gateway,
+            self._traffic,
+            table=self._peers.table,
+            changes=self._changes,
+            on_facts=self._host.own_record.set_gateway,
         )
         await gateway.run()
 
@@ -484,7 +449,7 @@ class Daemon:
 
     def _take_catalog(self, given: CatalogGiven) -> None:
         self._catalogs.take(given)
-        self._bump()
+        self._changes.notify()
 
     def _write_address(self, port: int | None) -> None:
         """Write the API's address to api.json. On a full disk, delete the stale file and carry on (P10)."""
@@ -498,14 +463,6 @@ class Daemon:
             with suppress(OSError):
                 path.unlink(missing_ok=True)
 
-    async def _wait_for_devices(self) -> None:
-        with trio.move_on_after(self._config.first_look_seconds):
-            await self._devices.wait_for_first_poll()
-            await self._supervisor.images.was_polled.wait()
-
-    def _bump(self) -> None:
-        self._view.set(self._view.value + 1)
-
     # --- Raft callbacks ---------------------------------------------------------------------------------------------
 
     def _send_to_member(self, node: NodeId, message: Message) -> None:
@@ -518,58 +475,7 @@ class Daemon:
     def _members_changed(self, config: LogConfig, has_log: bool) -> None:
         if self._context.raft_peers is not None:
             self._context.raft_peers.members_changed(config, has_log)
-        self._own_record.publish()
-
-    # --- assignments and reports ------------------------------------------------------------------------------------
-
-    def _follow_orders(self, told: FollowOrders) -> None:
-        self._agent_loop.put_nowait(OrdersChanged(orders=told.orders, is_current=told.is_current))
-
-    def _assigned_devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
-        """Return the devices that each assignment holds. The result is cached, because it is polled every second."""
-        orders = self._context.orders
-        if self._assigned is None or self._assigned[0] is not orders:
-            found = {id: order.assignment.devices for id, order in orders.items() if order.assignment.devices}
-            self._assigned = orders, found
-        return self._assigned[1]
-
-    def _perform(self, effect: AgentEffect) -> None:
-        report, done = report_of(effect), effect.effect
-        if report is not None:
-            self._report(report)
-        elif isinstance(done, Announce):
-            # The replicated log reports the end of an assigned replica.
-            is_told = done.kind in ("replica.ended", "replica.refused") and effect.order is not None
-            self._own_events.announce(effect.attempt, done, to_feed=not is_told)
-            self.facade.service_counts.announced(effect.attempt, done)
-        else:
-            self._supervisor.perform(effect)
-
-    def _report(self, command: LogReport) -> None:
-        """Queue a report, to be sent with the others of the agent's turn."""
-        assert self._nursery is not None
-        if not self._reports:
-            self._nursery.start_soon(self._send_reports)
-        self._reports.append(command)
-
-    async def _send_reports(self) -> None:
-        """Send all reports before waiting, to keep the order: a release that overtook its end would be refused."""
-        reports, self._reports = merged(self._reports), []
-        for sent in [self._context.session.report_nowait(report) for report in reports]:
-            try:
-                await sent.wait()
-            except GpulayerError as error:
-                # The agent repeats the report until it is committed.
-                log.warning("report.not_committed", report=repr(sent.report)[:200], reason=error.message)
-
-
-def _lock_directory() -> Path:
-    """Return the directory for GPU locks. If there is none, each GPU reports that and everything else works."""
-    try:
-        return shared_directory()
-    except GpulayerError as error:
-        log.warning("device_locks.no_directory", reason=error.message, hint=error.hint)
-        return Path(SHARED_DIRECTORIES[0])
+        self._host.own_record.publish()
 
 
 async def _feed_watchdog(notifier: ServiceNotifier) -> None:

@@ -30,12 +30,12 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.server import bind_sockets
 from gpulayer.core.cluster.commands import StopJob
 from gpulayer.model.errors import GpulayerError, NotFound, Refused
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.replica import Reason
-from gpulayer.node.api_backend import Facade
 from gpulayer.node.config import Config, DeviceOwner, UpOptions, load_config
 from gpulayer.node.sd_notify import ServiceNotifier
 from gpulayer.node.startup import run_node
@@ -113,7 +113,7 @@ def _device_owner(config: Config) -> DeviceOwner | None:
     return DeviceOwner(data_dir=config.data_dir, node_id=node_id)
 
 
-async def _until_the_end(node: Facade, *, data_dir: Path) -> None:
+async def _until_the_end(node: NodeFacade, *, data_dir: Path) -> None:
     async with trio.open_nursery() as nursery:
         asked, parent_gone = trio.Event(), trio.Event()
         nursery.start_soon(_wait_for_parent, asked, parent_gone)
@@ -125,10 +125,10 @@ async def _until_the_end(node: Facade, *, data_dir: Path) -> None:
             # Keep serving while the parent reads the job's last output.
             with trio.move_on_after(LAST_OUTPUT_SECONDS_MAX):
                 await parent_gone.wait()
-            await node.leave()
+            await node.lifecycle.leave()
         except GpulayerError:
             # If the log is unwritable, the shims stop the replicas.
-            node.stop_requested.set()
+            node.lifecycle.stop()
         nursery.cancel_scope.cancel()
 
 
@@ -147,24 +147,24 @@ async def _wait_for_signal(asked: trio.Event) -> None:
             asked.set()
 
 
-async def _report_ready(node: Facade, data_dir: Path) -> None:
+async def _report_ready(node: NodeFacade, data_dir: Path) -> None:
     seen = 0
-    while node.not_ready:
-        seen = await node.wait_for_change(seen)
+    while node.lifecycle.not_ready:
+        seen = await node.changes.wait(seen)
     _report({"ready": True})
     # In the background, so that the job does not wait for the cleanup of earlier runs.
     await trio.to_thread.run_sync(remove_leftovers, data_dir, abandon_on_cancel=True)
 
 
-async def _stop_all(node: Facade) -> None:
+async def _stop_all(node: NodeFacade) -> None:
     """Stop all jobs, including any that are submitted meanwhile."""
-    while live := [job for job in node.state.jobs.values() if job.is_live]:
-        seen = node.version_of_view
+    while live := [job for job in node.cluster.state.jobs.values() if job.is_live]:
+        seen = node.changes.version
         for job in live:
             if job.stopping is None:
                 with suppress(Refused, NotFound):  # it ended meanwhile
-                    await node.propose(StopJob(job=job.id, reason=_STOPPED))
-        await node.wait_for_change(seen)
+                    await node.cluster.propose(StopJob(job=job.id, reason=_STOPPED))
+        await node.changes.wait(seen)
 
 
 def _report(document: object) -> None:

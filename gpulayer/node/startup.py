@@ -17,6 +17,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.server import BoundSockets, bind_sockets, bind_user_socket
 from gpulayer.core.consensus.settings import Profile
 from gpulayer.core.consensus.startup import judge_log
@@ -25,7 +26,6 @@ from gpulayer.model.errors import GpulayerError
 from gpulayer.model.ids import NodeId
 from gpulayer.model.locations import SOCKET_NAME
 from gpulayer.model.node import Capabilities
-from gpulayer.node.api_backend import Facade
 from gpulayer.node.config import Config, UpOptions, load_config
 from gpulayer.node.daemon import SHUTDOWN_SECONDS, Daemon
 from gpulayer.node.membership.advertise import note_own_address, own_address
@@ -249,7 +249,7 @@ async def run_node(
     peers: PeerSockets | None,
     notifier: ServiceNotifier,
     *,
-    beside: Callable[[Facade], Awaitable[None]],
+    beside: Callable[[NodeFacade], Awaitable[None]],
 ) -> int:
     """Open the stores and run a node, with `beside` to request the stop. A private node has no `peers`."""
     assert config.advertise, "the address is chosen by now"
@@ -327,7 +327,7 @@ async def _run_daemon(
     sockets: BoundSockets,
     peers: PeerSockets | None,
     notifier: ServiceNotifier,
-    beside: Callable[[Facade], Awaitable[None]],
+    beside: Callable[[NodeFacade], Awaitable[None]],
 ) -> None:
     refused: list[GpulayerError] = []
     try:
@@ -354,7 +354,7 @@ async def _closed(close: Callable[[], Awaitable[None]]) -> None:
         await close()
 
 
-async def _stop_on_signal(node: Facade) -> None:
+async def _stop_on_signal(node: NodeFacade) -> None:
     """Stop on SIGTERM, SIGINT or SIGHUP, unless nohup has set SIGHUP to be ignored."""
     wanted = [signal.SIGTERM, signal.SIGINT]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
@@ -362,7 +362,7 @@ async def _stop_on_signal(node: Facade) -> None:
     with trio.open_signal_receiver(*wanted) as received:
         async for number in received:
             log.info("daemon.signalled", signal=signal.Signals(number).name)
-            node.stop_requested.set()
+            node.lifecycle.stop()
 
 
 def _raise_open_files_limit() -> tuple[int, int]:

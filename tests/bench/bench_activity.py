@@ -63,7 +63,7 @@ def patch_follower(switch: Path) -> None:
             if switch.exists():  # noqa: ASYNC240
                 gpus = tuple(GpuUse(uuid=uuid, percent=random.randrange(101), memory_used_mib=70_000) for uuid in GPUS)
                 rate = ServiceRate(job="j-aaaaaaaaaa", requests_per_second=random.random(), errors_per_second=0.0)
-                self.exchange.publish(Activity(gpus=gpus, services=(rate,) * 2))
+                self.reporter.publish(Activity(gpus=gpus, services=(rate,) * 2))
 
     ActivityMonitor.run = run
 

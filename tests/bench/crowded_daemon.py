@@ -7,13 +7,18 @@ start and arrive; every node reports new GPU figures every 5 s, and a new load e
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import time
+from functools import cache
 from random import Random
 
 import trio
 from msgspec.structs import replace
 
+from gpulayer.api.components.changes import Changes
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.http.application import make_app
 from gpulayer.cli.app import main
 from gpulayer.core.cluster import commands
 from gpulayer.core.cluster.apply import apply
@@ -28,38 +33,50 @@ from gpulayer.model.member import Member, Run
 from gpulayer.model.record import Load, NodeFacts, NodeRecord, ReplicaRecord
 from gpulayer.model.replica import Outcome, Reason, ReplicaStatus
 from gpulayer.node import daemon
-from gpulayer.node.api_backend import Facade
-from gpulayer.runtime.watch import Watch
 from tests.bench.bench_placement import nodes
 
 NODES, JOBS, JOBS_PER_SECOND = 200, 2000, 2
 SUCCEEDED = Outcome(result="succeeded", reason=Reason(code="exit_zero", text="exit code 0"))
 
 
-class CrowdedFacade(Facade):
-    def populate(self) -> None:
+class Crowd:
+    """Replaces the components `cluster`, `peers` and `placeable`. The real cluster provides what is not simulated."""
+
+    def __init__(self, real: NodeFacade) -> None:
+        self._cluster = real.cluster
         self._random, self._numbers, self._own_planner = Random(1), itertools.count(), Planner()
-        self._changes = Watch(0)
+        self._changes = Changes()
         simulated = nodes(NODES)
-        self._state = replace(super().state, cluster_id="c-simulated", nodes=simulated, feature_level=1)
+        self._state = replace(real.cluster.state, cluster_id="c-simulated", nodes=simulated, feature_level=1)
         self._members = {id: Member(run=Run(id, 1, 1), incarnation=0, state="alive", addresses=()) for id in simulated}
         self._records = {
             id: NodeRecord(facts=NodeFacts(name=node.name, advertise=node.advertise, capabilities=node.capabilities))
             for id, node in simulated.items()
         }
         self._activity, self._table = {}, None
-        self.activity = self._activity.copy
         for _ in range(JOBS):
             self._submit()
         while self._place():
             pass
         trio.lowlevel.spawn_system_task(self._churn)
+        self.facade = dataclasses.replace(
+            real,
+            cluster=self,
+            peers=self,
+            placeable=self,
+            changes=self._changes,
+            planner=self._own_planner,
+            metrics=dataclasses.replace(real.metrics, activity=self._activity.copy),
+        )
+
+    def __getattr__(self, name):
+        return getattr(self._cluster, name)
 
     def _apply(self, command):
         entry = commands.LogEntry(index=self._state.index + 1, term=1, at_utc=time.time(), command=command)
         applied = apply(self._state, entry)
         self._state = applied.state
-        self._changes.set(self._changes.value + 1)
+        self._changes.notify()
         return applied.result
 
     def _submit(self) -> None:
@@ -75,7 +92,7 @@ class CrowdedFacade(Facade):
         self._apply(commands.SubmitJob(job=JobId(f"j-{name}"), spec=spec))
 
     def _place(self) -> bool:
-        plan = self._own_planner.plan(self._state, self.placeable())
+        plan = self._own_planner.plan(self._state, self.now())
         self._apply(as_command(plan))
         for placed in plan.placements:
             job = self._state.jobs[placed.job]
@@ -87,7 +104,7 @@ class CrowdedFacade(Facade):
 
     def _report(self, node, **changes: object) -> None:
         self._records[node], self._table = replace(self._records[node], **changes), None
-        self._changes.set(self._changes.value + 1)
+        self._changes.notify()
 
     async def _churn(self) -> None:
         ids = list(self._records)
@@ -112,11 +129,6 @@ class CrowdedFacade(Facade):
                 self._report(id, load=Load(cpu_percent=10 * self._random.randint(3, 6)))
 
     state = observed_state = property(lambda self: self._state)
-    version_of_view = property(lambda self: self._changes.value)
-    planner = property(lambda self: self._own_planner)
-
-    async def wait_for_change(self, seen):
-        return await self._changes.wait_for(lambda version: version > seen)
 
     async def propose(self, command):
         return self._apply(command)
@@ -140,23 +152,14 @@ class CrowdedFacade(Facade):
     def statuses(self):
         return {attempt: each.status for node in self.table().nodes.values() for attempt, each in node.replicas.items()}
 
-    def placeable(self):
+    def now(self):
         return dict.fromkeys(self._records, "")
 
     def ask(self, node, head):
         raise Unreachable("the node is simulated")
 
 
-class StartingFacade(Facade):
-    """The real facade, until the daemon has started."""
-
-    def __setattr__(self, name, value):
-        super().__setattr__(name, value)
-        if name == "is_ready" and value:
-            self.__class__ = CrowdedFacade
-            self.populate()
-
-
 if __name__ == "__main__":
-    daemon.Facade = StartingFacade
+    crowd_of = cache(Crowd)
+    daemon.make_app = lambda real, **options: make_app(crowd_of(real).facade, **options)
     main()

@@ -16,9 +16,13 @@ from typing import Any
 import httpx
 import trio
 
+from gpulayer.api.components.changes import Changes
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.components.peers import PeerAnswer
+from gpulayer.api.components.replicas import AuditReport
 from gpulayer.api.http.application import make_app, make_peer_app
-from gpulayer.api.http.backend import AuditReport, PeerAnswer
 from gpulayer.api.http.server import BoundSockets, bind_sockets, serve
+from gpulayer.api.routes.jobs import new_job_id
 from gpulayer.core.cluster.commands import (
     AdmitNode,
     Command,
@@ -29,8 +33,8 @@ from gpulayer.core.cluster.commands import (
     SubmitJob,
 )
 from gpulayer.core.placement.plan import Planner
-from gpulayer.model import ids
 from gpulayer.model.cluster import ClusterState, Role
+from gpulayer.model.gateway import Catalog
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId, TokenId
 from gpulayer.model.job import JobSpec
 from gpulayer.model.member import Run
@@ -53,7 +57,7 @@ ANSWER_SECONDS_MAX = 40.0
 
 @dataclass
 class Node:
-    """Implements NodeFacade."""
+    """Implements those interfaces of api/components that a node without a daemon needs."""
 
     name: str
     directory: Path
@@ -61,7 +65,7 @@ class Node:
     peers: dict[NodeId, Node] = field(default_factory=dict)
     states: dict[NodeId, NodeState] = field(default_factory=dict)
     """This node's view of the others; alive by default."""
-    view: Watch[int] = field(default_factory=lambda: Watch(0))
+    changes: Changes = field(default_factory=Changes)
     observed: dict[AttemptId, ReplicaStatus] = field(default_factory=dict)
     histories: dict[AttemptId, tuple[tuple[float, str], ...]] = field(default_factory=dict)
     end: End | None = None
@@ -75,13 +79,10 @@ class Node:
             checked_at_utc=time.time(), differences=(), replicas_checked=1, processes_seen=2
         )
     )
-    started_at_utc: float = field(default_factory=time.time)
     warnings: tuple[str, ...] = ()
     not_ready: str = ""
-    events: Any = None
-    planner: Planner = field(default_factory=Planner)
     removal_notice: str = ""
-    running_here: int = 0
+    running: int = 0
     hosts_up: set[NodeId] = field(default_factory=set)
     """Unreachable nodes whose hosts respond."""
     stale: set[NodeId] = field(default_factory=set)
@@ -93,9 +94,31 @@ class Node:
     def node_id(self) -> NodeId:
         return NodeId(f"n-{self.name}")
 
+    def facade(self) -> NodeFacade:
+        return NodeFacade(
+            node_id=self.node_id,
+            node_name=self.name,
+            advertise="127.0.0.1",
+            bind_address="127.0.0.1",
+            service_ports=range(0),
+            cluster=self,
+            peers=self,
+            lifecycle=self,
+            replicas=self,
+            metrics=self,
+            changes=self.changes,
+            planner=Planner(),
+            placeable=self,
+            bundles=None,
+            events=None,
+            usage=None,
+            catalog=Watch(Catalog()),
+            ca_pem=lambda: AUTHORITY.certificate_pem,
+        )
+
     @property
-    def node_name(self) -> str:
-        return self.name
+    def supervisor(self) -> Node:
+        return self
 
     @property
     def leads(self) -> bool:
@@ -113,7 +136,7 @@ class Node:
         return None
 
     def end_all_here(self) -> None:
-        self.running_here = 0
+        self.running = 0
 
     async def host_answers(self, node: NodeId) -> bool:
         await trio.lowlevel.checkpoint()
@@ -135,23 +158,12 @@ class Node:
         return self.table().nodes[leader].name if leader is not None else ""
 
     @property
-    def ca_pem(self) -> str:
-        return AUTHORITY.certificate_pem
-
-    @property
     def state(self) -> ClusterState:
         return self.voter.state.value if self.voter is not None else ClusterState()
 
     @property
     def observed_state(self) -> ClusterState:
         return self.state
-
-    @property
-    def version_of_view(self) -> int:
-        return self.view.value
-
-    async def wait_for_change(self, seen: int) -> int:
-        return await self.view.wait_for(lambda version: version > seen)
 
     def table(self) -> Table:
         self.looks += 1
@@ -184,21 +196,8 @@ class Node:
         assert other is not None
         return await self.end.links.open_stream(node, (other.address,))
 
-    def now_utc(self) -> float:
+    def time_utc(self) -> float:
         return time.time()
-
-    def cluster_time_utc(self) -> float:
-        return time.time()
-
-    def new_job_id(self) -> JobId:
-        return ids.job_id(secrets.token_bytes(8))
-
-    def new_token(self) -> tuple[str, str, str]:
-        secret = "gpl_" + secrets.token_urlsafe(32)
-        return "t-" + secrets.token_hex(4), secret, sha256(secret.encode()).hexdigest()
-
-    def new_secret(self) -> bytes:
-        return secrets.token_bytes(32)
 
     def leaving(self) -> Collection[NodeId]:
         return ()
@@ -215,16 +214,16 @@ class Node:
     def load_of(self, job: JobId) -> None:
         return None
 
-    def placeable(self) -> Mapping[NodeId, str]:
+    def now(self) -> Mapping[NodeId, str]:
         return {node: "" for node in self.state.nodes}
 
-    def verified_seconds_ago(self) -> float:
+    def listeners_checked_seconds_ago(self) -> float:
         return 0.0
 
     async def propose(self, command: Command) -> Any:
         assert self.voter is not None, "the log is elsewhere"
         accepted = await self.voter.propose(command)
-        self.view.set(self.view.value + 1)
+        self.changes.notify()
         return accepted
 
     def store_stats(self) -> Any:
@@ -232,7 +231,7 @@ class Node:
         assert self.voter.store is not None
         return self.voter.store.stats()
 
-    def sandbox(self, attempt: AttemptId) -> Path:
+    def sandbox_path(self, attempt: AttemptId) -> Path:
         return Sandboxes(self.directory).path(attempt)
 
     def sandbox_state(self, attempt: AttemptId) -> None:
@@ -258,13 +257,14 @@ class Node:
 
     async def token(self, role: Role) -> str:
         """Commit a token and return its secret."""
-        token_id, secret, digest = self.new_token()
+        secret = "gpl_" + secrets.token_urlsafe(32)
+        token_id, digest = "t-" + secrets.token_hex(4), sha256(secret.encode()).hexdigest()
         await self.propose(CreateToken(token=TokenId(token_id), role=role, digest=digest))
         return secret
 
     async def place(self, name: str, *nodes: Node, kind: Any = "service") -> JobId:
         """Create a job with one replica on each of the nodes."""
-        job = self.new_job_id()
+        job = new_job_id()
         spec = JobSpec(kind=kind, name=name, argv=("true",), replicas=len(nodes), spread="any")
         await self.propose(SubmitJob(job=job, spec=spec))
         placements = tuple(
@@ -332,7 +332,8 @@ async def running(
 @asynccontextmanager
 async def _served(node: Node, bind: str, limits: Limits | None) -> AsyncIterator[None]:
     shutdown = trio.Event()
-    peer_api = PeerApi(make_peer_app(node), shutdown)
+    facade = node.facade()
+    peer_api = PeerApi(make_peer_app(facade), shutdown)
     node.bulk = BulkRequests(node.open_stream)
 
     async def on_bulk(run: Run, stream: FrameStream) -> None:
@@ -349,8 +350,8 @@ async def _served(node: Node, bind: str, limits: Limits | None) -> AsyncIterator
             nursery.start_soon(node.bulk.run)
             await nursery.start(
                 lambda task_status: serve(
-                    make_app(node, trusted=True),
-                    make_app(node, trusted=False, over_tls=sockets.needs_tls),
+                    make_app(facade, trusted=True),
+                    make_app(facade, trusted=False, over_tls=sockets.needs_tls),
                     sockets,
                     shutdown=shutdown,
                     tls=lambda: files.server_context(ask_for_client_certificate=False),

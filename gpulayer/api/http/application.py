@@ -18,9 +18,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.access import check_role, job_for_user
 from gpulayer.api.http.auth import TokenValidator, caller_of, digest_in
-from gpulayer.api.http.backend import NodeFacade
 from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.compression import accepts_gzip, compressing
 from gpulayer.api.http.feature_gate import require_leader_support
@@ -230,8 +230,8 @@ class _Application:
         if operation.served_by == "any_node":
             await _respond(operation, scope, receive, send)
             return
-        if operation.allows_stale and _takes_stale(scope) and self._node.has_log:
-            await _respond(operation, scope, receive, _with_age(self._node.age_seconds, send))
+        if operation.allows_stale and _takes_stale(scope) and self._node.cluster.has_log:
+            await _respond(operation, scope, receive, _with_age(self._node.cluster.age_seconds, send))
             return
         assert caller is not None
         until = trio.current_time() + ELECTION_SECONDS
@@ -247,7 +247,7 @@ class _Application:
                 # Leadership changed before the request took effect, so retry. This node may be the leader now.
                 if has_started() or error.code != "no_leader" or PEER_REQUEST in scope:
                     raise
-                if trio.current_time() > until or not may_elect(self._node.table()):
+                if trio.current_time() > until or not may_elect(self._node.peers.table()):
                     if operation.served_by != "leader_if_any":
                         raise
                     await _respond(operation, scope, receive, send)
@@ -261,11 +261,11 @@ class _Application:
         replaced without knowing.
         """
         node, is_read = self._node, scope["method"] in ("GET", "HEAD")
-        if not node.leads and not (node.has_log and operation.served_by == "log_replica"):
+        if not node.cluster.leads and not (node.cluster.has_log and operation.served_by == "log_replica"):
             return False
         if is_read:
             try:
-                await node.read()
+                await node.cluster.read()
             except (Unreachable, StorageFailed):
                 if PEER_REQUEST in scope:
                     raise
@@ -299,7 +299,7 @@ async def _respond(operation: Operation, scope: Scope, receive: Receive, send: S
     caller, parameters = scope[CALLER], scope["path_params"]
     # A node that serves a request from its own knowledge may not know the owner, so those handlers check it.
     if caller and caller.role == "user" and "job" in parameters and operation.served_by != "any_node":
-        text = job_for_user(scope[VIEWS].node.state, caller, operation, parameters["job"])
+        text = job_for_user(scope[VIEWS].node.cluster.state, caller, operation, parameters["job"])
         scope = {**scope, "path_params": {**parameters, "job": text}}
     response = await operation.respond(Request(scope, receive, send))
     await response(scope, receive, send)

@@ -10,6 +10,7 @@ import hashlib
 import hmac
 import json
 import math
+import time
 from collections import OrderedDict
 from typing import cast
 
@@ -17,7 +18,7 @@ import trio
 from msgspec import Struct
 from starlette.datastructures import Headers
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.problems import NotAuthenticated
 from gpulayer.api.http.to_leader import ask_leader
@@ -50,10 +51,10 @@ class TokenValidator:
 
     async def validate(self, digest: str) -> Caller:
         """Return a token's caller. Raises NotAuthenticated, or Unreachable if it is uncached and there is no leader."""
-        return _unless_expired(await self._find(digest), self._node)
+        return _unless_expired(await self._find(digest))
 
     async def _find(self, digest: str) -> Caller:
-        if self._node.leads:
+        if self._node.cluster.leads:
             return caller_of(digest, self._node)
         known = self._known(digest, APPROVED_SECONDS)
         if known is not None:
@@ -65,16 +66,16 @@ class TokenValidator:
 
     async def wait_for_revocation(self, caller: Caller) -> None:
         """Wait until the token is revoked, expires, or can no longer be validated. Streams end then."""
-        with trio.move_on_after(max(0.0, (caller.expires_at_utc or math.inf) - self._node.now_utc())):
+        with trio.move_on_after(max(0.0, (caller.expires_at_utc or math.inf) - time.time())):
             await self._wait_while_valid(caller)
 
     async def _wait_while_valid(self, caller: Caller) -> None:
-        seen = self._node.version_of_view
+        seen = self._node.changes.version
         while True:
-            if self._node.leads:
-                if caller.token not in self._node.state.tokens:
+            if self._node.cluster.leads:
+                if caller.token not in self._node.cluster.state.tokens:
                     return
-                seen = await self._node.wait_for_change(seen)
+                seen = await self._node.changes.wait(seen)
                 continue
             await trio.sleep(APPROVED_SECONDS)
             try:
@@ -94,7 +95,7 @@ class TokenValidator:
             self._approved.pop(digest, None)
             raise
         except Unreachable as error:
-            if self._node.leads:  # it won the election that the request waited for
+            if self._node.cluster.leads:  # it won the election that the request waited for
                 return caller_of(digest, self._node)
             known = self._known(digest, APPROVED_SECONDS_ALONE)
             if known is None:
@@ -136,7 +137,7 @@ def caller_of(digest: str, node: NodeFacade) -> Caller:
     """Return a token's caller from the node's own state. Raises NotAuthenticated."""
     found: Token | None = None
     # Compare with every token, so that timing does not reveal which one matched.
-    for token in node.state.tokens.values():
+    for token in node.cluster.state.tokens.values():
         if hmac.compare_digest(token.digest, digest):
             found = token
     if found is None:
@@ -146,11 +147,11 @@ def caller_of(digest: str, node: NodeFacade) -> Caller:
     caller = Caller(
         role=found.role, name=found.owner, token=found.id, digest=digest, expires_at_utc=found.expires_at_utc
     )
-    return _unless_expired(caller, node)
+    return _unless_expired(caller)
 
 
-def _unless_expired(caller: Caller, node: NodeFacade) -> Caller:
-    if caller.expires_at_utc is not None and caller.expires_at_utc <= node.now_utc():
-        when = format_time(caller.expires_at_utc, seen_from_utc=node.now_utc())
+def _unless_expired(caller: Caller) -> Caller:
+    if caller.expires_at_utc is not None and caller.expires_at_utc <= time.time():
+        when = format_time(caller.expires_at_utc, seen_from_utc=time.time())
         raise NotAuthenticated(f"this token expired at {when}", hint="ask an admin for a new one")
     return caller

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.core.cluster.feature_levels import rejection
 from gpulayer.model.errors import InvalidRequest, Refused
 from gpulayer.model.features import SUPPORTED_LEVEL
@@ -18,7 +18,7 @@ from gpulayer.wire.api.updates import UpdateBody
 
 def require_level(node: NodeFacade, spec: JobSpec, level: int) -> None:
     """Raise Refused if `spec` needs more than `level`."""
-    rejected = rejection(spec, level, node.table().nodes.values())
+    rejected = rejection(spec, level, node.peers.table().nodes.values())
     if rejected is not None:
         raise Refused(rejected.message, hint=rejected.hint, code=rejected.code)
 
@@ -26,9 +26,9 @@ def require_level(node: NodeFacade, spec: JobSpec, level: int) -> None:
 def require_leader_support(node: NodeFacade, operation_id: str, body: bytes) -> None:
     """Raise Refused if the request needs more than the leader supports. The leader would report an unknown key."""
     parse = _SPEC_PARSERS.get(operation_id)
-    if parse is None or not body or node.leader is None:
+    if parse is None or not body or node.cluster.leader is None:
         return
-    leader = node.table().nodes.get(node.leader)
+    leader = node.peers.table().nodes.get(node.cluster.leader)
     if leader is None or leader.facts is None or leader.is_stale or leader.facts.supported_level >= SUPPORTED_LEVEL:
         return
     try:

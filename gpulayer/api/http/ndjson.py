@@ -19,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.cancellation import cancel_after, cancel_with_request
 from gpulayer.api.http.request_context import WAIT_FOR_REVOCATION, node_of
 from gpulayer.model.errors import GpulayerError
@@ -178,5 +178,5 @@ def _as_sse(item: Item) -> bytes:
 
 
 async def _wait_until_replaced(node: NodeFacade) -> None:
-    while node.leader in (None, node.node_id):
-        await node.wait_for_change(node.version_of_view)
+    while node.cluster.leader in (None, node.node_id):
+        await node.changes.wait(node.changes.version)

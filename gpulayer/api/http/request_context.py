@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from time import perf_counter
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.remote.endpoint_probe import EndpointProber
@@ -47,21 +48,21 @@ class ClusterView:
     def __init__(self, node: NodeFacade, owners: ReplicaOwners, waiting: WaitingReasons) -> None:
         self.node = node
         self.owners = owners
-        self.version = node.version_of_view
-        self.state: ClusterState = node.observed_state
-        self.statuses: Mapping[AttemptId, ReplicaStatus] = node.statuses()
-        self.now_utc = node.now_utc()
+        self.version = node.changes.version
+        self.state: ClusterState = node.cluster.observed_state
+        self.statuses: Mapping[AttemptId, ReplicaStatus] = node.peers.statuses()
+        self.now_utc = time.time()
         self.node_names: dict[NodeId, str] = {known.id: known.name for known in self.state.nodes.values()}
         self._waiting = waiting
 
     @cached_property
     def table(self) -> Table:
-        return self.node.table()
+        return self.node.peers.table()
 
     @cached_property
     def usage(self) -> Sequence[NodeUsage]:
         """Every node's capacity, by name: from the replicated state on the leader, and from gossip elsewhere."""
-        return capacities_of(self.table, self.state if self.node.leads else None)
+        return capacities_of(self.table, self.state if self.node.cluster.leads else None)
 
     @cached_property
     def node_documents(self) -> list[NodeJson]:
@@ -108,7 +109,7 @@ class WaitingReasons:
         self._reasons: Mapping[tuple[JobId, int], Reason] = {}
 
     def of(self, state: ClusterState) -> Mapping[tuple[JobId, int], Reason]:
-        placeable = dict(self._node.placeable())
+        placeable = dict(self._node.placeable.now())
         if state is not self._state or placeable != self._placeable:
             self._reasons = self._node.planner.waiting_reasons(state, placeable)
             self._state, self._placeable = state, placeable
@@ -133,7 +134,7 @@ class ViewFactory:
         """Return a view that may be RECENT_SECONDS old, if nothing has changed since."""
         made = self._recent
         now = trio.current_time()
-        if made is None or now - made[0] > RECENT_SECONDS or made[1].version != self.node.version_of_view:
+        if made is None or now - made[0] > RECENT_SECONDS or made[1].version != self.node.changes.version:
             made = self._recent = now, self.now()
         return made[1]
 

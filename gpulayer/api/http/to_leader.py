@@ -12,7 +12,8 @@ import trio
 from starlette.datastructures import Headers
 from starlette.types import Receive, Scope, Send
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.components.peers import Peers
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.cancellation import cancel_with_request
 from gpulayer.api.http.problems import NotAuthenticated
@@ -52,23 +53,23 @@ async def wait_for_leader(node: NodeFacade, *, beside: NodeId | None = None) -> 
     """Return the leader, other than `beside`, waiting for an election if necessary. Raises NoLeader."""
     with trio.move_on_after(ELECTION_SECONDS):
         while True:
-            if node.removal_notice:
+            if node.lifecycle.removal_notice:
                 raise NoLeader(
-                    node.removal_notice,
+                    node.lifecycle.removal_notice,
                     hint=(
                         "run gpulayer leave --stop-all on this host; to rejoin, run the command that gpulayer token "
                         "create --join prints on a member"
                     ),
                 )
-            seen = node.version_of_view
-            leader = node.table().leader
+            seen = node.changes.version
+            leader = node.peers.table().leader
             if leader is not None and leader not in (beside, node.node_id):
                 return leader
-            if node.leads or not may_elect(node.table()):
+            if node.cluster.leads or not may_elect(node.peers.table()):
                 break
             with trio.move_on_after(POLL_SECONDS):
-                await node.wait_for_change(seen)
-    raise _no_leader(node.table())
+                await node.changes.wait(seen)
+    raise _no_leader(node.peers.table())
 
 
 def may_elect(table: Table) -> bool:
@@ -132,20 +133,20 @@ async def ask_leader(node: NodeFacade, head: RequestHead) -> bytes:
     while True:
         leader = await wait_for_leader(node, beside=asked)
         try:
-            return await ask_node(node, leader, head)
+            return await ask_node(node.peers, leader, head)
         except Unreachable as error:
             if error.code != "no_leader" or trio.current_time() > deadline:
                 raise
         await trio.sleep(POLL_SECONDS)
         # Retry the same node if it is still the known leader: it may not have taken office yet.
-        asked = leader if node.leader != leader else None
+        asked = leader if node.cluster.leader != leader else None
 
 
-async def ask_node(node: NodeFacade, asked: NodeId, head: RequestHead) -> bytes:
+async def ask_node(peers: Peers, asked: NodeId, head: RequestHead) -> bytes:
     """Send a request to a node. Returns the body, or raises its error or Unreachable."""
     parts: list[bytes] = []
     size = 0
-    async with node.ask(asked, head) as answer:
+    async with peers.ask(asked, head) as answer:
         async for part in answer.parts():
             size += len(part)
             if size > ANSWER_BYTES_MAX:
@@ -199,11 +200,11 @@ async def _forward_with_retries(node: NodeFacade, head: RequestHead, send: Send,
             return await _relay(node, leader, head, send, nursery)
         except Unreachable as error:
             if (error.code == "no_answer" and not _may_be_repeated(head)) or trio.current_time() > deadline:
-                raise _forwarding_error(node.table(), leader, error) from error
+                raise _forwarding_error(node.peers.table(), leader, error) from error
             # The request was not sent, was refused by a former leader, or is idempotent.
             asked = leader
             await trio.sleep(POLL_SECONDS)
-            if node.table().leader == leader:
+            if node.peers.table().leader == leader:
                 asked = None
 
 
@@ -220,7 +221,7 @@ async def _relay(node: NodeFacade, leader: NodeId, head: RequestHead, send: Send
     nursery.start_soon(_give_up_when_replaced, node, leader, has_started, waiting)
     try:
         with waiting:
-            async with node.ask(leader, head) as answer:
+            async with node.peers.ask(leader, head) as answer:
                 if answer.status == NOT_LEADING_STATUS and ("x-gpulayer-leads", "no") in answer.headers:
                     raise Unreachable("it is no longer the leader", code="no_leader")
                 kept = [
@@ -269,7 +270,7 @@ async def _give_up_when_replaced(
     while not has_started.is_set():
         with trio.move_on_after(REPLACED_POLL_SECONDS):
             await has_started.wait()
-        if not has_started.is_set() and node.leader not in (leader, None):
+        if not has_started.is_set() and node.cluster.leader not in (leader, None):
             waiting.cancel()
             return
 

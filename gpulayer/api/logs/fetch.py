@@ -6,11 +6,12 @@ reader disconnects, and matches how the merge reads local files.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Sequence
 
 import trio
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.logs.interleave import REPLICAS_MAX
 from gpulayer.api.logs.remote import RemoteLog
 from gpulayer.api.remote.replica_owner import LOGS_PATH, NODES_AT_A_TIME_MAX, ReplicaOwners
@@ -81,4 +82,4 @@ class LogFetcher:
                 said = (
                     f"the output of {log.attempt.replica} is unavailable: {self._owners.describe_failure(node, error)}"
                 )
-                log.missing("unreachable", said, self._node.now_utc())
+                log.missing("unreachable", said, time.time())

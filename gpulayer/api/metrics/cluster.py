@@ -19,7 +19,7 @@ def write_cluster(out: Exposition, current: ClusterView, census: JobCensus) -> N
     out.gauges("jobs", "Retained jobs by state.", ("state",), {(k,): n for k, n in sorted(census.jobs.items())})
     replicas = {(state,): count for state, count in sorted(census.replicas.items()) if count}
     out.gauges("replicas", "Replicas of retained jobs by state.", ("state",), replicas)
-    restarts = current.node.restart_total.update(census.restarts, current.state.jobs)
+    restarts = current.node.metrics.restart_total.update(census.restarts, current.state.jobs)
     text = "Restarts of the replicas of all jobs. Prefer gpulayer_restarts_total."
     out.counters("replica_restarts_total", text, (), {(): restarts})
 

@@ -11,25 +11,25 @@ def write_daemon(out: Exposition, current: ClusterView) -> None:
     node, table = current.node, current.table
     out.gauges("info", "Version and node name of this daemon.", ("node", "version"), {(node.node_name, __version__): 1})
     out.gauge("uptime_seconds", "Seconds since the daemon started.", current.now_utc - node.started_at_utc)
-    out.gauge("ready", "1 if the node is ready.", not node.not_ready)
-    out.gauge("leader", "1 if this node is the leader.", node.leads)
-    out.gauge("warnings", "The node's warnings, which gpulayer status shows.", len(node.warnings))
-    own, log = table.nodes.get(node.node_id), node.log_status()
+    out.gauge("ready", "1 if the node is ready.", not node.lifecycle.not_ready)
+    out.gauge("leader", "1 if this node is the leader.", node.cluster.leads)
+    out.gauge("warnings", "The node's warnings, which gpulayer status shows.", len(node.lifecycle.warnings))
+    own, log = table.nodes.get(node.node_id), node.cluster.log_status()
     out.gauge("disk_low", "1 if the data directory's disk is nearly full.", bool(own and "disk_low" in own.conditions))
     out.gauge("storage_failed", "1 if a write to the Raft log has failed.", log is not None and log.role == "failed")
     out.gauge("log_index", "Index of the newest applied log entry.", current.state.index)
     out.gauge("log_term", "Term of the newest applied log entry.", current.state.term)
-    if (stats := node.store_stats()) is not None:
+    if (stats := node.cluster.store_stats()) is not None:
         for name in sorted(stats.__struct_fields__):
             out.gauge(f"store_{name}", f"The log store's {name.replace('_', ' ')}.", getattr(stats, name))
 
-    lag = {(f"{part:g}",): node.loop_lag_seconds(part) for part in (0.5, 0.99, 1.0)}
+    lag = {(f"{part:g}",): node.metrics.loop_lag.quantile(part) for part in (0.5, 0.99, 1.0)}
     out.family("summary", "loop_lag_seconds", "Event loop lag; quantiles of the last minute.", ("quantile",), lag)
-    count, seconds = node.loop_lag_total()
+    count, seconds = node.metrics.loop_lag.count, node.metrics.loop_lag.sum_seconds
     out.sample("loop_lag_seconds_sum", seconds)
     out.sample("loop_lag_seconds_count", count)
 
-    counts = node.counters()
+    counts = node.metrics.counters()
     # Release 0.1.0 has the two gauges among these counters, so they stay there as well.
     out.counters("peer_total", "Gossip and peer link counters.", ("what",), {(k,): counts[k] for k in sorted(counts)})
     out.gauge("gossip_rumours", "Rumours that this node is spreading.", counts.get("gossip_rumours", 0))

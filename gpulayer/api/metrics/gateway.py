@@ -16,11 +16,11 @@ def write_gateway(out: Exposition, current: ClusterView) -> None:
     own = current.table.nodes.get(node.node_id)
     facts = own.facts.gateway if own is not None and own.facts is not None else None
     out.gauge("gateway_problems", "Problems such as a port that is taken.", len(facts.problems) if facts else 0)
-    rejected = {(code,): count for code, count in sorted(node.rejected_requests().items())}
+    rejected = {(code,): count for code, count in sorted(node.metrics.traffic.rejected.items())}
     out.counters("gateway_rejected_total", "Requests that reached no service, by error code.", ("reason",), rejected)
 
-    totals = node.traffic()
-    traffic = {(each.name, each.job): totals[each.job] for each in node.catalog.services if each.job in totals}
+    totals = node.metrics.traffic.by_service
+    traffic = {(each.name, each.job): totals[each.job] for each in node.catalog.value.services if each.job in totals}
     requests = {
         (*service, status): count
         for service, each in traffic.items()

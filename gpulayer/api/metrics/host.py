@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.metrics.exposition import Exposition
 from gpulayer.core.metrics.replica_series import replica_series
@@ -18,11 +18,11 @@ def write_host(out: Exposition, current: ClusterView) -> None:
 
 def _write_gpus(out: Exposition, current: ClusterView) -> None:
     node, labels = current.node, ("gpu", "model")
-    own, activity = current.table.nodes.get(node.node_id), node.activity().get(node.node_id)
+    own, activity = current.table.nodes.get(node.node_id), node.metrics.activity().get(node.node_id)
     devices = own.facts.capabilities.accelerators if own is not None and own.facts is not None else ()
     gpus = {(each.uuid, each.model): each for each in devices if each.kind != "cpu"}
     held = dict.fromkeys((each.uuid for each in devices), 0)
-    for order in node.orders.values():
+    for order in node.replicas.orders().values():
         for share in order.assignment.devices:
             held[share.uuid] = held.get(share.uuid, 0) + share.milli
     out.gauges("gpu_healthy", "1 if the GPU is healthy.", labels, {key: not gpu.unhealthy for key, gpu in gpus.items()})
@@ -47,7 +47,7 @@ def _write_gpus(out: Exposition, current: ClusterView) -> None:
 
 def _write_replica_gpus(out: Exposition, current: ClusterView) -> None:
     node, labels = current.node, ("job_name", "replica", "gpu")
-    series = replica_series(node.replica_gpu_use(), node.orders, current.statuses, current.now_utc)
+    series = replica_series(node.metrics.replica_gpu_use(), node.replicas.orders(), current.statuses, current.now_utc)
     busy = {key: _ratio(use.percent) for key, use in series.items()}
     out.gauges("replica_gpu_utilization_ratio", "The utilization of a GPU that the replica holds.", labels, busy)
     used = {key: _bytes(use.memory_used_mib) for key, use in series.items()}
@@ -55,7 +55,7 @@ def _write_replica_gpus(out: Exposition, current: ClusterView) -> None:
 
 
 def _write_service_counts(out: Exposition, node: NodeFacade) -> None:
-    services = node.service_counts.by_name()
+    services = node.metrics.service_counts.by_name()
     restarts = {(name, cause): each.restarts[cause] for name, each in services.items() for cause in RESTART_CAUSES}
     out.counters("restarts_total", "Restarts of replicas on this node, by cause.", ("job_name", "cause"), restarts)
     checked = {name: each.checks for name, each in services.items() if each.checks}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.request_context import ClusterView
 from gpulayer.api.metrics.exposition import Exposition, Labels
 from gpulayer.api.metrics.job_census import JobCensus
@@ -17,16 +17,16 @@ RESPONDING_SECONDS = 5.0
 
 
 def write_leader(out: Exposition, current: ClusterView, census: JobCensus) -> None:
-    if current.node.has_log:
+    if current.node.cluster.has_log:
         _write_counts(out, current.node)
-    if current.node.leads:
+    if current.node.cluster.leads:
         _write_members(out, current)
         _write_queue(out, current.node)
         _write_services(out, census)
 
 
 def _write_counts(out: Exposition, node: NodeFacade) -> None:
-    counts = node.leader_counts
+    counts = node.metrics.leader_counts
     text, commits = "Time from proposing a command until it is applied.", counts.commit_duration.histogram()
     out.histograms("commit_duration_seconds", text, COMMIT_BOUNDS_SECONDS, (), {(): commits})
     text, waits = "Time that a job spent in the queue until a placement.", counts.queue_wait.histogram()
@@ -38,7 +38,7 @@ def _write_counts(out: Exposition, node: NodeFacade) -> None:
 
 
 def _write_members(out: Exposition, current: ClusterView) -> None:
-    state, log = current.state, current.node.log_status()
+    state, log = current.state, current.node.cluster.log_status()
     responding = {current.node.node_id} | {
         id
         for id, member in (log.members.items() if log is not None else ())
@@ -54,7 +54,7 @@ def _write_members(out: Exposition, current: ClusterView) -> None:
 
 
 def _write_queue(out: Exposition, node: NodeFacade) -> None:
-    since, now_utc = node.leader_counts.queued_since_utc.values(), node.cluster_time_utc()
+    since, now_utc = node.metrics.leader_counts.queued_since_utc.values(), node.cluster.time_utc()
     out.gauge("queue_jobs", "Jobs that wait for resources and have no replica placed.", len(since))
     oldest = max(0.0, now_utc - min(since, default=now_utc))
     out.gauge("queue_oldest_wait_seconds", "The longest time that one of the queued jobs has waited.", oldest)

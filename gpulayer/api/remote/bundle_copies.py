@@ -8,7 +8,7 @@ from functools import partial
 
 import trio
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.core.bundle_holders import copies_required, ranked_nodes
 from gpulayer.model.errors import GpulayerError, Refused
@@ -41,14 +41,14 @@ async def _is_held(node: NodeFacade, holder: NodeId, digest: str, *, fetch: bool
     path = BUNDLE_PATH.format(digest=digest)
     head = RequestHead(method="POST" if fetch else "GET", path=path, query="", headers=(), role="node")
     with trio.move_on_after(PEER_SECONDS_MAX):
-        return bool(json.loads(await ask_node(node, holder, head))["held"])
+        return bool(json.loads(await ask_node(node.peers, holder, head))["held"])
     raise GpulayerError(f"no response within {PEER_SECONDS_MAX:g}s")
 
 
 async def find_holders(node: NodeFacade, digest: str, enough: int) -> set[NodeId]:
     """Return nodes that hold the whole bundle durably. The search ends when it has found `enough`."""
     return await _search(
-        ranked_nodes(node.table(), digest), partial(_is_held, node, digest=digest, fetch=False), enough
+        ranked_nodes(node.peers.table(), digest), partial(_is_held, node, digest=digest, fetch=False), enough
     )
 
 
@@ -59,9 +59,9 @@ async def is_uploaded_by(node: NodeFacade, digest: str, user: str, *, first: Nod
     )
 
     async def confirms(other: NodeId) -> bool:
-        return bool(json.loads(await ask_node(node, other, head))["uploaded"])
+        return bool(json.loads(await ask_node(node.peers, other, head))["uploaded"])
 
-    others = sorted(set(ranked_nodes(node.table(), digest)) - {node.node_id}, key=lambda each: each != first)
+    others = sorted(set(ranked_nodes(node.peers.table(), digest)) - {node.node_id}, key=lambda each: each != first)
     return node.uploads.has_bundle(user, digest) or bool(await _search(others, confirms, 1))
 
 
@@ -91,7 +91,7 @@ async def replicate(node: NodeFacade, digest: str, holders: Collection[NodeId]) 
 
     Raises Refused if no other node can take it.
     """
-    table = node.table()
+    table = node.peers.table()
     if len(holders) >= copies_required(table):
         return True
     problems = []
@@ -111,7 +111,7 @@ async def replicate(node: NodeFacade, digest: str, holders: Collection[NodeId]) 
 
 async def require_stored(node: NodeFacade, digest: str, *, copies: int | None = None) -> None:
     """Raise Refused unless enough nodes hold the bundle."""
-    copies = copies or copies_required(node.table())
+    copies = copies or copies_required(node.peers.table())
     if (found := len(await find_holders(node, digest, copies))) < copies:
         raise Refused(
             f"bundle {digest[:12]} is stored on {found} of the required {copies} reachable nodes",

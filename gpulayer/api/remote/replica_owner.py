@@ -15,7 +15,7 @@ import msgspec
 import trio
 from msgspec import Struct
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.api.logs.tail import last_outputs
 from gpulayer.model.check import CheckStatus
@@ -79,7 +79,7 @@ class ReplicaOwners:
         if first:
             await self.details({each: (owner, None) for owner, each in first.items()})
         found: dict[AttemptId, str | None] = {
-            each: str(self._node.sandbox(each)) for each in wanted.keys() - others.keys()
+            each: str(self._node.replicas.supervisor.sandbox_path(each)) for each in wanted.keys() - others.keys()
         }
         for each, owner in others.items():
             root = self._root(owner)
@@ -137,7 +137,7 @@ class ReplicaOwners:
 
     async def _own_details(self, of: Mapping[AttemptId, int | None]) -> dict[AttemptId, AttemptDetails]:
         node = self._node
-        logs_of = {each: (node.log_dir(each), run) for each, run in of.items() if run is not None}
+        logs_of = {each: (node.replicas.supervisor.log_dir(each), run) for each, run in of.items() if run is not None}
         lines: dict[AttemptId, list[str]] = {}
         if logs_of:
             # A hung disk must not block the daemon. The thread is abandoned if the client disconnects.
@@ -146,18 +146,18 @@ class ReplicaOwners:
             )
         return {
             each: AttemptDetails(
-                sandbox=str(node.sandbox(each)),
-                sandbox_state=node.sandbox_state(each),
-                history=tuple(node.history(each)),
+                sandbox=str(node.replicas.supervisor.sandbox_path(each)),
+                sandbox_state=node.replicas.supervisor.sandbox_state(each),
+                history=tuple(node.replicas.history(each)),
                 lines=tuple(lines.get(each, ())),
-                check=node.check_status(each),
+                check=node.replicas.supervisor.check_status(each),
             )
             for each in of
         }
 
     async def _kept(self, owner: NodeId, attempts: Sequence[AttemptId]) -> Mapping[AttemptId, int | None] | None:
         if owner == self._node.node_id:
-            places = {each: self._node.log_dir(each) for each in attempts}
+            places = {each: self._node.replicas.supervisor.log_dir(each) for each in attempts}
             return await trio.to_thread.run_sync(
                 partial(revisions_kept, places), limiter=_threads, abandon_on_cancel=True
             )
@@ -188,7 +188,7 @@ class ReplicaOwners:
             nonlocal result
             while True:
                 await trio.sleep(SUSPECT_SECONDS_MAX)
-                seen = self._node.table().nodes.get(owner)
+                seen = self._node.peers.table().nodes.get(owner)
                 if seen is not None and seen.state != "alive":
                     result = Unreachable(f"it is {seen.state}", hint="see gpulayer node list")
                     nursery.cancel_scope.cancel()
@@ -198,7 +198,7 @@ class ReplicaOwners:
                 if not is_patient:
                     nursery.start_soon(give_up_if_suspect)
                 try:
-                    result = await ask_node(self._node, owner, head)
+                    result = await ask_node(self._node.peers, owner, head)
                 except GpulayerError as error:
                     result = error  # raised below, outside the nursery's exception group
                 nursery.cancel_scope.cancel()
@@ -211,7 +211,7 @@ class ReplicaOwners:
 
     def _check_there(self, owner: NodeId) -> None:
         """Raise Unreachable at once if the node is known to be down."""
-        seen = self._node.table().nodes.get(owner)
+        seen = self._node.peers.table().nodes.get(owner)
         if seen is None:
             raise Unreachable("it is no longer a member of the cluster", hint="gpulayer node list shows the nodes")
         if seen.state not in ("alive", "suspect"):
@@ -219,7 +219,7 @@ class ReplicaOwners:
             raise Unreachable(why, hint="see gpulayer node list")
 
     def name_of(self, owner: NodeId) -> str:
-        seen = self._node.table().nodes.get(owner)
+        seen = self._node.peers.table().nodes.get(owner)
         return seen.name if seen is not None and seen.name else str(owner)
 
     def describe_failure(self, owner: NodeId, error: GpulayerError) -> str:
@@ -235,7 +235,7 @@ class ReplicaOwners:
             self._roots[owner, self._epoch(owner)] = sandbox.removesuffix(str(attempt))
 
     def _epoch(self, owner: NodeId) -> int:
-        seen = self._node.table().nodes.get(owner)
+        seen = self._node.peers.table().nodes.get(owner)
         return seen.epoch if seen is not None else 0
 
 

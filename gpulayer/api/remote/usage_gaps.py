@@ -9,7 +9,7 @@ import msgspec
 import structlog
 import trio
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.to_leader import ask_node
 from gpulayer.core.usage.spans import Period, Segment
 from gpulayer.model.errors import GpulayerError, StorageFailed
@@ -36,9 +36,9 @@ async def keep_filling_gaps(node: NodeFacade) -> None:
 
 async def fill_gaps(node: NodeFacade) -> None:
     """Ask each reachable log replica for the gaps that remain, the leader first."""
-    state, nodes = node.state, node.table().nodes
+    state, nodes = node.cluster.state, node.peers.table().nodes
     members = (state.voters | state.outgoing | state.standbys) - {node.node_id}
-    for peer in sorted(members, key=lambda peer: (peer != node.leader, peer)):
+    for peer in sorted(members, key=lambda peer: (peer != node.cluster.leader, peer)):
         if peer not in nodes or nodes[peer].state != "alive":
             continue
         try:
@@ -56,7 +56,7 @@ async def _ask(node: NodeFacade, peer: NodeId, period: Period) -> Segment | None
     query = f"since_ms={period[0]}&until_ms={period[1]}"
     with trio.fail_after(PEER_SECONDS_MAX):
         body = await ask_node(
-            node, peer, RequestHead(method="GET", path=SEGMENTS_PATH, query=query, headers=(), role="node")
+            node.peers, peer, RequestHead(method="GET", path=SEGMENTS_PATH, query=query, headers=(), role="node")
         )
     segment: Segment | None = msgspec.json.decode(body, type=Segment | None)
     if segment is not None and not period[0] <= segment.since_ms < segment.until_ms <= period[1]:

@@ -1,6 +1,7 @@
 """Compare the processes on a host with its assignments, on this node or on all nodes."""
 
 import json
+import time
 from typing import Annotated, Any, cast
 
 import trio
@@ -8,7 +9,8 @@ from msgspec import Struct
 from msgspec.structs import asdict
 from starlette.requests import Request
 
-from gpulayer.api.http.backend import AuditReport, NodeFacade
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.components.replicas import AuditReport
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_node
@@ -33,8 +35,8 @@ async def audit(request: Request, query: _Query) -> AuditJson:
     """Compare the processes on a host with its assignments."""
     node = node_of(request)
     if not query.all:
-        return _of_one(node.node_name, await node.audit())
-    others = [seen for seen in node.table().nodes.values() if not seen.is_self and seen.state != "left"]
+        return _of_one(node.node_name, await node.replicas.audit())
+    others = [seen for seen in node.peers.table().nodes.values() if not seen.is_self and seen.state != "left"]
     found: list[AuditJson] = []
     limit = trio.CapacityLimiter(NODES_AT_A_TIME_MAX)
 
@@ -45,7 +47,7 @@ async def audit(request: Request, query: _Query) -> AuditJson:
     async with trio.open_nursery() as nursery:
         for seen in others:
             nursery.start_soon(ask, seen)
-        found.append(_of_one(node.node_name, await node.audit()))
+        found.append(_of_one(node.node_name, await node.replicas.audit()))
     return _merged(found)
 
 
@@ -69,11 +71,11 @@ async def _of_other(node: NodeFacade, seen: NodeView) -> AuditJson:
             raise Unreachable(f"{name} is {seen.state}")
         with trio.move_on_after(NODE_SECONDS_MAX):
             head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node")
-            return _checked(json.loads(await ask_node(node, seen.id, head)))
+            return _checked(json.loads(await ask_node(node.peers, seen.id, head)))
     except GpulayerError as error:
         why = error.message
     return {
-        "checked_at_utc": node.now_utc(),
+        "checked_at_utc": time.time(),
         "differences": [],
         "replicas_checked": 0,
         "processes_seen": 0,

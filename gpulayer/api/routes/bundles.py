@@ -26,7 +26,7 @@ async def store_bundle(request: Request) -> BundleJson:
     """List the chunks of a bundle that this node lacks, or else copy the bundle to a second node."""
     node, digest = node_of(request), _digest(request)
     levels = [
-        each.facts.supported_level for each in node.table().nodes.values() if each.facts and each.state == "alive"
+        each.facts.supported_level for each in node.peers.table().nodes.values() if each.facts and each.state == "alive"
     ]
     require_level(
         node, JobSpec(kind="service", name="job", argv=("true",), bundle=digest), min(levels, default=SUPPORTED_LEVEL)
@@ -95,7 +95,7 @@ async def peer_upload(request: Request) -> Json:
 @operation("GET", NEEDED_PATH, role="peer")
 async def peer_needed_bundles(request: Request) -> Json:
     """List the bundles that no node may evict."""
-    return {"bundles": needed_bundles(node_of(request).state)}
+    return {"bundles": needed_bundles(node_of(request).cluster.state)}
 
 
 def _digest(request: Request) -> str:

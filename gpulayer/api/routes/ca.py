@@ -17,7 +17,7 @@ PEM = "application/x-pem-file"
 @operation("GET", "/v1/ca", role="public", served_by="any_node", responses={200: Content(text=PEM)}, errors=(404,))
 async def ca(request: Request) -> Response:
     """Return the cluster's CA certificate in PEM format."""
-    pem = node_of(request).ca_pem
+    pem = node_of(request).ca_pem()
     if not pem:
         raise NotFound("this cluster has no certificate authority yet", hint="restart its daemon to create one")
     return Response(pem, media_type=PEM)

@@ -1,12 +1,14 @@
 """Report the Raft status, and rotate the gossip keys. Responses identify keys by id and never contain a secret."""
 
 import json
+from secrets import token_bytes
 from typing import cast
 
 import trio
 from starlette.requests import Request
 
-from gpulayer.api.http.backend import LogStatus, NodeFacade
+from gpulayer.api.components.cluster import LogStatus
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import PEER_REQUEST, node_of
 from gpulayer.api.http.to_leader import ask_leader, why_no_answer
@@ -32,28 +34,28 @@ async def cluster(request: Request) -> ClusterJson:
     Without a leader, this node reports its own log replica, which is useful before a recovery.
     """
     node = node_of(request)
-    unknown = None if node.leads else f"{node.node_name} is not the leader"
-    if not node.leads and PEER_REQUEST not in request.scope:
+    unknown = None if node.cluster.leads else f"{node.node_name} is not the leader"
+    if not node.cluster.leads and PEER_REQUEST not in request.scope:
         head = RequestHead(method="GET", path=PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(LEADER_SECONDS_MAX):
                 told = json.loads(await ask_leader(node, head))
             # A leader of release 0.1.0 reports neither key.
-            return cast(ClusterJson, {"feature_level": 0, "versions": versions_to_json(node.table())} | told)
+            return cast(ClusterJson, {"feature_level": 0, "versions": versions_to_json(node.peers.table())} | told)
         except trio.TooSlowError:
-            unknown = why_no_answer(node.table(), LEADER_SECONDS_MAX)
+            unknown = why_no_answer(node.peers.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:
             unknown = error.message
     return _document(node, unknown)
 
 
 def _document(node: NodeFacade, unknown: str | None) -> ClusterJson:
-    state, table, log = node.state, node.table(), node.log_status()
+    state, table, log = node.cluster.state, node.peers.table(), node.cluster.log_status()
     remarks = log.remarks if log is not None else {}
     members = sorted(state.voters | state.outgoing | state.standbys, key=lambda id: (_part(node, id), _name(table, id)))
     return {
         "cluster_id": state.cluster_id or None,
-        "leader": node.leader_name or None,
+        "leader": node.lifecycle.leader_name or None,
         "voters": sorted(_name(table, id) for id in state.voters),
         "standbys": sorted(_name(table, id) for id in state.standbys),
         "term": state.term,
@@ -72,9 +74,9 @@ def _document(node: NodeFacade, unknown: str | None) -> ClusterJson:
 
 
 def _part(node: NodeFacade, id: NodeId) -> str:
-    if node.leads and id == node.node_id:
+    if node.cluster.leads and id == node.node_id:
         return "leader"
-    return "voter" if id in node.state.voters | node.state.outgoing else "standby"
+    return "voter" if id in node.cluster.state.voters | node.cluster.state.outgoing else "standby"
 
 
 def _name(table: Table, id: NodeId) -> str:
@@ -96,7 +98,7 @@ def _member(node: NodeFacade, table: Table, log: LogStatus | None, id: NodeId) -
         "part": _part(node, id),
         "state": seen.state if seen is not None else "unknown",
         "match": match,
-        "lag": max(0, node.state.index - match) if match is not None else None,
+        "lag": max(0, node.cluster.state.index - match) if match is not None else None,
         "answered_seconds_ago": round(keepalive, 3) if keepalive is not None else None,
         "remark": log.remarks.get(id, "") if log is not None else "",
     }
@@ -115,7 +117,7 @@ def _log(node: NodeFacade, log: LogStatus | None) -> LogState | None:
         "snapshot_index": log.snapshot_index,
         "last_write_seconds": round(log.last_write_seconds, 6),
         "waiting_write_seconds": round(log.waiting_write_seconds, 3),
-        "age_seconds": round(node.age_seconds, 3),
+        "age_seconds": round(node.cluster.age_seconds, 3),
     }
 
 
@@ -127,12 +129,12 @@ async def rotate_keys(request: Request) -> KeysJson:
     rotation. Keys that a removed host knew are replaced and retired without this request.
     """
     node = node_of(request)
-    ring = node.state.key_ring
+    ring = node.cluster.state.key_ring
     if ring.rotation == "using":
         for old in ring.keys[1:]:
-            await node.propose(RetireKey(key_id=old.id))
-    await node.propose(InstallKey(key=x509.new_gossip_key(node.new_secret())))
-    return _keys(node.state)
+            await node.cluster.propose(RetireKey(key_id=old.id))
+    await node.cluster.propose(InstallKey(key=x509.new_gossip_key(token_bytes(32))))
+    return _keys(node.cluster.state)
 
 
 def _keys(state: ClusterState) -> KeysJson:

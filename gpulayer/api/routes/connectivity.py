@@ -7,15 +7,17 @@ address that it knows for the named node.
 
 import json
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from secrets import token_hex
 from typing import Annotated
 
 import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_node
@@ -48,7 +50,7 @@ class _ProbeBody(Struct, frozen=True):
 async def connectivity(request: Request) -> ConnectivityJson:
     """Test whether the other nodes can reach this node's peer port and service ports."""
     node = node_of(request)
-    nodes = node.table().nodes
+    nodes = node.peers.table().nodes
     own = nodes[node.node_id].peer_address
     others = [seen for seen in nodes.values() if not seen.is_self and seen.state != "left"]
     others.sort(key=lambda seen: (seen.state != "alive", seen.name))
@@ -77,7 +79,7 @@ def _service_listeners(node: NodeFacade) -> Iterator[list[int]]:
         ports = []
         for candidates in (node.service_ports, node.service_ports[::-1]):
             for port in candidates[:PORT_TRIES_MAX]:
-                if not node.is_port_reserved(port):
+                if not node.replicas.supervisor.ports.is_held(port):
                     with suppress(GpulayerError):
                         listeners.enter_context(listen_tcp(node.bind_address, port, PEERS_MAX, flag="service_ports"))
                         ports.append(port)
@@ -94,17 +96,17 @@ async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> Peer
         service_ports=None,
         clock_offset_seconds=None,
     )
-    nonce = node.new_secret().hex()
+    nonce = token_hex(32)
     body = json.dumps({"node": node.node_id, "ports": ports, "nonce": nonce}).encode()
     headers = (("content-type", "application/json"),)
     head = RequestHead(method="POST", path=PROBE_PATH, query="", headers=headers, role="node", body=body)
-    with trio.move_on_after(PEER_SECONDS_MAX), node.expect_datagram(nonce.encode()) as arrived:
+    with trio.move_on_after(PEER_SECONDS_MAX), node.peers.expect_datagram(nonce.encode()) as arrived:
         try:
-            sent_at = node.now_utc()
-            probed = json.loads(await ask_node(node, seen.id, head))
+            sent_at = time.time()
+            probed = json.loads(await ask_node(node.peers, seen.id, head))
             # The peer read its clock between these two readings of ours.
             now = float(probed["now_utc"])
-            result["clock_offset_seconds"] = round(now - min(max(now, sent_at), node.now_utc()), 3)
+            result["clock_offset_seconds"] = round(now - min(max(now, sent_at), time.time()), 3)
             result["peer_tcp"] = bool(probed["peer_tcp"])
             result["service_ports"] = bool(probed["service_ports"]) if ports else None
         except GpulayerError as error:
@@ -123,7 +125,7 @@ async def _probed_by(node: NodeFacade, seen: NodeView, ports: list[int]) -> Peer
 async def peer_probe(request: Request, body: _ProbeBody) -> ProbedPaths:
     """Connect to another node's peer port and service ports, and send `nonce` to its UDP port."""
     node = node_of(request)
-    seen = node.table().nodes.get(NodeId(body.node))
+    seen = node.peers.table().nodes.get(NodeId(body.node))
     if seen is None or seen.peer_address is None:
         raise Unreachable(f"{node.node_name} does not know this node's address yet")
     address, reached = seen.peer_address, set()
@@ -137,7 +139,7 @@ async def peer_probe(request: Request, body: _ProbeBody) -> ProbedPaths:
         async with trio.open_nursery() as nursery:
             for port in (address.port, *body.ports):
                 nursery.start_soon(probe, port)
-    return {"peer_tcp": address.port in reached, "service_ports": reached >= set(body.ports), "now_utc": node.now_utc()}
+    return {"peer_tcp": address.port in reached, "service_ports": reached >= set(body.ports), "now_utc": time.time()}
 
 
 def _send_datagrams(address: Address, content: bytes) -> None:

@@ -10,7 +10,7 @@ from gpulayer.api.http.access import not_own
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
 from gpulayer.api.routes.explain import resolved
-from gpulayer.api.routes.jobs import commit_job
+from gpulayer.api.routes.jobs import commit_job, new_job_id
 from gpulayer.core.cluster.commands import ForgetJobs, SubmitJob
 from gpulayer.core.leader.core import FORGET_BATCH
 from gpulayer.core.views.resolve import resolve_job
@@ -53,7 +53,7 @@ class PruneBody(Struct, frozen=True):
 async def rerun(request: Request, body: RerunBody) -> RerunJson:
     """Submit an ended job again, as a new job with the same name, owner and specification."""
     node = node_of(request)
-    state = node.state
+    state = node.cluster.state
     job = resolve_job(state, request.path_params["job"])
     if job.outcome is None:
         hint = f"wait for it with gpulayer job wait {job.name}, or cancel it first"
@@ -66,7 +66,7 @@ async def rerun(request: Request, body: RerunBody) -> RerunJson:
         raise Refused(f"every task of {job.name} succeeded", hint="omit --failed to run them all again")
     spec = resolved(state, replace(job.spec, after=_dependencies(state, job)))
     owner = job.owner or caller_of_request(request).name
-    command = SubmitJob(job=node.new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
+    command = SubmitJob(job=new_job_id(), spec=spec, name_is_derived=True, indices=indices, owner=owner)
     document = await commit_job(node, command)
     return {**document, "rerun_of": job.id, "tasks": ranges.count(indices) or spec.completions}
 
@@ -87,7 +87,7 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     A user removes only their own.
     """
     node, caller = node_of(request), caller_of_request(request)
-    state, until_utc = node.state, node.cluster_time_utc() - body.older_than_seconds
+    state, until_utc = node.cluster.state, node.cluster.time_utc() - body.older_than_seconds
     ended = [job for job in state.jobs.values() if not job.is_live and caller.may_enter(job)]
     if body.jobs is not None:
         wanted = set(body.jobs)
@@ -107,8 +107,8 @@ async def prune(request: Request, body: PruneBody) -> PrunedJson:
     for start in range(0, 0 if body.dry_run else len(chosen), FORGET_BATCH):
         ids = tuple(job.id for job in chosen[start : start + FORGET_BATCH])
         try:
-            await node.propose(ForgetJobs(jobs=ids))
+            await node.cluster.propose(ForgetJobs(jobs=ids))
         except Refused:
-            if any(id in node.state.jobs for id in ids):  # otherwise, another request has removed them
+            if any(id in node.cluster.state.jobs for id in ids):  # otherwise, another request has removed them
                 raise
     return {"jobs": [{"id": job.id, "name": job.name} for job in chosen]}

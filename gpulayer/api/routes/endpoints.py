@@ -102,12 +102,12 @@ async def _watch(views: ViewFactory, job: JobId) -> AsyncIterator[Sequence[Item]
         if await _has_ended(current, job):
             return
         await trio.sleep(min(POLL_SECONDS, (perf_counter() - began) * PAUSE_FACTOR))
-        if await keepalive.is_due_after(partial(views.node.wait_for_change, current.version), POLL_SECONDS):
+        if await keepalive.is_due_after(partial(views.node.changes.wait, current.version), POLL_SECONDS):
             yield KEEPALIVE
 
 
 async def _resolve(current: ClusterView, text: str, *, may_ask: bool) -> JobId:
-    if current.node.leads:
+    if current.node.cluster.leads:
         return resolve_job(current.state, text).id
     known = resolve_known_job(known_jobs(current.table), text)
     if known is not None:
@@ -118,8 +118,8 @@ async def _resolve(current: ClusterView, text: str, *, may_ask: bool) -> JobId:
             raise Unreachable("a request is forwarded only once")
         return JobId((await ask_leader_about(current, text))["id"])
     except Unreachable as error:
-        if current.node.leads:  # it won the election that the request waited for
-            return resolve_job(current.node.state, text).id
+        if current.node.cluster.leads:  # it won the election that the request waited for
+            return resolve_job(current.node.cluster.state, text).id
         raise Unreachable(
             f"no known node runs a job {text!r}, and the leader is unreachable: {error.message}",
             hint="use the job's full name, and check gpulayer node list; only the leader knows queued and ended jobs",
@@ -128,7 +128,7 @@ async def _resolve(current: ClusterView, text: str, *, may_ask: bool) -> JobId:
 
 
 async def _has_ended(current: ClusterView, job: JobId) -> bool:
-    if current.node.leads:
+    if current.node.cluster.leads:
         found = current.state.jobs.get(job)
         return found is None or found.outcome is not None
     if job in known_jobs(current.table):
@@ -161,7 +161,7 @@ async def ask_leader_about(
 async def wait_for_first_records(views: ViewFactory) -> None:
     """Wait briefly after a daemon start, when this node knows its own replicas but not yet those of other nodes."""
     while perf_counter() < views.made_at + GOSSIP_SECONDS_MAX:
-        if all(seen.is_self or (seen.epoch and not seen.is_stale) for seen in views.node.table().nodes.values()):
+        if all(seen.is_self or (seen.epoch and not seen.is_stale) for seen in views.node.peers.table().nodes.values()):
             return
         await trio.sleep(GOSSIP_POLL_SECONDS)
 
@@ -192,7 +192,7 @@ async def _documents(views: ViewFactory, current: ClusterView, job: JobId) -> En
 
 def _listed(current: ClusterView, job: JobId) -> list[ReadyReplica]:
     """Return the ready replicas in index order, without those that are stopping."""
-    if current.node.leads:
+    if current.node.cluster.leads:
         found = current.state.jobs.get(job)
         if found is None:
             return []
@@ -215,7 +215,7 @@ def _listed(current: ClusterView, job: JobId) -> list[ReadyReplica]:
 
 def _document(current: ClusterView, listed: ReadyReplica) -> ReadyEndpoint:
     seen = listed.node
-    age = current.node.verified_seconds_ago() if seen.is_self else seen.age_seconds
+    age = current.node.replicas.supervisor.listeners_checked_seconds_ago() if seen.is_self else seen.age_seconds
     document: ReadyEndpoint = {
         "endpoint": str(listed.endpoint),
         "replica": listed.replica,

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.ndjson import (
     KEEPALIVE,
     Follow,
@@ -54,7 +54,7 @@ async def events(request: Request, query: _Query) -> Response:
 )
 async def job_events(request: Request, query: _Query) -> Response:
     """Stream a job's events."""
-    return await _stream(request, query, resolve_job(node_of(request).state, request.path_params["job"]).id)
+    return await _stream(request, query, resolve_job(node_of(request).cluster.state, request.path_params["job"]).id)
 
 
 async def _stream(request: Request, query: _Query, job: JobId | None) -> Response:
@@ -90,8 +90,8 @@ async def _events(
 
 
 def _document(node: NodeFacade, event: Event, offset: str) -> EventJson:
-    job = node.state.jobs.get(JobId(event.job))
-    known = node.state.nodes.get(NodeId(event.node))
+    job = node.cluster.state.jobs.get(JobId(event.job))
+    known = node.cluster.state.nodes.get(NodeId(event.node))
     return {
         "offset": offset,
         "at_utc": event.at_utc,

@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from starlette.requests import Request
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import body_of, caller_of_request, node_of, view_of
 from gpulayer.api.remote.replica_owner import AttemptDetails
@@ -87,14 +87,14 @@ def _as_submitted(state: ClusterState, spec: JobSpec, owner: str) -> Job:
 async def resources_fits(request: Request) -> FitsJson:
     """Count the replicas of a job that could start now, in total and by node. The job's `replicas` is ignored."""
     node, spec = node_of(request), parse_submit(body_of(request)).spec
-    require_pinned_node(node.state, spec)
+    require_pinned_node(node.cluster.state, spec)
     caller = caller_of_request(request)
-    job = _as_submitted(node.state, for_user(replace(spec, after=()), caller.user), caller.name)
+    job = _as_submitted(node.cluster.state, for_user(replace(spec, after=()), caller.user), caller.name)
     nodes: list[NodeRoom] = [
         {"node": name, "replicas": found, "refusal": None}
         if isinstance(found, int)
         else {"node": name, "replicas": 0, "refusal": _refusal(found)}
-        for name, found in node.planner.room(node.state, job, node.placeable()).items()
+        for name, found in node.planner.room(node.cluster.state, job, node.placeable.now()).items()
     ]
     most = TOGETHER_MAX if job.starts_together else REPLICAS_MAX
     return {"replicas": min(most, sum(each["replicas"] for each in nodes)), "nodes": nodes}
@@ -102,9 +102,9 @@ async def resources_fits(request: Request) -> FitsJson:
 
 def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
     """Return where the job would be placed now, without changing anything."""
-    state = node.state
+    state = node.cluster.state
     job = _as_submitted(state, spec, owner)
-    explained = node.planner.explain(state, replace(job, awaited=()), node.placeable())
+    explained = node.planner.explain(state, replace(job, awaited=()), node.placeable.now())
     refused = [
         verdict.refusal
         for each in explained
@@ -141,7 +141,7 @@ def dry_run(node: NodeFacade, spec: JobSpec, owner: str) -> DryRunJson:
             for each in explained
         ],
         "summary": said,
-        "warning": reason_to_json(node.planner.obstacle(node.observed_state, spec, owner)),
+        "warning": reason_to_json(node.planner.obstacle(node.cluster.observed_state, spec, owner)),
     }
 
 
@@ -152,7 +152,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     job, index = resolve_job_or_replica(current.state, request.path_params["job"])
     view = current.view(job, suggest_explain=False, also=job.waiting_replicas()[:1] if index is None else (index,))
     explained = {
-        each.replica: each for each in current.node.planner.explain(current.state, job, current.node.placeable())
+        each.replica: each for each in current.node.planner.explain(current.state, job, current.node.placeable.now())
     }
     chosen = [replica for replica in view.replicas if index in (None, replica.index)]
     placed = {
@@ -166,7 +166,7 @@ async def explain(request: Request, query: _Query) -> ExplanationJson:
     history = {attempt.replica.index: _history(each) for attempt, each in details.items()}
     then = {}
     for attempt in list(placed)[:REPLAYED_MAX] if query.then else ():
-        verdicts = await current.node.when_placed(attempt)
+        verdicts = await current.node.cluster.when_placed(attempt)
         then[attempt.replica.index] = None if verdicts is None else _refusals(verdicts)
     replicas: list[ExplainedReplica] = [
         {

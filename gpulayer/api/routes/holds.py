@@ -37,7 +37,7 @@ async def release(request: Request, body: HoldBody) -> HeldJson:
 
 async def _change(request: Request, index: int | None, *, held: bool) -> HeldJson:
     node = node_of(request)
-    job = resolve_job(node.state, request.path_params["job"])
+    job = resolve_job(node.cluster.state, request.path_params["job"])
     if index is not None:
         check_replica(job, index)
         indexes = [index]
@@ -46,5 +46,5 @@ async def _change(request: Request, index: int | None, *, held: bool) -> HeldJso
     elif not (indexes := [each.index for each in job.wanted if each.is_held]):
         raise Refused(f"no replica of {job.name} is held", hint=f"see gpulayer job status {job.name}")
     for each in indexes:
-        await node.propose(HoldReplica(job=job.id, replica=each, held=held))
+        await node.cluster.propose(HoldReplica(job=job.id, replica=each, held=held))
     return {"id": job.id, "name": job.name, "replicas": indexes}

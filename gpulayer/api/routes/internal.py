@@ -51,16 +51,16 @@ async def peer_attempts(request: Request) -> Json:
     node = node_of(request)
     with _read_from_peer():
         asked = [(_attempt(name), run) for name, run in _listed(request, JOB_REPLICAS_MAX)]
-        logs_of = {each: (node.log_dir(each), int(run)) for each, run in asked if run is not None}
+        logs_of = {each: (node.replicas.supervisor.log_dir(each), int(run)) for each, run in asked if run is not None}
     lines = await _in_thread(partial(last_outputs, logs_of)) if logs_of else {}
     found: Json = {}
     for each, _ in asked:
-        history = [[round(ago, 3), text] for ago, text in node.history(each)]
+        history = [[round(ago, 3), text] for ago, text in node.replicas.history(each)]
         found[str(each)] = {
-            "sandbox": str(node.sandbox(each)),
-            "sandbox_state": node.sandbox_state(each),
+            "sandbox": str(node.replicas.supervisor.sandbox_path(each)),
+            "sandbox_state": node.replicas.supervisor.sandbox_state(each),
             "history": history,
-            "check": status_to_json(node.check_status(each)),
+            "check": status_to_json(node.replicas.supervisor.check_status(each)),
             "lines": lines.get(each, []),
         }
     return found
@@ -70,7 +70,10 @@ async def peer_attempts(request: Request) -> Json:
 async def peer_kept_logs(request: Request) -> Json:
     """For `{"of": [attempt, …]}`, return the revision (or null) of each attempt whose log is on this node."""
     with _read_from_peer():
-        places = {name: node_of(request).log_dir(_attempt(name)) for name in _listed(request, JOB_REPLICAS_MAX)}
+        places = {
+            name: node_of(request).replicas.supervisor.log_dir(_attempt(name))
+            for name in _listed(request, JOB_REPLICAS_MAX)
+        }
     return {"kept": await _in_thread(partial(revisions_kept, places))}
 
 
@@ -78,7 +81,10 @@ async def peer_kept_logs(request: Request) -> Json:
 async def peer_logs(request: Request) -> Json:
     """For `{"of": [request, …]}`, return the next lines and position of each log, in order. RemoteLog is the caller."""
     with _read_from_peer():
-        asked = [_LogRequest(node_of(request).log_dir(_attempt(each["attempt"])), each) for each in _listed(request)]
+        asked = [
+            _LogRequest(node_of(request).replicas.supervisor.log_dir(_attempt(each["attempt"])), each)
+            for each in _listed(request)
+        ]
         share = max(1, len(asked))
         read = partial(_read_all, asked, BATCH_LINES // share + 1, BATCH_CHARS // share + 1)
     found = await _in_thread(read)

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
+from secrets import token_bytes
 from time import perf_counter
 from typing import Annotated, Literal, TypeAlias
 
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import Caller
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.ndjson import KEEPALIVE, Item, KeepaliveTimer, Stream
@@ -37,6 +38,7 @@ from gpulayer.core.cluster.commands import ParkJob, RestartReplicas, ScaleJob, S
 from gpulayer.core.views.hints import with_hint
 from gpulayer.core.views.job_status import JobView, ReplicaView
 from gpulayer.core.views.resolve import check_replica, resolve_job, resolve_job_or_replica
+from gpulayer.model import ids
 from gpulayer.model.batch import COMPLETIONS_MAX
 from gpulayer.model.cluster import Job
 from gpulayer.model.errors import InvalidRequest, Refused
@@ -153,18 +155,18 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
     check_options(request, asked.spec)
     # A replay must not depend on nodes and jobs that may be gone by now.
     spec = for_user(asked.spec, caller.user)
-    if query.dry_run or key not in node.state.answers:
-        spec = resolved(node.state, spec)
+    if query.dry_run or key not in node.cluster.state.answers:
+        spec = resolved(node.cluster.state, spec)
     if query.dry_run:
-        in_use = None if asked.name_is_derived else name_in_use(node.state, spec.name)
+        in_use = None if asked.name_is_derived else name_in_use(node.cluster.state, spec.name)
         if in_use is not None:
             raise Refused(in_use.message, hint=in_use.hint, code=in_use.code)
-        require_level(node, spec, node.state.feature_level)
+        require_level(node, spec, node.cluster.state.feature_level)
         require_secrets(node, caller.name, spec)
         return dry_run(node, spec, caller.name)
     await check_bundle(request, spec)
     command = SubmitJob(
-        job=node.new_job_id(),
+        job=new_job_id(),
         spec=spec,
         name_is_derived=asked.name_is_derived,
         idempotency_key=key,
@@ -175,17 +177,22 @@ async def submit(request: Request, query: _SubmitQuery) -> DryRunJson | Response
     return json_response(document, 200 if document["replayed"] else 201, {"Location": f"/v1/jobs/{document['id']}"})
 
 
+def new_job_id() -> JobId:
+    return ids.job_id(token_bytes(8))
+
+
 async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
     """Commit a new job, once its bundle is stored safely."""
-    if node.state.feature_level < level_of("SubmitJob.owner"):
+    if node.cluster.state.feature_level < level_of("SubmitJob.owner"):
         command = replace(command, owner="")
-    if command.idempotency_key not in node.state.answers:
+    if command.idempotency_key not in node.cluster.state.answers:
         require_secrets(node, command.owner, command.spec)
     if command.spec.bundle is not None:
-        require_level(node, command.spec, node.state.feature_level)
+        require_level(node, command.spec, node.cluster.state.feature_level)
         await require_stored(node, command.spec.bundle)
-    accepted = await node.propose(command)
-    job = node.state.jobs.get(accepted.job)
+    accepted = await node.cluster.propose(command)
+    assert accepted.job is not None
+    job = node.cluster.state.jobs.get(accepted.job)
     return {
         "id": accepted.job,
         "name": accepted.name,
@@ -198,7 +205,7 @@ async def commit_job(node: NodeFacade, command: SubmitJob) -> SubmittedJson:
 
 def warning_of(node: NodeFacade, spec: JobSpec, name: str, owner: str) -> ReasonJson | None:
     """Return the reason why the job can never be placed without a user's action, if there is one."""
-    reason = node.planner.obstacle(node.observed_state, spec, owner)
+    reason = node.planner.obstacle(node.cluster.observed_state, spec, owner)
     return reason_to_json(with_hint(reason, name) if reason is not None else None)
 
 
@@ -253,7 +260,7 @@ async def job_status(request: Request, query: _StatusQuery) -> JobStatusJson:
 )
 async def watch(request: Request) -> Response:
     """Stream a job's status now and after every change, until the job has ended."""
-    job = resolve_job(node_of(request).state, request.path_params["job"])
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     return Stream(request, _statuses(views_of(request), job.id, caller_of_request(request)), of_leader=True)
 
 
@@ -275,7 +282,7 @@ async def _statuses(views: ViewFactory, job_id: JobId, caller: Caller) -> AsyncI
         if job.outcome is not None:
             return
         await trio.sleep(max(took_seconds * PAUSE_FACTOR, ARRAY_PAUSE_SECONDS if job.tasks else 0))
-        if await keepalive.is_due_after(partial(views.node.wait_for_change, current.version)):
+        if await keepalive.is_due_after(partial(views.node.changes.wait, current.version)):
             yield KEEPALIVE
 
 
@@ -315,7 +322,7 @@ async def _status(
             view, replicas=tuple(replace(each, check=latest.get(each.index, each.check)) for each in view.replicas)
         ),
         job.spec,
-        autoscaling=autoscaling_to_json(job, current.node.load_of(job.id)),
+        autoscaling=autoscaling_to_json(job, current.node.metrics.load_of(job.id)),
         sandboxes={attempt.replica.index: path for attempt, path in sandboxes.items() if path is not None},
         sandbox_states={attempt.replica.index: each.sandbox_state for attempt, each in details.items()},
         last_lines={each.replica.index: list(details[each].lines) or _missing(details[each]) for each in wanted},
@@ -342,7 +349,7 @@ def _shows_lines(replica: ReplicaView) -> bool:
 @operation("GET", "/v1/jobs/{job}/spec", role="submit", users="own", served_by="log_replica", errors=(404,))
 async def spec(request: Request) -> SpecificationInForce:
     """Return a job's current specification. Its environment may contain secrets."""
-    job = resolve_job(node_of(request).state, request.path_params["job"])
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     return spec_to_json(job.spec) | {"revision": job.revision}
 
 
@@ -350,10 +357,10 @@ async def spec(request: Request) -> SpecificationInForce:
 async def cancel(request: Request) -> CancelledJson:
     """Stop all replicas of a job permanently."""
     node = node_of(request)
-    job = resolve_job(node.state, request.path_params["job"])
+    job = resolve_job(node.cluster.state, request.path_params["job"])
     text = f"cancelled by {caller_of_request(request).name or 'a user'}"
-    await node.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text=text)))
-    now = node.state.jobs.get(job.id, job)
+    await node.cluster.propose(StopJob(job=job.id, reason=Reason(code="cancelled", text=text)))
+    now = node.cluster.state.jobs.get(job.id, job)
     state = view_of(request).view(now).state if now.outcome is None else now.outcome.result
     return {"id": job.id, "name": job.name, "state": state}
 
@@ -363,7 +370,7 @@ async def restart(request: Request, body: RestartBody) -> RestartedJson:
     """Restart replicas of a service on their current nodes."""
     node = node_of(request)
     listed = None if body.replicas is None else tuple(sorted(set(body.replicas)))
-    job, index = resolve_job_or_replica(node.state, request.path_params["job"])
+    job, index = resolve_job_or_replica(node.cluster.state, request.path_params["job"])
     if index is not None and listed is not None and listed != (index,):
         raise InvalidRequest(
             f"replicas: {shown(list(listed))} conflicts with {job.name}.{index}", hint="remove one of them"
@@ -383,7 +390,7 @@ async def restart(request: Request, body: RestartBody) -> RestartedJson:
             "; ".join(list(away.values())[:5]),
             hint="replicas of a lost node are placed again automatically; see gpulayer node list",
         )
-    accepted = await node.propose(RestartReplicas(job=job.id, replicas=here))
+    accepted = await node.cluster.propose(RestartReplicas(job=job.id, replicas=here))
     document: RestartedJson = {"id": job.id, "name": job.name, "replicas": list(here)}
     if skipped := [*accepted.skipped, *away.values()]:
         document["skipped"] = skipped
@@ -406,7 +413,7 @@ async def scale(request: Request, body: ScaleBody) -> ScaledJson:
     idle = [view.index for view in doubted if view.index not in busy]
     # A replica that is too busy for its check may still be serving, so name only as many as have to go.
     not_ready = (*idle, *busy[: max(0, job.size - replicas - len(idle))])
-    accepted = await node.propose(
+    accepted = await node.cluster.propose(
         ScaleJob(job=job.id, replicas=replicas, not_ready=not_ready, keeps_ranks=job.starts_together)
         if replicas
         else ParkJob(job=job.id)
@@ -427,22 +434,22 @@ async def stop(request: Request, body: StopBody) -> StoppedJson:
     """Stop one replica of a service, and replace it or shrink the service. Or cancel one task of an array."""
     node = node_of(request)
     index, shrinks = body.replica, body.shrink
-    job = resolve_job(node.state, request.path_params["job"])
+    job = resolve_job(node.cluster.state, request.path_params["job"])
     if shrinks and job.spec.on_worker_loss == "service" and any(replica.index > index for replica in job.wanted):
         raise Refused(
             f"the replicas of {job.name} start together (on-worker-loss service) and may use $GPULAYER_REPLICA "
             f"as their rank, so removing replica {index} would leave a gap",
             hint=f"gpulayer job scale {job.name} {job.spec.replicas - 1} removes the last replica",
         )
-    await node.propose(StopReplica(job=job.id, replica=index, shrinks=shrinks))
-    now = node.state.jobs.get(job.id, job)
+    await node.cluster.propose(StopReplica(job=job.id, replica=index, shrinks=shrinks))
+    now = node.cluster.state.jobs.get(job.id, job)
     return {"id": job.id, "name": job.name, "replicas": now.spec.replicas, "stopped": [index]}
 
 
 def _why_away(node: NodeFacade, job: Job, index: int) -> str:
     """Return why the replica's node cannot start a new run now, or an empty string if it can."""
     assignment = job.replica(index).assignment
-    seen = node.table().nodes.get(assignment.node) if assignment is not None else None
+    seen = node.peers.table().nodes.get(assignment.node) if assignment is not None else None
     if seen is None or seen.state in ("alive", "suspect"):
         return ""
     return f"{job.name}.{index} is on {seen.name}, which is {seen.state}: {seen.reason}"

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.caller import ACTOR
 from gpulayer.api.http.ndjson import KEEPALIVE, KEEPALIVE_SECONDS, Item, Stream
 from gpulayer.api.http.operations import Content, operation
@@ -68,13 +68,13 @@ async def leave(request: Request, body: LeaveBody) -> Response:
     """Take this node out of the cluster and end its daemon."""
     node = node_of(request)
     stop_all = body.stop_all
-    if node.removal_notice:
-        if node.running_here and not stop_all:
+    if node.lifecycle.removal_notice:
+        if node.replicas.running and not stop_all:
             raise Refused(
-                f"{node.removal_notice}; {counted(node.running_here, 'replica')} still running here",
+                f"{node.lifecycle.removal_notice}; {counted(node.replicas.running, 'replica')} still running here",
                 hint="gpulayer leave --stop-all stops them and the daemon; replicas on other nodes are not affected",
             )
-        node.end_all_here()
+        node.lifecycle.end_all_here()
         return _then_left(request, _leave_as_removed(node))
     deadline = trio.current_time() + WITHOUT_LEADER_SECONDS_MAX
     while _has_others(node):
@@ -83,13 +83,13 @@ async def leave(request: Request, body: LeaveBody) -> Response:
             first = await _step(node, stop_all)
         except Unreachable as error:
             # The leader may have died, left as the last other node, or transferred leadership to this node.
-            is_leaderless = error.code == "no_leader" and not node.leads  # even after waiting for an election
+            is_leaderless = error.code == "no_leader" and not node.cluster.leads  # even after waiting for an election
             if _has_others(node) and (is_leaderless or trio.current_time() > deadline):
                 raise
             await trio.sleep(WAIT_SECONDS)
         else:
             return _then_left(request, _leave_others(node, stop_all, first))
-    live = _live(node.state)
+    live = _live(node.cluster.state)
     _check_may_stop(live, stop_all)
     await _stop(node, live)
     return _then_left(request, _leave_alone(node))
@@ -104,12 +104,12 @@ def _then_left(request: Request, steps: AsyncGenerator[Sequence[Item]]) -> Strea
         async with aclosing(steps):
             async for items in steps:
                 yield items
-        warning, has_left = node.note_left(), True
+        warning, has_left = node.lifecycle.note_left(), True
         yield [Item.of({"state": "left", **({"warning": warning} if warning else {})})]
 
     async def end() -> None:
         if has_left:
-            await node.leave()
+            await node.lifecycle.leave()
 
     # Ending the daemon earlier would cut the stream before its last line.
     return Stream(request, told(), afterwards=end)
@@ -119,24 +119,24 @@ async def _leave_alone(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
     """Stop all jobs of a single-node cluster, including those that are submitted meanwhile."""
     progress = _Progress()
     while True:
-        seen = node.version_of_view
-        live = _live(node.state)
+        seen = node.changes.version
+        live = _live(node.cluster.state)
         await _stop(node, live)
-        if not _live(node.state):
+        if not _live(node.cluster.state):
             break
         yield progress.items(sum(replica.assignment is not None for job in live for replica in job.replicas))
         with trio.move_on_after(KEEPALIVE_SECONDS):
-            await node.wait_for_change(seen)
+            await node.changes.wait(seen)
 
 
 async def _leave_as_removed(node: NodeFacade) -> AsyncGenerator[Sequence[Item]]:
     """Wait for the local replicas of a node that the cluster has already removed."""
     progress = _Progress()
-    while left := node.running_here:
-        seen = node.version_of_view
+    while left := node.replicas.running:
+        seen = node.changes.version
         yield progress.items(left)
         with trio.move_on_after(WAIT_SECONDS):
-            await node.wait_for_change(seen)
+            await node.changes.wait(seen)
 
 
 async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncGenerator[Sequence[Item]]:
@@ -145,7 +145,7 @@ async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncG
     while step["state"] != "left":
         yield progress.items(step["left"])
         if not _has_others(node):
-            _check_may_stop(_live(node.state), stop_all)
+            _check_may_stop(_live(node.cluster.state), stop_all)
             async for items in _leave_alone(node):
                 yield items
             return
@@ -159,9 +159,9 @@ async def _leave_others(node: NodeFacade, stop_all: bool, first: Json) -> AsyncG
 
 def _has_others(node: NodeFacade) -> bool:
     """Return whether the cluster has another member."""
-    if node.leads:
-        return bool(node.state.nodes.keys() - {node.node_id})
-    return any(not each.is_self and each.state != "left" for each in node.table().nodes.values())
+    if node.cluster.leads:
+        return bool(node.cluster.state.nodes.keys() - {node.node_id})
+    return any(not each.is_self and each.state != "left" for each in node.peers.table().nodes.values())
 
 
 async def _step(node: NodeFacade, stop_all: bool) -> Json:
@@ -169,12 +169,12 @@ async def _step(node: NodeFacade, stop_all: bool) -> Json:
 
     If all nodes leave at once, the last leader has no successor and waits until the others have gone.
     """
-    if node.leads:
-        live = _live_on(node.state, node.node_id)
-        _check_may_stop(live, stop_all, node.state.nodes[node.node_id])
+    if node.cluster.leads:
+        live = _live_on(node.cluster.state, node.node_id)
+        _check_may_stop(live, stop_all, node.cluster.state.nodes[node.node_id])
         if not await _transfer_leadership(node):
             with trio.move_on_after(WAIT_SECONDS):
-                await node.wait_for_change(node.version_of_view)
+                await node.changes.wait(node.changes.version)
             return {"state": "stopping", "left": len(live)}
     return await _ask(node, stop_all)
 
@@ -184,7 +184,7 @@ async def _transfer_leadership(node: NodeFacade) -> bool:
     if not _others_stay(node):
         return False
     try:
-        await node.hand_over()
+        await node.lifecycle.hand_over()
     except Refused:
         await trio.sleep(WAIT_SECONDS)  # the possible successors may be about to announce that they leave
         if _others_stay(node):
@@ -194,7 +194,7 @@ async def _transfer_leadership(node: NodeFacade) -> bool:
 
 
 def _others_stay(node: NodeFacade) -> bool:
-    return bool(node.state.nodes.keys() - {node.node_id, *node.leaving()})
+    return bool(node.cluster.state.nodes.keys() - {node.node_id, *node.placeable.leaving()})
 
 
 async def _ask(node: NodeFacade, stop_all: bool) -> Json:
@@ -210,22 +210,22 @@ async def peer_leave(request: Request, body: _StepBody) -> Json:
     """Perform one step of a node's departure on the leader, and return how many of its replicas remain."""
     node = node_of(request)
     leaving, stop_all = NodeId(body.node), body.stop_all
-    if leaving not in node.state.nodes:
+    if leaving not in node.cluster.state.nodes:
         return {"state": "left", "left": 0}
-    known = node.state.nodes[leaving]
-    _check_may_stop(_live_on(node.state, leaving), stop_all, known)
-    node.keep_empty(leaving, KEPT_EMPTY_SECONDS)
+    known = node.cluster.state.nodes[leaving]
+    _check_may_stop(_live_on(node.cluster.state, leaving), stop_all, known)
+    node.placeable.keep_empty(leaving, KEPT_EMPTY_SECONDS)
     with trio.move_on_after(WAIT_SECONDS):
-        while node.state.assignments(leaving) or node.has_vote(leaving):
-            seen, live = node.version_of_view, _live_on(node.state, leaving)
+        while node.cluster.state.assignments(leaving) or node.cluster.has_vote(leaving):
+            seen, live = node.changes.version, _live_on(node.cluster.state, leaving)
             _check_may_stop(live, stop_all, known)  # a plan may have been in flight
             await _stop(node, live)
-            await node.wait_for_change(seen)
-    left = len(node.state.assignments(leaving))
-    if not left and not node.has_vote(leaving):
+            await node.changes.wait(seen)
+    left = len(node.cluster.state.assignments(leaving))
+    if not left and not node.cluster.has_vote(leaving):
         # Another node has taken over its vote, so departed nodes never count towards the quorum.
         with suppress(NotFound):
-            await node.propose(RemoveNode(node=leaving))
+            await node.cluster.propose(RemoveNode(node=leaving))
         return {"state": "left", "left": 0}
     return {"state": "stopping", "left": left}
 
@@ -276,7 +276,7 @@ async def _stop(node: NodeFacade, live: list[Job]) -> None:
     for job in live:
         if job.stopping is None:
             with suppress(Refused, NotFound):  # it ended meanwhile
-                await node.propose(StopJob(job=job.id, reason=_LEAVING))
+                await node.cluster.propose(StopJob(job=job.id, reason=_LEAVING))
 
 
 def _live(state: ClusterState) -> list[Job]:

@@ -22,7 +22,7 @@ async def healthz(request: Request) -> Response:
 )
 async def readyz(request: Request) -> Response:
     """Check that the node is ready."""
-    reason = node_of(request).not_ready
+    reason = node_of(request).lifecycle.not_ready
     if reason:
         return PlainTextResponse(reason + "\n", status_code=503, headers={"Retry-After": "1"})
     return PlainTextResponse("ready\n")

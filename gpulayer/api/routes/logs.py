@@ -3,6 +3,7 @@
 This works without a leader too, for the jobs that this node knows from its log replica or from gossip.
 """
 
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.ndjson import (
     KEEPALIVE,
     Follow,
@@ -117,13 +118,13 @@ class _Selection(Struct, frozen=True, kw_only=True):
 async def logs(request: Request, query: _Query) -> Response:
     """Stream the output of a job's replicas, merged by time."""
     node = node_of(request)
-    if not node.has_log and caller_of_request(request).user is not None:
-        message = f"cannot check who owns the job, because {why_no_leader(node.table())}"
+    if not node.cluster.has_log and caller_of_request(request).user is not None:
+        message = f"cannot check who owns the job, because {why_no_leader(node.peers.table())}"
         raise NoLeader(message, hint="try again, or use --url with a node that is a voter")
     job, index = resolve_job_or_replica(_state(node), request.path_params["job"], also_past=True)
     asked = _asked(request, query, job, index)
     # Copy the statuses, because the trio thread changes them while other threads read.
-    statuses = dict(node.statuses())
+    statuses = dict(node.peers.statuses())
     if asked.previous:
         asked = replace(asked, running=_running(job, asked.replicas, statuses))
     owners = views_of(request).owners
@@ -133,7 +134,7 @@ async def logs(request: Request, query: _Query) -> Response:
 
 
 def _state(node: NodeFacade) -> ClusterState:
-    return node.state if node.has_log else as_cluster_state(known_jobs(node.table()))
+    return node.cluster.state if node.cluster.has_log else as_cluster_state(known_jobs(node.peers.table()))
 
 
 def _asked(request: Request, query: _Query, job: Job, index: int | None) -> _Selection:
@@ -248,7 +249,7 @@ async def _find(
         wanted.setdefault(owner, []).append(each)
     if others:
         # The replicated state does not record where earlier attempts ran, so every node is asked.
-        seen = [each.id for each in node.table().nodes.values() if each.state in ("alive", "suspect")]
+        seen = [each.id for each in node.peers.table().nodes.values() if each.state in ("alive", "suspect")]
         for owner in {node.node_id, *sorted(seen)[:NODES_ASKED_MAX]}:
             wanted.setdefault(owner, []).extend(others)
     kept, responded = await owners.kept(wanted)
@@ -258,11 +259,11 @@ async def _find(
         copy = job.replica(each.replica.index).copy(each.attempt)
         owner = where[each] if each in where else kept[each].node
         revision = copy.revision if copy is not None else kept[each].revision if each in kept else None
-        log = node.log_dir(each) if owner == node.node_id else RemoteLog(each, owner)
+        log = node.replicas.supervisor.log_dir(each) if owner == node.node_id else RemoteLog(each, owner)
         if each not in kept and owner in responded and copy is None and _has_run(job.replica(each.replica.index)):
             log = RemoteLog(each, owner)
             why = f"its sandbox on {owners.name_of(owner)} was pruned or deleted"
-            log.missing("pruned", f"the output of {job.name}.{each.replica.index} is gone: {why}", node.now_utc())
+            log.missing("pruned", f"the output of {job.name}.{each.replica.index} is gone: {why}", time.time())
         found.append(
             SelectedLog(
                 replica=each.replica.index,
@@ -349,7 +350,7 @@ async def _lines(
             return
         interval, keepalive = POLL_SECONDS_LEAST, KeepaliveTimer()
         while True:
-            version = node.version_of_view
+            version = node.changes.version
             asked = _with_added(node, asked)
             # Check before reading, so that everything that the job wrote before it ended is read.
             is_last = not asked.follow or _is_over(node, asked, reader.merge.copies)
@@ -376,7 +377,7 @@ async def _lines(
                     yield _items(rest)
                 return
             await trio.sleep(PAUSE_SECONDS + PAUSE_SECONDS_PER_REPLICA * len(asked.replicas))
-            if await keepalive.is_due_after(partial(node.wait_for_change, version), interval):
+            if await keepalive.is_due_after(partial(node.changes.wait, version), interval):
                 yield KEEPALIVE
             interval = min(POLL_SECONDS_MOST, interval * 1.5)
     finally:
@@ -454,7 +455,7 @@ def _has_ended(node: NodeFacade, job: Job, index: int, run: int | None, copies: 
     attempts = [attempt for at, attempt in copies if at == index]
     if run is None or not attempts:
         return False
-    statuses = {each: node.statuses().get(AttemptId(ReplicaId(job.id, index), each)) for each in attempts}
+    statuses = {each: node.peers.statuses().get(AttemptId(ReplicaId(job.id, index), each)) for each in attempts}
     return all(
         replica.copy(attempt) is None or (status is not None and status.run > run)
         for attempt, status in statuses.items()

@@ -6,7 +6,7 @@ import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, node_of, view_of
 from gpulayer.core.cluster.commands import BlockNode, CordonNode, DrainNode, RemoveNode, UnblockNode, UncordonNode
@@ -52,7 +52,7 @@ class RemovalBody(Struct, frozen=True):
 
 
 def _named(node: NodeFacade, request: Request) -> NodeId:
-    names = {known.id: known.name for known in node.state.nodes.values()}
+    names = {known.id: known.name for known in node.cluster.state.nodes.values()}
     return resolve_node(names, request.path_params["node"])
 
 
@@ -60,7 +60,7 @@ def _named(node: NodeFacade, request: Request) -> NodeId:
 async def cordon(request: Request) -> NodeCareJson:
     """Stop placing new replicas on a node."""
     node, named = _resolve(request)
-    await node.propose(CordonNode(node=named))
+    await node.cluster.propose(CordonNode(node=named))
     return _document(view_of(request), named)
 
 
@@ -68,7 +68,7 @@ async def cordon(request: Request) -> NodeCareJson:
 async def uncordon(request: Request) -> NodeCareJson:
     """Allow placement on a node again, and end its drain."""
     node, named = _resolve(request)
-    await node.propose(UncordonNode(node=named))
+    await node.cluster.propose(UncordonNode(node=named))
     return _document(view_of(request), named)
 
 
@@ -82,8 +82,8 @@ async def block(request: Request, body: BlockBody) -> NodeCareJson:
     is_replica = "." in text and text.rpartition(".")[2].isdecimal()  # otherwise a dot belongs to a host name
     named, told = _node_of_replica(current, text) if is_replica else (_named(current.node, request), "")
     gpu = resolve_gpu(current.state.nodes[named], gpu) if gpu else ""
-    until_utc = current.node.cluster_time_utc() + seconds
-    await current.node.propose(
+    until_utc = current.node.cluster.time_utc() + seconds
+    await current.node.cluster.propose(
         BlockNode(node=named, gpu=gpu, until_utc=until_utc, reason=(reason or told)[:BLOCK_REASON_CHARS_MAX])
     )
     return _document(view_of(request), named, gpu)
@@ -105,8 +105,8 @@ def _node_of_replica(current: ClusterView, text: str) -> tuple[NodeId, str]:
 async def unblock(request: Request, body: UnblockBody) -> NodeCareJson:
     """End a block early."""
     node, named = _resolve(request)
-    gpu = resolve_gpu(node.state.nodes[named], body.gpu) if body.gpu else ""
-    await node.propose(UnblockNode(node=named, gpu=gpu))
+    gpu = resolve_gpu(node.cluster.state.nodes[named], body.gpu) if body.gpu else ""
+    await node.cluster.propose(UnblockNode(node=named, gpu=gpu))
     return _document(view_of(request), named, gpu)
 
 
@@ -114,8 +114,8 @@ async def unblock(request: Request, body: UnblockBody) -> NodeCareJson:
 async def drain(request: Request, body: DrainBody) -> NodeCareJson:
     """Cordon a node and move its services, starting each elsewhere before stopping it."""
     node, named = _resolve(request)
-    by_utc = node.cluster_time_utc() + body.deadline_seconds if body.deadline_seconds is not None else None
-    await node.propose(DrainNode(node=named, by_utc=by_utc))
+    by_utc = node.cluster.time_utc() + body.deadline_seconds if body.deadline_seconds is not None else None
+    await node.cluster.propose(DrainNode(node=named, by_utc=by_utc))
     return _document(view_of(request), named)
 
 
@@ -131,10 +131,10 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
     """Remove a node that is permanently gone."""
     node, named = _resolve(request)
     is_abandoned = body.abandon_replicas
-    name = node.state.nodes[named].name
+    name = node.cluster.state.nodes[named].name
     seen = _away(node, named, name)
-    what = _may_run_on(node.table(), seen) if seen is not None else ""
-    if what and not is_abandoned and await node.host_answers(named):
+    what = _may_run_on(node.peers.table(), seen) if seen is not None else ""
+    if what and not is_abandoned and await node.peers.host_answers(named):
         raise Refused(
             f"the daemon on {name} is down but its host is up: {what}, and nothing could stop them after a removal",
             hint=(
@@ -142,30 +142,30 @@ async def remove_node(request: Request, body: RemovalBody) -> RemovedJson:
                 f"reinstalled and runs none of these replicas: gpulayer node remove {name} --abandon-replicas"
             ),
         )
-    node.keep_empty(named, VOTE_SECONDS)
+    node.placeable.keep_empty(named, VOTE_SECONDS)
     with trio.move_on_after(VOTE_SECONDS):
-        while node.has_vote(named):
-            await node.wait_for_change(node.version_of_view)
-    if node.has_vote(named):
+        while node.cluster.has_vote(named):
+            await node.changes.wait(node.changes.version)
+    if node.cluster.has_vote(named):
         raise Refused(
             f"{name} is a voter, and no other node took over its vote within {VOTE_SECONDS:g}s",
             hint="gpulayer cluster status shows the voters and their state",
         )
     seen = _away(node, named, name)  # check again after the wait
-    if is_abandoned and (held := node.state.assignments(named)):
+    if is_abandoned and (held := node.cluster.state.assignments(named)):
         outcomes = recorded_outcomes(seen.replicas) if seen is not None else {}
         why = Reason(code="node_lost", text=f"{name} was removed, and its replicas were abandoned")
-        reports, lost = loss_commands(node.state.nodes[named], held, outcomes, why)
+        reports, lost = loss_commands(node.cluster.state.nodes[named], held, outcomes, why)
         for report in reports:
-            await node.propose(report)
-        await node.propose(lost)
-    await node.propose(RemoveNode(node=named))
+            await node.cluster.propose(report)
+        await node.cluster.propose(lost)
+    await node.cluster.propose(RemoveNode(node=named))
     return {"name": name, "id": named}
 
 
 def _away(node: NodeFacade, named: NodeId, name: str) -> NodeView | None:
     """Return the node's entry in the node table. Raises Refused if the node is up."""
-    seen = node.table().nodes.get(named)
+    seen = node.peers.table().nodes.get(named)
     if named == node.node_id or (seen is not None and seen.state in ("alive", "suspect")):
         raise Refused(f"{name} is up", hint=f"run gpulayer leave on {name} to take it out of the cluster")
     return seen

@@ -9,7 +9,7 @@ from msgspec import Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.ndjson import Follow, Item, Stream
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import ViewFactory, views_of
@@ -41,7 +41,7 @@ class _SharedOverview:
 
     async def latest(self, views: ViewFactory, *, may_lag: bool) -> OverviewJson:
         async with self._lock:
-            now, has_changed = trio.current_time(), views.node.version_of_view != self._version
+            now, has_changed = trio.current_time(), views.node.changes.version != self._version
             is_paused = may_lag and now < self._pause_until
             if self._latest is None or now >= self._expires_at or (has_changed and not is_paused):
                 began, current = thread_time(), views.now()
@@ -60,7 +60,7 @@ class _SharedOverview:
             version, pause_until = self._version, self._pause_until
             with trio.move_on_at(self._expires_at):
                 await trio.sleep_until(pause_until)
-                await node.wait_for_change(version)
+                await node.changes.wait(version)
 
     def encoded(self, sent: OverviewJson | None, latest: OverviewJson) -> Item:
         """Encode what a reader lacks. A reader that fell behind gets one document, however much it missed."""
@@ -104,5 +104,5 @@ async def _documents(views: ViewFactory, *, follow: bool) -> AsyncIterator[Seque
             return
         sent = latest
         await shared.wait_until_outdated(node, sent)
-        if not node.leads and node.table().leader not in (None, node.node_id):
+        if not node.cluster.leads and node.peers.table().leader not in (None, node.node_id):
             raise NoLeader("another node is the leader now", hint="reconnect")

@@ -37,9 +37,9 @@ async def prometheus_targets(request: Request, query: _Query) -> TargetGroups:
     views = views_of(request)
     await wait_for_first_records(views)
     node, groups = views.node, []
-    for seen in sorted(node.table().nodes.values(), key=lambda seen: seen.name):
+    for seen in sorted(node.peers.table().nodes.values(), key=lambda seen: seen.name):
         if seen.state != "left" and seen.is_member:
-            labels = {"cluster": node.state.cluster_id, "node": seen.name}
+            labels = {"cluster": node.cluster.state.cluster_id, "node": seen.name}
             is_replicas = query.targets == "replicas"
             groups += _replicas(seen, labels) if is_replicas else _node(seen, labels, node.bind_address)
     return groups

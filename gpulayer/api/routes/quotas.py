@@ -34,7 +34,7 @@ def quota_of(state: ClusterState, owner: str) -> float | None:
 @operation("GET", "/v1/quotas", role="read", users="all")
 async def quotas(request: Request) -> QuotasJson:
     """List the owners who have a quota or hold GPUs."""
-    state = node_of(request).state
+    state = node_of(request).cluster.state
     held = held_by_owner(state)
     return {"quotas": [_document(state, owner, held) for owner in sorted({*state.quotas, *+held} - {""})]}
 
@@ -43,14 +43,14 @@ async def quotas(request: Request) -> QuotasJson:
 async def set_quota(request: Request, body: QuotaRequestBody) -> QuotaJson:
     """Limit the GPUs that an owner's jobs hold together. Further work waits, and nothing that runs is stopped."""
     node, owner = node_of(request), _owner(request)
-    await node.propose(SetQuota(owner=owner, gpus_milli=round(body.max_gpus * MILLI)))
-    return _document(node.state, owner, held_by_owner(node.state))
+    await node.cluster.propose(SetQuota(owner=owner, gpus_milli=round(body.max_gpus * MILLI)))
+    return _document(node.cluster.state, owner, held_by_owner(node.cluster.state))
 
 
 @operation("DELETE", "/v1/quotas/{owner}", role="admin", responses={204: Content()}, errors=(404, 409, 507))
 async def remove_quota(request: Request) -> Response:
     """Remove an owner's quota."""
-    await node_of(request).propose(SetQuota(owner=_owner(request), gpus_milli=None))
+    await node_of(request).cluster.propose(SetQuota(owner=_owner(request), gpus_milli=None))
     return Response(status_code=204)
 
 

@@ -4,6 +4,7 @@ A node refuses to recover while there is a leader, or while a reachable node has
 """
 
 import json
+import time
 from typing import Annotated
 
 import trio
@@ -11,7 +12,8 @@ from msgspec import Struct
 from starlette.requests import Request
 
 from gpulayer import __version__
-from gpulayer.api.http.backend import LogStatus, NodeFacade
+from gpulayer.api.components.cluster import LogStatus
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
 from gpulayer.api.http.to_leader import ask_node
@@ -48,12 +50,12 @@ async def recover(request: Request, body: RecoverBody) -> RecoveredJson:
     Without `confirmed`, only report what would be lost.
     """
     node = node_of(request)
-    log = node.log_status()
+    log = node.cluster.log_status()
     others = await _others(node)
     # A real leader has every committed entry. One with a shorter log was rolled back, perhaps to a VM snapshot.
     own_last = (log.last_term, log.last_index) if log is not None else (0, 0)
     leading = (each.name for each in others if each.leads and each.last >= own_last)
-    leader = node.node_name if node.leads else next(leading, None)
+    leader = node.node_name if node.cluster.leads else next(leading, None)
     if leader is not None:
         raise Refused(f"{leader} is the leader, so there is nothing to recover", hint="see gpulayer cluster status")
     if log is None or not log.last_index:
@@ -63,13 +65,13 @@ async def recover(request: Request, body: RecoverBody) -> RecoveredJson:
             hint=f"run it on {with_log}" if with_log else "run it on a voter or a standby",
         )
     _refuse_if_shorter(node, log, others)
-    last_change_utc = node.state.time_utc
+    last_change_utc = node.cluster.state.time_utc
     if body.confirmed:
-        await node.recover()
+        await node.cluster.recover()
         with trio.move_on_after(LEADS_SECONDS_MAX):
-            while not node.leads:
-                await node.wait_for_change(node.version_of_view)
-        if not node.leads:
+            while not node.cluster.leads:
+                await node.changes.wait(node.changes.version)
+        if not node.cluster.leads:
             raise Unreachable(
                 f"{node.node_name} is now the only voter, but has not become leader after {LEADS_SECONDS_MAX:g}s",
                 hint="see gpulayer cluster status and the daemon's log",
@@ -82,7 +84,7 @@ async def recover(request: Request, body: RecoverBody) -> RecoveredJson:
         "missing": {each.name: each.why for each in others if each.why},
         "giving_up": [each.name for each in others if not each.why and each.last > (0, 0)],
         "is_recovered": body.confirmed,
-        "generation": node.state.generation,
+        "generation": node.cluster.state.generation,
     }
 
 
@@ -98,7 +100,7 @@ def _refuse_if_shorter(node: NodeFacade, log: LogStatus, others: list[_PeerLog])
 
 async def _others(node: NodeFacade) -> list[_PeerLog]:
     """Query every node that is a voter or standby according to this node's log or to its own record."""
-    state, table = node.state, node.table()
+    state, table = node.cluster.state, node.peers.table()
     asked = state.voters | state.outgoing | state.standbys
     asked |= {seen.id for seen in table.nodes.values() if seen.is_voter}
     found: list[_PeerLog] = []
@@ -109,7 +111,7 @@ async def _others(node: NodeFacade) -> list[_PeerLog]:
         head = RequestHead(method="GET", path=cluster.PATH, query="", headers=(), role="node", body=b"")
         try:
             with trio.fail_after(ASKED_SECONDS_MAX):
-                told = json.loads(await ask_node(node, id, head))
+                told = json.loads(await ask_node(node.peers, id, head))
             log = told["log"] or {"last_term": 0, "last_index": 0}
             last = int(log["last_term"]), int(log["last_index"])
             found.append(_PeerLog(name=name, last=last, leads=told["leader"] is not None and told["leader"] == name))
@@ -131,6 +133,6 @@ async def _others(node: NodeFacade) -> list[_PeerLog]:
 async def backup(request: Request) -> BackupJson:
     """Return the replicated state, including its secrets, to restore a cluster that has lost every node."""
     node = node_of(request)
-    await node.read()
-    state, now = node.state, node.now_utc()
+    await node.cluster.read()
+    state, now = node.cluster.state, time.time()
     return await trio.to_thread.run_sync(lambda: backup_of(state, made_at_utc=now, version=__version__))

@@ -6,7 +6,7 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, node_of
@@ -42,7 +42,7 @@ class _ListQuery(_OwnerQuery, frozen=True):
 @operation("GET", "/v1/secrets", role="submit", users="all")
 async def list_secrets(request: Request, query: _ListQuery) -> SecretsJson:
     """List the caller's secrets, without their values."""
-    state = node_of(request).state
+    state = node_of(request).cluster.state
     owners = [_owner(request, query.owner)]
     if query.all and query.owner is None:
         _require_admin(request)
@@ -59,10 +59,10 @@ async def set_secret(request: Request, body: SecretValueBody) -> SecretJson:
     """Create a secret of the caller, or give it a new value. Existing jobs keep the value that they have."""
     node, owner = node_of(request), caller_of_request(request).name
     name = checked_secret_name(request.path_params["secret"])
-    await node.propose(SetSecret(owner=owner, name=name, value=node.seal(checked_value(body.value))))
-    if (secret := node.state.secrets.get(owner, {}).get(name)) is None:
+    await node.cluster.propose(SetSecret(owner=owner, name=name, value=node.cluster.seal(checked_value(body.value))))
+    if (secret := node.cluster.state.secrets.get(owner, {}).get(name)) is None:
         raise Refused(f"secret {name} was set, but another request has removed it", hint="set it again")
-    return _described(owner, name, secret, uses(node.state, owner).get(name, []))
+    return _described(owner, name, secret, uses(node.cluster.state, owner).get(name, []))
 
 
 @operation(
@@ -71,15 +71,15 @@ async def set_secret(request: Request, body: SecretValueBody) -> SecretJson:
 async def remove_secret(request: Request, query: _OwnerQuery) -> Response:
     """Remove a secret that no live job uses."""
     name = checked_secret_name(request.path_params["secret"])
-    await node_of(request).propose(RemoveSecret(owner=_owner(request, query.owner), name=name))
+    await node_of(request).cluster.propose(RemoveSecret(owner=_owner(request, query.owner), name=name))
     return Response(status_code=204)
 
 
 def require_secrets(node: NodeFacade, owner: str, spec: JobSpec) -> None:
     """Raise the error that `apply` would return. A value that was given as a name then never enters the log."""
     if spec.secrets:
-        require_level(node, spec, node.state.feature_level)
-    if (obstacle := obstacle_to_secrets(node.state, owner, spec)) is not None:
+        require_level(node, spec, node.cluster.state.feature_level)
+    if (obstacle := obstacle_to_secrets(node.cluster.state, owner, spec)) is not None:
         raise BY_CODE[obstacle.code](obstacle.message, hint=obstacle.hint, field="secrets")
 
 

@@ -1,6 +1,7 @@
 """The last hour of a job or a node, for plots. Each node keeps its own measurements (core/activity/history.py)."""
 
 import math
+import time
 from typing import Annotated, Any, TypeVar, cast
 
 import msgspec
@@ -9,7 +10,7 @@ from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.http.request_context import body_of, node_of, views_of
@@ -52,7 +53,7 @@ class _NodeSeriesWanted(Struct, frozen=True):
 async def job_series(request: Request, query: _Query) -> JobSeriesJson:
     """Get the last hour of a job's requests, latency, replicas and GPU use."""
     node = node_of(request)
-    found = await node.job_series(resolve_job(node.state, request.path_params["job"]))
+    found = await node.metrics.job_series(resolve_job(node.cluster.state, request.path_params["job"]))
     document: dict[str, Any] = {name: values[-query.steps :] for name, values in found.series.items()}
     return cast(JobSeriesJson, {**_steps(found.end_utc, query), **document, "missing": list(found.missing)})
 
@@ -61,7 +62,7 @@ async def job_series(request: Request, query: _Query) -> JobSeriesJson:
 async def node_series(request: Request, query: _Query) -> NodeSeriesJson:
     """Get the last hour of a node's CPU, memory and GPU use."""
     node = node_of(request)
-    nodes = node.table().nodes
+    nodes = node.peers.table().nodes
     names = {id: each.name for id, each in nodes.items() if each.state != "left"}
     named = nodes[resolve_node(names, request.path_params["node"])]
     if named.is_self:
@@ -77,7 +78,7 @@ async def node_series(request: Request, query: _Query) -> NodeSeriesJson:
             found = await views_of(request).owners.ask(named.id, NODE_SERIES_PATH, wanted, NODE_SECONDS_MAX)
         except Unreachable as error:
             raise Unreachable(f"cannot get the history of {named.name}: {error.message}", hint=error.hint) from None
-    end_utc = node.now_utc() - found.pop("end_seconds_ago")
+    end_utc = time.time() - found.pop("end_seconds_ago")
     return cast(NodeSeriesJson, {**_steps(end_utc, query), **found})
 
 
@@ -86,10 +87,10 @@ def _steps(end_utc: float, query: _Query) -> SeriesSteps:
 
 
 def _own_series(node: NodeFacade, query: _Query) -> Json:
-    history = node.measurements
+    history = node.metrics.history
     steps = range(history.last_step + 1 - query.steps, history.last_step + 1)
     cpu, memory = gauge_series(history.host.rows(None, steps), steps)
-    current = [gpu.uuid for gpu in node.activity()[node.node_id].gpus]
+    current = [gpu.uuid for gpu in node.metrics.activity()[node.node_id].gpus]
     gpus = {uuid: gauge_series(history.gpus.rows(uuid, steps), steps) for uuid in {*current, *history.gpus.by_key}}
     return {
         "end_seconds_ago": trio.current_time() - steps.stop * STEP_SECONDS,
@@ -111,7 +112,7 @@ async def peer_node_series(request: Request) -> Json:
 @operation("POST", JOB_ROWS_PATH, role="peer", served_by="any_node", raw_body="internal")
 async def peer_job_rows(request: Request) -> Response:
     """For a RowsWanted, return this node's RowsGiven."""
-    given = rows_for(_parsed(request, RowsWanted), node_of(request).measurements, trio.current_time())
+    given = rows_for(_parsed(request, RowsWanted), node_of(request).metrics.history, trio.current_time())
     return Response(msgspec.json.encode(given), media_type=JSON)
 
 

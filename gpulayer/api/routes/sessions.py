@@ -19,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from gpulayer.api.http.access import not_own
-from gpulayer.api.http.caller import Caller
+from gpulayer.api.http.caller import ACTOR, Caller
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import PEER_REQUEST, ClusterView, body_of, caller_of_request, node_of, views_of
 from gpulayer.api.routes.endpoints import ask_leader_about
@@ -195,7 +195,7 @@ async def _locate(current: ClusterView, text: str, index: int | None, caller: Ca
     """Ask the leader, which also knows ended jobs. Without one, use the nodes' records. Checks the owner."""
     workdir, is_array = None, False
     try:
-        if current.node.leads:
+        if current.node.cluster.leads:
             job = resolve_job(current.state, text, caller.user)
             also = () if index is None or job.tasks is None else (index,)
             for task in also:
@@ -260,7 +260,7 @@ async def _holders(current: ClusterView, attempts: list[AttemptId]) -> dict[Atte
 
 
 def _surroundings(request: Request, place: _Place) -> Surroundings:
-    where = node_of(request).surroundings(place.attempt)
+    where = node_of(request).replicas.supervisor.surroundings(place.attempt)
     if where is None:
         hint = f"see gpulayer job status {place.name}; gpulayer job cp also works after the end"
         raise Refused(f"{place.name} has not started yet, or has ended", hint=hint)
@@ -272,7 +272,10 @@ async def _prepare_copy(
 ) -> Callable[[Duplex], Awaitable[Json]]:
     """Return a download, or with `exclude` None an upload. Without a sandbox, the job's account is unknown."""
     node = node_of(request)
-    where, sandbox = node.surroundings(place.attempt), node.sandbox(place.attempt)
+    where, sandbox = (
+        node.replicas.supervisor.surroundings(place.attempt),
+        node.replicas.supervisor.sandbox_path(place.attempt),
+    )
     root = where.cwd if where is not None else place.workdir or str(sandbox / "work")
     try:
         account = await trio.to_thread.run_sync(account_in, sandbox, abandon_on_cancel=True)
@@ -301,4 +304,4 @@ async def _copy(copy: Callable[[Duplex], Awaitable[Json]], root: str, duplex: Du
 
 
 def _announce(request: Request, place: _Place, kind: str, what: str, *, is_frequent: bool = False) -> None:
-    node_of(request).announce(place.attempt, kind, what, is_frequent=is_frequent)
+    node_of(request).replicas.report_access(place.attempt, kind, what, by=ACTOR.get(), is_frequent=is_frequent)

@@ -36,12 +36,12 @@ async def status(request: Request) -> StatusJson:
     """Summarize the nodes, GPUs, jobs and warnings of the cluster."""
     current = views_of(request).recent()
     node, usage = current.node, current.usage
-    if node.leads:
+    if node.cluster.leads:
         jobs = _jobs_of_log(current)
     else:
         jobs = await _jobs_elsewhere(current, may_ask=PEER_REQUEST not in request.scope)
     return {
-        "leader": node.leader_name or None,
+        "leader": node.lifecycle.leader_name or None,
         "version": __version__,
         "node": node.node_name,
         "gateway_url": next((gateway_of(each).url for each in serving_nodes(current.table)), None),
@@ -50,7 +50,7 @@ async def status(request: Request) -> StatusJson:
         "away": away_to_json(usage),
         "nodes": current.node_documents,
         "gpus": gpu_capacity(usage),
-        "warnings": list(node.warnings),
+        "warnings": list(node.lifecycle.warnings),
         **jobs,
     }
 
@@ -102,7 +102,7 @@ async def _jobs_elsewhere(current: ClusterView, *, may_ask: bool) -> JobCounts:
                 told = {"services": []} | json.loads(await ask_leader(current.node, head))
             return cast(JobCounts, {key: told[key] for key in JobCounts.__annotations__})
         except trio.TooSlowError:
-            why = why_no_answer(current.node.table(), LEADER_SECONDS_MAX)
+            why = why_no_answer(current.node.peers.table(), LEADER_SECONDS_MAX)
         except GpulayerError as error:
             why = error.message
         except (ValueError, KeyError, TypeError) as error:

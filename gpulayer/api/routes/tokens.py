@@ -2,14 +2,17 @@
 
 import os
 import re
+import time
+from hashlib import sha256
 from ipaddress import ip_address
+from secrets import token_bytes, token_hex, token_urlsafe
 from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct, field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.local_callers import admin_name
 from gpulayer.api.http.operations import Content, operation
 from gpulayer.api.http.request_context import caller_of_request, json_response, node_of
@@ -120,7 +123,7 @@ async def whoami(request: Request) -> CallerJson:
 @operation("GET", "/v1/tokens", role="read")
 async def tokens(request: Request) -> TokensJson:
     """List the API tokens and join tokens, without their secrets."""
-    state = node_of(request).state
+    state = node_of(request).cluster.state
     found: list[ListedToken] = [
         {
             "id": token.id,
@@ -159,30 +162,35 @@ async def create_token(request: Request, body: TokenRequestBody) -> Response:
     """Create an API token or, with the role invoke, a gateway key."""
     node = node_of(request)
     role, label = body.role, body.label
-    if body.job and body.job in node.state.jobs and (name := node.state.jobs[JobId(body.job)].name) != body.job:
+    if (
+        body.job
+        and body.job in node.cluster.state.jobs
+        and (name := node.cluster.state.jobs[JobId(body.job)].name) != body.job
+    ):
         raise invalid("job", f"{body.job} is a job id, but a key is bound to a name", f"use {name}")
     if role == "user" and body.user in ("root", admin_name(os.geteuid())):
         problem = f"{body.user} is the name of the unix socket's admin, whose secrets the token could use"
         raise Refused(f"user: {problem}", hint="choose another name", field="user")
-    token_id, secret, digest = node.new_token()
+    secret = "gpl_" + token_urlsafe(32)
+    token_id, digest = _new_token_id(), sha256(secret.encode()).hexdigest()
     command = CreateToken(
-        token=TokenId(token_id),
+        token=token_id,
         role=role,
         digest=digest,
         label=label,
         job=body.job or "",
         user=body.user or "",
-        expires_at_utc=None if body.lasts_seconds is None else node.now_utc() + body.lasts_seconds,
+        expires_at_utc=None if body.lasts_seconds is None else time.time() + body.lasts_seconds,
         max_gpus_milli=None if body.max_gpus is None else round(body.max_gpus * MILLI),
     )
-    await node.propose(command)
+    await node.cluster.propose(command)
     document: NewTokenJson = {
         "id": token_id,
         "role": role,
         "label": label,
         "job": body.job,
         "user": body.user,
-        "max_gpus": quota_of(node.state, body.user or token_owner(token_id)),
+        "max_gpus": quota_of(node.cluster.state, body.user or token_owner(token_id)),
         "expires_at_utc": command.expires_at_utc,
         "token": secret,
     }
@@ -197,16 +205,16 @@ async def create_join_token(request: Request, body: JoinTokenRequestBody) -> Res
     node = node_of(request)
     member = _member(node, body.node) if body.node is not None else None
     host, port = _seed(node, body.advertise.strip("[]"))
-    authority = node.state.authority
+    authority = node.cluster.state.authority
     if authority is None:
         raise Refused(
             "this cluster has no certificate authority yet, so no node can join",
             hint="restart its daemon to create one",
         )
-    token = JoinTokenText(secret=node.new_secret(), pin=x509.pin(authority.certificate_pem))
-    token_id = TokenId("t-" + node.new_secret()[:4].hex())
-    expires_at_utc = node.cluster_time_utc() + body.lasts_seconds
-    await node.propose(
+    token = JoinTokenText(secret=token_bytes(32), pin=x509.pin(authority.certificate_pem))
+    token_id = _new_token_id()
+    expires_at_utc = node.cluster.time_utc() + body.lasts_seconds
+    await node.cluster.propose(
         CreateJoinToken(
             token=token_id,
             digest=token.digest,
@@ -229,7 +237,7 @@ async def create_join_token(request: Request, body: JoinTokenRequestBody) -> Res
 
 def _member(node: NodeFacade, named: str) -> Node:
     """Resolve the member that a token shall readmit. Raises NotFound, or InvalidRequest for an ambiguous prefix."""
-    nodes = node.state.nodes
+    nodes = node.cluster.state.nodes
     member = nodes[resolve_node({id: each.name for id, each in nodes.items()}, named)]
     if member.id == node.node_id:
         raise Refused(
@@ -241,7 +249,7 @@ def _member(node: NodeFacade, named: str) -> Node:
 
 def _seed(node: NodeFacade, advertise: str) -> tuple[str, int]:
     """Return the host and peer port through which a new node joins."""
-    own = node.table().nodes[node.node_id].peer_address
+    own = node.peers.table().nodes[node.node_id].peer_address
     if own is None:
         raise Refused(f"{node.node_name} does not listen for other nodes", hint="start its daemon with gpulayer up")
     if advertise:
@@ -281,7 +289,11 @@ async def revoke_token(request: Request) -> Response:
     """Revoke an API token or a join token."""
     node = node_of(request)
     token_id = TokenId(request.path_params["token_id"])
-    if token_id not in node.state.tokens and token_id not in node.state.join_tokens:
+    if token_id not in node.cluster.state.tokens and token_id not in node.cluster.state.join_tokens:
         raise NotFound(f"there is no token {shown(token_id)}", hint="gpulayer token list shows the ids")
-    await node.propose(RevokeToken(token=token_id))
+    await node.cluster.propose(RevokeToken(token=token_id))
     return Response(status_code=204)
+
+
+def _new_token_id() -> TokenId:
+    return TokenId("t-" + token_hex(4))

@@ -7,7 +7,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 from starlette.requests import Request
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.feature_gate import require_level
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import node_of
@@ -37,7 +37,7 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
 
     A batch job accepts changes of `parallelism`, `priority` and `preemptible`, which stop nothing.
     """
-    job = resolve_job(node_of(request).state, request.path_params["job"])
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     if body.spec is not None:
         # A complete specification replaces everything except the job's identity and size.
         document = merged({"name": job.name, "kind": job.spec.kind, "replicas": job.spec.replicas}, body.spec)
@@ -65,7 +65,7 @@ async def update(request: Request, body: UpdateBody) -> UpdatedJson:
 
 
 async def _updated_batch(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJson:
-    await node.propose(
+    await node.cluster.propose(
         UpdateBatch(job=job.id, parallelism=spec.parallelism, priority=spec.priority, preemptible=spec.preemptible)
     )
     changed, revision = _changed(job.spec, spec), job.revision
@@ -75,7 +75,7 @@ async def _updated_batch(node: NodeFacade, job: Job, spec: JobSpec) -> UpdatedJs
 @operation("POST", "/v1/jobs/{job}/rollback", role="submit", users="own", status=202, errors=(404, 409, 507))
 async def rollback(request: Request, body: RollbackBody) -> UpdatedJson:
     """Update a service to an earlier revision."""
-    job = resolve_job(node_of(request).state, request.path_params["job"])
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     earlier = _earlier(job, body.to)
     return await _updated(request, job, earlier.spec, body, back_to=earlier.number)
 
@@ -120,12 +120,12 @@ async def _updated(
     require_secrets(node, job.owner, spec)
     await check_bundle(request, spec)
     if spec.node != job.spec.node:
-        require_pinned_node(node.state, spec)
+        require_pinned_node(node.cluster.state, spec)
     if spec.bundle is not None and spec.bundle != job.spec.bundle:
-        require_level(node, spec, node.state.feature_level)
+        require_level(node, spec, node.cluster.state.feature_level)
         # A rollback must also work while a holder is down.
         await require_stored(node, spec.bundle, copies=1 if back_to else None)
-    await node.propose(
+    await node.cluster.propose(
         UpdateJob(
             job=job.id,
             spec=spec,
@@ -137,7 +137,7 @@ async def _updated(
             scales=scales,
         )
     )
-    now = node.state.jobs.get(job.id, job)
+    now = node.cluster.state.jobs.get(job.id, job)
     return {
         "id": job.id,
         "name": job.name,
@@ -151,7 +151,7 @@ async def _updated(
 @operation("GET", "/v1/jobs/{job}/history", role="submit", users="own", served_by="log_replica", errors=(404,))
 async def history(request: Request) -> _History:
     """List a job's retained revisions, newest first. Their environments may contain secrets."""
-    job = resolve_job(node_of(request).state, request.path_params["job"])
+    job = resolve_job(node_of(request).cluster.state, request.path_params["job"])
     since_utc = job.submitted_at_utc if job.revised_at_utc is None else job.revised_at_utc
     revisions = [*job.past, PastRevision(number=job.revision, spec=job.spec, since_utc=since_utc)]
     told = [_revision(job, each, revisions[place - 1].spec if place else None) for place, each in enumerate(revisions)]

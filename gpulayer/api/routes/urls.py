@@ -6,7 +6,7 @@ import trio
 from msgspec import Meta, Struct
 from starlette.requests import Request
 
-from gpulayer.api.http.backend import NodeFacade
+from gpulayer.api.components.facade import NodeFacade
 from gpulayer.api.http.operations import operation
 from gpulayer.api.http.request_context import ClusterView, views_of
 from gpulayer.api.routes.endpoints import ask_leader_about
@@ -72,7 +72,7 @@ async def job_url(request: Request, query: _Query) -> UrlJson:
 
 
 async def _from_leader(current: ClusterView, text: str, replica: int | None) -> _Service:
-    if current.node.leads:
+    if current.node.cluster.leads:
         job = resolve_job(current.state, text)
         status = full_status(current.view(job), job.spec, sandboxes={}, last_lines={})
     else:
@@ -99,7 +99,7 @@ async def _from_leader(current: ClusterView, text: str, replica: int | None) -> 
 
 
 def _from_catalog(node: NodeFacade, text: str, cause: Unreachable) -> _Service:
-    found = next((each for each in node.catalog.services if text in (each.name, each.job)), None)
+    found = next((each for each in node.catalog.value.services if text in (each.name, each.job)), None)
     if found is None:
         raise Unreachable(
             f"this node knows no exposed service {text!r}, and the leader is unreachable: {cause.message}",
@@ -120,13 +120,13 @@ async def _gateways(node: NodeFacade, wait_seconds: float) -> list[NodeView]:
     """Return the nodes whose gateway listens, after waiting for this node's to listen or fail. Raises Refused."""
     with trio.move_on_after(wait_seconds):
         while True:
-            seen, own = node.version_of_view, gateway_of(node.table().nodes[node.node_id])
-            if own.url or (own.problems and (len(node.table().nodes) == 1 or serving_nodes(node.table()))):
+            seen, own = node.changes.version, gateway_of(node.peers.table().nodes[node.node_id])
+            if own.url or (own.problems and (len(node.peers.table().nodes) == 1 or serving_nodes(node.peers.table()))):
                 break
-            await node.wait_for_change(seen)
-    if serving := serving_nodes(node.table()):
+            await node.changes.wait(seen)
+    if serving := serving_nodes(node.peers.table()):
         return serving
-    problems = "; ".join(gateway_of(node.table().nodes[node.node_id]).problems)
+    problems = "; ".join(gateway_of(node.peers.table().nodes[node.node_id]).problems)
     raise Refused(
         "no node's gateway is listening" + (f" ({node.node_name}: {problems})" if problems else " yet"),
         hint="gpulayer status shows each gateway's problems",

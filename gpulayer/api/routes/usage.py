@@ -55,7 +55,7 @@ class _Query(Struct, frozen=True):
 async def usage(request: Request, query: _Query) -> Response:
     """Report the GPU-hours that jobs held in a window of time."""
     node = node_of(request)
-    now_utc = node.cluster_time_utc()
+    now_utc = node.cluster.time_utc()
     if query.since_utc is not None and query.until_utc is not None and query.since_utc > query.until_utc:
         raise invalid("since_utc", f"{shown(query.since_utc)} is after until_utc", "give a start before the end")
     until_utc = now_utc if query.until_utc is None else min(query.until_utc, now_utc)

@@ -31,7 +31,7 @@ def check_options(request: Request, spec: JobSpec, before: JobSpec | None = None
     if port is not None and port < UNPRIVILEGED_PORT_MIN and (before is None or before.expose_port != port):
         message = f"expose_port: the role user cannot relay the privileged port {port}"
         raise PermissionDenied(message, hint=f"use a port from {UNPRIVILEGED_PORT_MIN}", field="expose_port")
-    if before is None and JobId(spec.name) in node_of(request).state.jobs:
+    if before is None and JobId(spec.name) in node_of(request).cluster.state.jobs:
         # A live job's name takes precedence over an id, so it would receive the requests for that job.
         raise PermissionDenied(f"name: {spec.name} is the id of a job", hint="choose another --name", field="name")
 
@@ -39,7 +39,7 @@ def check_options(request: Request, spec: JobSpec, before: JobSpec | None = None
 async def check_bundle(request: Request, spec: JobSpec) -> None:
     """Raise PermissionDenied if a user names a bundle whose contents they have not shown to have."""
     node, user, digest = node_of(request), caller_of_request(request).user, spec.bundle
-    if user is None or digest is None or _has_used(node.state, user, digest):
+    if user is None or digest is None or _has_used(node.cluster.state, user, digest):
         return
     entry = NodeId(request.scope["client"][0]) if PEER_REQUEST in request.scope else node.node_id
     if not await is_uploaded_by(node, digest, user, first=entry):

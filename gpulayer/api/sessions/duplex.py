@@ -10,7 +10,8 @@ import trio
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from gpulayer.api.http.backend import NodeFacade, PeerAnswer
+from gpulayer.api.components.facade import NodeFacade
+from gpulayer.api.components.peers import PeerAnswer
 from gpulayer.api.http.cancellation import cancel_after
 from gpulayer.api.http.request_context import WAIT_FOR_REVOCATION
 from gpulayer.api.http.to_leader import error_in
@@ -111,7 +112,7 @@ class RelayResponse(Response):
         self._node, self._owner, self._head = node, owner, head
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with self._node.ask(self._owner, self._head) as answer:
+        async with self._node.peers.ask(self._owner, self._head) as answer:
             if answer.status != 200:
                 raise error_in(b"".join([part async for part in answer.parts()]), answer.status)
             await send(_START)

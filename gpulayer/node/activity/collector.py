@@ -15,7 +15,7 @@ import msgspec
 import structlog
 import trio
 
-from gpulayer.api.http.backend import JobSeries
+from gpulayer.api.components.metrics import JobSeries
 from gpulayer.api.http.problems import JSON
 from gpulayer.api.routes.series import JOB_ROWS_PATH
 from gpulayer.core.activity.history import STEP_SECONDS, STEPS_MAX, History

@@ -7,21 +7,21 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 import trio
 
 from gpulayer.core.activity.gpu_meter import GpuMeter, GpuSample
 from gpulayer.core.activity.history import STEP_SECONDS, History
 from gpulayer.core.activity.rows import Row, gauge_row, replicas_row, traffic_rows
-from gpulayer.core.agent.gpu_health import Inventory
+from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.model.activity import Activity, GpuUse, ReplicaGpuUse, ServiceRate
 from gpulayer.model.ids import AttemptId, JobId
-from gpulayer.model.replica import ReplicaStatus
 from gpulayer.model.traffic import Traffic
 from gpulayer.model.units import MILLI
 from gpulayer.node.activity.reporting import ActivityReporter
 from gpulayer.node.node_context import NodeContext
+from gpulayer.node.worker.replica_host import ReplicaHost
 from gpulayer.runtime.host.load import CpuMeter, memory_percent
 from gpulayer.runtime.ticks import next_tick
 
@@ -30,19 +30,11 @@ REPORT_SECONDS = 5
 
 
 class ActivityMonitor:
-    def __init__(
-        self,
-        context: NodeContext,
-        inventory: Inventory,
-        *,
-        shim_pid: Callable[[AttemptId], int | None],
-        statuses: Callable[[], Mapping[AttemptId, ReplicaStatus]],
-        traffic: Callable[[], Mapping[JobId, Traffic]],
-    ) -> None:
+    def __init__(self, context: NodeContext, host: ReplicaHost, traffic: TrafficTotals) -> None:
         self.history = History(int(trio.current_time() // STEP_SECONDS))
         self.reporter = ActivityReporter(context, self.history)
-        self._context, self._inventory = context, inventory
-        self._shim_pid, self._statuses, self._traffic = shim_pid, statuses, traffic
+        self._context, self._inventory = context, host.devices.inventory
+        self._shim_pid, self._statuses, self._traffic = host.supervisor.shim_pid, host.agent.statuses, traffic
         self._gpus_of_report, self._gpus_of_step, self._cpu = GpuMeter(), GpuMeter(), CpuMeter()
         self._totals: deque[tuple[float, Mapping[JobId, Traffic]]] = deque(maxlen=STEP_SECONDS // REPORT_SECONDS)
         """The gateway's totals at the latest reports. The oldest is one step old at the next report."""
@@ -78,7 +70,7 @@ class ActivityMonitor:
         self._gpus_of_step.sample(samples, now)
 
     def _report(self, now: float) -> None:
-        totals = self._traffic()
+        totals = self._traffic.by_service
         traffic = traffic_rows(self._totals[0][1], totals, now - self._totals[0][0]) if self._totals else {}
         self._totals.append((now, totals))
         if (step := int(now // STEP_SECONDS) - 1) > self.history.last_step:

@@ -18,6 +18,7 @@ import structlog
 import trio
 
 from gpulayer import __version__
+from gpulayer.api.components.changes import Changes
 from gpulayer.core.gateway.catalog import routes_of
 from gpulayer.core.gateway.traffic import TrafficTotals
 from gpulayer.gateway.listeners import listen
@@ -57,12 +58,12 @@ class Gateway:
         traffic: TrafficTotals,
         *,
         table: Callable[[], Table],
-        view: Watch[int],
+        changes: Changes,
         on_facts: Callable[[GatewayFacts], None],
     ) -> None:
-        """`view` changes whenever `table` may have."""
+        """`changes` is notified whenever `table` may have changed."""
         self._config, self._context, self._store, self._traffic = config, context, store, traffic
-        self._table, self._view, self._on_facts = table, view, on_facts
+        self._table, self._changes, self._on_facts = table, changes, on_facts
         self._directory = config.data_dir / DIRECTORY_NAME
         self._settings = _settings(config)
         self._settings_json = msgspec.json.encode(self._settings)
@@ -92,11 +93,11 @@ class Gateway:
     # --- routes ---
 
     async def _follow_routes(self) -> None:
-        await self._view.wait_for(lambda _: self._store.is_known)  # until then, surviving workers know better
+        await self._changes.wait_until(lambda: self._store.is_known)  # until then, surviving workers know better
         with trio.move_on_after(SETTLE_SECONDS_MAX):
-            await self._view.wait_for(lambda _: self._context.session.is_current and _is_complete(self._table()))
+            await self._changes.wait_until(lambda: self._context.session.is_current and _is_complete(self._table()))
         while True:
-            began, seen, catalog = perf_counter(), self._view.value, self._store.catalog.value
+            began, seen, catalog = perf_counter(), self._changes.version, self._store.catalog.value
             routes = wire.Routes(
                 routes=routes_of(catalog, self._table()) if catalog.services else (),
                 keys=catalog.keys,
@@ -107,7 +108,7 @@ class Gateway:
                 self._traffic.forget_others(frozenset(service.job for service in catalog.services))
             await trio.sleep(min(POLL_SECONDS, (perf_counter() - began) * PAUSE_FACTOR))
             with trio.move_on_after(POLL_SECONDS):
-                await self._view.wait_for(lambda value, seen=seen: value != seen)  # type: ignore[misc]
+                await self._changes.wait(seen)
 
     # --- workers ---
 

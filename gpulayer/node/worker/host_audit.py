@@ -16,7 +16,7 @@ from typing import TypeAlias
 import trio
 from msgspec import Struct
 
-from gpulayer.api.http.backend import AuditReport, Difference
+from gpulayer.api.components.replicas import AuditReport, Difference
 from gpulayer.core.agent.gpu_health import GpuProcess
 from gpulayer.core.replica.messages import Order
 from gpulayer.core.replica.reasons import gpus_not_held

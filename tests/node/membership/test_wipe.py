@@ -37,7 +37,7 @@ async def test_a_node_whose_host_is_up_without_its_daemon_is_not_removed(tmp_pat
 @pytest.mark.full
 async def test_a_node_that_is_none_any_more_ends_what_it_runs_and_leaves_without_asking_anybody(tmp_path: Path) -> None:
     async with running(tmp_path, "ab") as (_a, b), b.http() as client:
-        b.removal_notice, b.running_here = REMOVED, 2
+        b.removal_notice, b.running = REMOVED, 2
         lost = (await client.get("/v1/jobs")).json()
         assert (lost["message"], "gpulayer leave --stop-all" in lost["hint"]) == (REMOVED, True)
 
@@ -45,11 +45,11 @@ async def test_a_node_that_is_none_any_more_ends_what_it_runs_and_leaves_without
         assert refused.status_code == 409
         pin(refused.json()["message"])
         assert "--stop-all" in refused.json()["hint"]
-        assert b.running_here == 2
+        assert b.running == 2
 
         left = await client.post("/v1/leave", json={"stop_all": True})
         assert [json.loads(line)["state"] for line in left.text.splitlines()][-1] == "left"
-        assert b.running_here == 0
+        assert b.running == 0
 
 
 async def test_who_leaves_with_replicas_is_told_to_drain_first(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ import httpx
 import pytest
 import trio
 
+from gpulayer.api.components.replicas import AuditReport, Difference
 from gpulayer.api.http import auth, to_leader
-from gpulayer.api.http.backend import AuditReport, Difference
 from gpulayer.api.logs import reader_cache
 from gpulayer.api.routes import endpoints, internal
 from gpulayer.core.cluster.commands import RevokeToken, StopJob
@@ -524,7 +524,7 @@ async def test_a_status_shows_the_last_lines_and_the_sandbox_of_a_replica_elsewh
         for node in (a, b):
             (replica,) = (await node.get(f"/v1/jobs/{job}")).json()["replicas"]
             assert replica["last_lines"] == ["it is broken"]
-            assert replica["sandbox"] == str(b.sandbox(attempt))
+            assert replica["sandbox"] == str(b.sandbox_path(attempt))
             (explained,) = (await node.get(f"/v1/jobs/{job}/explain")).json()["replicas"]
             assert [each["text"] for each in explained["history"]] == ["started", "failed"]
 

@@ -1,0 +1,65 @@
+"""The components that a daemon gives to its HTTP handlers. Use them only from the daemon's trio thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from gpulayer.api.components.changes import Changes
+from gpulayer.api.components.cluster import Cluster
+from gpulayer.api.components.lifecycle import Lifecycle
+from gpulayer.api.components.metrics import Metrics
+from gpulayer.api.components.peers import Peers
+from gpulayer.api.components.replicas import LocalReplicas
+from gpulayer.core.placement.plan import Planner
+from gpulayer.core.uploads import Uploads
+from gpulayer.model.gateway import Catalog
+from gpulayer.model.ids import NodeId
+from gpulayer.runtime.net.bundle_fetch import BundleFetcher
+from gpulayer.runtime.storage.event_store import EventStore
+from gpulayer.runtime.storage.usage_ledger import UsageLedger
+from gpulayer.runtime.watch import Watch
+
+
+class PlaceableNodes(Protocol):
+    def now(self) -> Mapping[NodeId, str]:
+        """Return, for each node, why nothing may be placed there now; empty if there is no obstacle."""
+        ...
+
+    def keep_empty(self, node: NodeId, seconds: float) -> None:
+        """Exclude a node that is about to leave from placement for `seconds`."""
+        ...
+
+    def leaving(self) -> Collection[NodeId]:
+        """Return the nodes that the leader keeps empty because they are about to leave."""
+        ...
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class NodeFacade:
+    node_id: NodeId
+    node_name: str
+    advertise: str
+    bind_address: str
+    service_ports: range
+    started_at_utc: float = field(default_factory=time.time)
+
+    cluster: Cluster
+    peers: Peers
+    lifecycle: Lifecycle
+    replicas: LocalReplicas
+    metrics: Metrics
+    changes: Changes
+    planner: Planner
+    """Shared with the leader loop, because it caches free capacity."""
+    placeable: PlaceableNodes
+    bundles: BundleFetcher
+    uploads: Uploads = field(default_factory=Uploads)
+    events: EventStore
+    usage: UsageLedger
+    catalog: Watch[Catalog]
+    """The exposed services and gateway keys, as last received from a leader."""
+    ca_pem: Callable[[], str]
+    """Returns the cluster's CA certificate; empty if it has none yet."""

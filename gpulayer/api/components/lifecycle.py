@@ -1,0 +1,48 @@
+"""This node's readiness and its departure from the cluster. node/components/lifecycle.py implements the interface."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class Lifecycle(Protocol):
+    @property
+    def not_ready(self) -> str:
+        """Why the node is not ready; empty if it is."""
+        ...
+
+    @property
+    def warnings(self) -> tuple[str, ...]: ...
+
+    @property
+    def leader_name(self) -> str:
+        """The name of the leader; empty if none is known to be up."""
+        ...
+
+    @property
+    def removal_notice(self) -> str:
+        """Why a member reports that this node was removed from the cluster; empty if none does."""
+        ...
+
+    def end_all_here(self) -> None:
+        """Start stopping all local replicas. Only for a removed node, which no leader manages any more."""
+        ...
+
+    async def hand_over(self) -> None:
+        """Transfer leadership and wait for the new leader. Raises Refused if no node can take over."""
+        ...
+
+    def note_left(self) -> str:
+        """Record on disk that this node has left, before that is reported to anyone.
+
+        Returns a warning for the user if the write fails, and otherwise an empty string.
+        """
+        ...
+
+    async def leave(self) -> None:
+        """Announce the departure and stop the daemon. Call this once the node is empty and has been removed."""
+        ...
+
+    def stop(self) -> None:
+        """Stop the daemon, and leave its replicas running."""
+        ...

@@ -1,0 +1,162 @@
+"""Implement the API's `Lifecycle`: report this node's readiness and warnings, and take it out of the cluster."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import structlog
+import trio
+
+from gpulayer.api.components.changes import Changes
+from gpulayer.model.errors import GpulayerError, Refused
+from gpulayer.model.ids import NodeId
+from gpulayer.model.member import DISK_LOW
+from gpulayer.node.components.cluster import RaftCluster
+from gpulayer.node.components.peers import MeshPeers
+from gpulayer.node.config import Config
+from gpulayer.node.leader.placeable import Placeable
+from gpulayer.node.membership.wipe import note_left
+from gpulayer.node.node_context import NodeContext
+from gpulayer.node.worker.replica_host import ReplicaHost
+from gpulayer.runtime.failpoints import failpoint
+from gpulayer.runtime.storage.data_dir import DataDir
+from gpulayer.runtime.storage.usage_ledger import UsageLedger
+
+log = structlog.get_logger()
+
+# A shim normally answers `quit` at once. A hung one must not block the daemon's exit.
+LEAVE_SECONDS = 15.0
+# Two elections.
+HAND_OVER_SECONDS = 3.0
+HAND_OVER_AGAIN_SECONDS = 0.3
+
+
+@dataclass(kw_only=True)
+class NodeLifecycle:
+    config: Config
+    data: DataDir
+    context: NodeContext
+    cluster: RaftCluster
+    peers: MeshPeers
+    host: ReplicaHost
+    placeable: Placeable
+    usage: UsageLedger
+    changes: Changes
+    is_ready: bool = False
+    has_left: bool = False
+    stop_requested: trio.Event = field(default_factory=trio.Event)
+
+    @property
+    def not_ready(self) -> str:
+        raft = self.context.raft
+        if raft.failed is not None and self.cluster.is_stuck:
+            return f"storage failed: {raft.failed.message}"
+        if (mesh := self.context.mesh) is not None and mesh.removal_notice:
+            return mesh.removal_notice
+        return "" if self.is_ready else "starting"
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        found = [*self.config.warnings, *self.host.supervisor.warnings, *self.host.devices.warnings]
+        if self.host.devices.inventory.gpu_detect == "error":
+            found += self.host.devices.inventory.undetected
+        raft, leader_session = self.context.raft, self.context.leader_session
+        if raft.failed is not None:
+            found.append(f"voter: storage failed: {raft.failed.message}")
+        elif raft.leads and raft.store is not None and raft.store.disk_low:
+            found.append(f"the disk of {self.data.path} is nearly full: new work is refused until space is freed")
+        elif self._has_flag(DISK_LOW):
+            found.append(
+                f"the disk of {self.data.path} is nearly full: this node gets no new replicas until space is freed"
+            )
+        found += [f"voter: this node cannot vote: {text}" for text in sorted({*raft.objections.values()})]
+        if self.usage.warning:
+            found.append(self.usage.warning)
+        if leader_session is not None:
+            found += leader_session.warnings
+        if self.context.mesh is not None:
+            found += self.context.mesh.warnings
+        return tuple(found)
+
+    def _has_flag(self, flag: int) -> bool:
+        own = self.context.mesh.gossip.member(self.context.own) if self.context.mesh is not None else None
+        return own is not None and bool(own.flags & flag)
+
+    @property
+    def leader_name(self) -> str:
+        if self.context.leads:
+            return self.config.name if not self.not_ready else ""
+        table = self.peers.table()
+        return table.nodes[table.leader].name if table.leader is not None else ""
+
+    @property
+    def removal_notice(self) -> str:
+        return self.context.mesh.removal_notice if self.context.mesh is not None else ""
+
+    def end_all_here(self) -> None:
+        assert self.removal_notice, "only a removed node may drop its assignments"
+        if self.context.leader_session is not None:
+            self.context.leader_session.forget_orders()
+
+    async def hand_over(self) -> None:
+        raft = self.context.raft
+        replicated = raft.replicated
+        if replicated is None:
+            return
+        if replicated.consensus.config.electors == {self.context.own}:
+            await self._give_the_vote_away(replicated.consensus.config.learners)
+        with trio.move_on_after(HAND_OVER_SECONDS):
+            while raft.status.value.role == "leader":
+                if self.context.own in replicated.consensus.config.voters:
+                    raft.hand_over()  # retried: a transfer may be in progress, or the successor busy
+                with trio.move_on_after(HAND_OVER_AGAIN_SECONDS):
+                    await raft.status.wait_for(lambda status: status.role != "leader")
+            while self.context.leads:
+                await self.changes.wait(self.changes.version)
+            return
+        raise Refused(
+            f"{self.config.name} is the leader, and no other node could take over within {HAND_OVER_SECONDS:g} s",
+            hint="run gpulayer cluster status to see which voters are missing",
+        )
+
+    async def _give_the_vote_away(self, standbys: frozenset[NodeId]) -> None:
+        """Move the sole voter's vote to a standby."""
+        error: GpulayerError = Refused(
+            f"{self.config.name} has the cluster's log, and no reachable node has a copy",
+            hint=(
+                "run gpulayer cluster status to see the standbys. If the other nodes are permanently gone, leaving "
+                "would end the cluster: stop the jobs and the daemon, and delete its data directory"
+            ),
+        )
+        # Skip standbys that are leaving too, or the cluster would lose its only voter.
+        for standby in sorted(standbys & self.cluster.state.nodes.keys() - self.placeable.leaving()):
+            try:
+                await self.context.raft.change_members(frozenset({standby}), standbys - {standby} | {self.context.own})
+                return
+            except Refused:
+                continue
+        raise error
+
+    def note_left(self) -> str:
+        if self.context.mesh is None or self.context.leads:
+            return ""
+        self.has_left, path = True, self.data.path
+        try:
+            note_left(path)
+        except OSError as error:
+            log.warning("leave.not_noted", path=str(path), reason=error.strerror)
+            name = self.config.name
+            return f"the cluster's keys and log remain on {name} ({error.strerror}): delete {path} manually"
+        return ""
+
+    async def leave(self) -> None:
+        # The log may show the replicas as released before their shims were told to exit.
+        with trio.move_on_after(LEAVE_SECONDS):
+            await self.host.supervisor.wait_for_nothing()
+        if self.context.mesh is not None and self.has_left:
+            await self.context.mesh.leave()
+            failpoint("leave.after_goodbye")
+        self.stop()
+
+    def stop(self) -> None:
+        self.stop_requested.set()

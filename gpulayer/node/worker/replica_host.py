@@ -1,0 +1,227 @@
+"""Connect the parts that run replicas on this host: the agent, the supervisor, the devices and the node's record."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+
+import structlog
+import trio
+
+from gpulayer.api.components.replicas import AuditReport
+from gpulayer.core.agent.core import Agent
+from gpulayer.core.agent.gpu_health import Inventory
+from gpulayer.core.agent.gpu_mask import masks_of
+from gpulayer.core.metrics.service_counts import ServiceCounts
+from gpulayer.core.orders.messages import FollowOrders
+from gpulayer.core.orders.reports import LogReport, merged, report_of
+from gpulayer.core.replica.messages import AgentEffect, Announce, AttemptsFound, Order, OrdersChanged
+from gpulayer.model.errors import GpulayerError
+from gpulayer.model.ids import AttemptId
+from gpulayer.model.replica import DeviceShare
+from gpulayer.node.config import Config, DeviceOwner
+from gpulayer.node.node_context import NodeContext
+from gpulayer.node.worker.agent_loop import AgentLoop
+from gpulayer.node.worker.host_audit import audit_host
+from gpulayer.node.worker.node_events import NodeEvents
+from gpulayer.node.worker.node_record import OwnRecord
+from gpulayer.runtime.accelerators.declared import declared_accelerators
+from gpulayer.runtime.accelerators.device_locks import SHARED_DIRECTORIES, DeviceLocks, shared_directory
+from gpulayer.runtime.accelerators.devices import Devices
+from gpulayer.runtime.accelerators.exclude import is_excluded
+from gpulayer.runtime.accelerators.nvml import PciGpu, pci_gpus
+from gpulayer.runtime.host.detect import detect_host
+from gpulayer.runtime.pki.secret_keys import SecretKeys
+from gpulayer.runtime.process.account_lookup import AccountSettings
+from gpulayer.runtime.process.supervisor import Supervisor
+from gpulayer.runtime.storage.data_dir import DataDir
+from gpulayer.runtime.storage.known_devices import KnownDevices
+
+log = structlog.get_logger()
+
+
+class ReplicaHost:
+    def __init__(
+        self,
+        config: Config,
+        data: DataDir,
+        context: NodeContext,
+        own_events: NodeEvents,
+        *,
+        nofile: tuple[int, int],
+        provide_bundle: Callable[[str, Path | None], Awaitable[None]],
+        on_change: Callable[[], None],
+    ) -> None:
+        """`nofile` is the open-files limit for replicas."""
+        self._config, self._data, self._context, self._own_events = config, data, context, own_events
+        self._nursery: trio.Nursery | None = None
+        self._reports: list[LogReport] = []
+        self._assigned: tuple[Mapping[AttemptId, Order], Mapping[AttemptId, tuple[DeviceShare, ...]]] | None = None
+        self._known_devices = KnownDevices(data.path)
+        self._attempts_found = trio.Event()
+        cards = pci_gpus()
+        self.service_counts = ServiceCounts(lambda: context.orders)
+        self.secret_keys = SecretKeys(config.name, config.secrets_keys)
+        self.agent = Agent(data.node_id, config.advertise)
+        self.agent_loop = AgentLoop(self.agent, perform=self._perform, on_stepped=self._publish)
+        self.devices = self._make_devices(cards)
+        self.supervisor = self._make_supervisor(nofile, provide_bundle)
+        self.own_record = OwnRecord(
+            node=data.node_id,
+            config=config,
+            data_dir=data.path,
+            host=detect_host(data.path),
+            cards=cards,
+            devices=self.devices,
+            statuses=self.agent.statuses,
+            reuse_keys=self.supervisor.reuse_keys,
+            containers=lambda: self.supervisor.images.state,
+            accounts=self.supervisor.accounts,
+            unenforced=self.supervisor.limit_groups.unenforced,
+            context=context,
+            on_published=on_change,
+        )
+
+    def _make_devices(self, cards: list[PciGpu]) -> Devices:
+        config, data = self._config, self._data
+        known = self._context.state.nodes.get(data.node_id)
+        owner = config.shares_devices_with or DeviceOwner(data_dir=data.path, node_id=data.node_id)
+        return Devices(
+            inventory=Inventory(
+                declared=declared_accelerators(config.accelerators, node_id=owner.node_id),
+                known=known.capabilities.accelerators if known is not None else self._known_devices.accelerators,
+                is_excluded=lambda device: is_excluded(device, config.devices_excluded),
+                masks=masks_of(os.environ),
+                foreign_processes=config.foreign_processes,
+                forgets_missing=config.forgets_missing_devices,
+            ),
+            locks=DeviceLocks(_lock_directory(), owner.data_dir),
+            assigned=self._assigned_devices,
+            changed=self._publish,
+            cards=cards,
+            attempts_found=self._attempts_found,
+        )
+
+    def _make_supervisor(
+        self, nofile: tuple[int, int], provide_bundle: Callable[[str, Path | None], Awaitable[None]]
+    ) -> Supervisor:
+        config, data = self._config, self._data
+        return Supervisor(
+            data_dir=data.path,
+            node_id=data.node_id,
+            node_name=config.name,
+            advertise=config.advertise,
+            emit=self.agent_loop.put_nowait,
+            log_max_bytes=config.log_max_bytes,
+            log_keep=config.log_keep,
+            cgroups=config.cgroups,
+            base_env=os.environ,
+            node_env=dict(config.env),
+            secret_keys=self.secret_keys,
+            volumes=dict(config.volumes),
+            devices=self.devices,
+            gpu_ids=config.gpu_ids,
+            ports=config.service_ports,
+            nofile=nofile,
+            wanted=lambda: self._context.orders,
+            is_withdrawn=self._context.is_withdrawn,
+            tethered=config.tethered,
+            provide_bundle=provide_bundle,
+            engine=config.containers,
+            engine_changed=self._publish,
+            # A local run is its user's own process.
+            accounts=AccountSettings() if config.tethered else config.accounts,
+            accounts_changed=self._publish,
+            report=self._report,
+            count_check=self.service_counts.checked,
+        )
+
+    async def start_detection(self, nursery: trio.Nursery) -> None:
+        """Start polling the devices and the container engine, and check the volumes."""
+        self._nursery = nursery
+        await nursery.start(self.devices.run)
+        await nursery.start(self.supervisor.images.run)
+        await self.own_record.check_volumes()
+
+    async def adopt(self, nursery: trio.Nursery, *, has_all_orders: bool) -> int:
+        """Start supervising the attempts in the data directory, and return how many have a running shim."""
+        await nursery.start(self.supervisor.run)
+        found = await self.supervisor.find_attempts(skip_finished=has_all_orders)
+        self._attempts_found.set()
+        self.agent_loop.put_nowait(AttemptsFound(found=found))
+        self.supervisor.start_events()
+        nursery.start_soon(self.agent_loop.run)
+        return sum(attempt.shim_alive for attempt in found)
+
+    async def wait_for_devices(self) -> None:
+        """Wait for the first poll of the devices. Call this after `adopt`, unless the cluster is new."""
+        self._attempts_found.set()
+        with trio.move_on_after(self._config.first_look_seconds):
+            await self.devices.wait_for_first_poll()
+            await self.supervisor.images.was_polled.wait()
+
+    async def remember_devices(self) -> None:
+        await self._known_devices.run(lambda: self.devices.inventory.accelerators)
+
+    async def audit(self) -> AuditReport:
+        return await audit_host(
+            data_dir=self._data.path,
+            orders=lambda: tuple(self._context.orders.values()),
+            statuses=self.agent.statuses,
+            now_utc=time.time,
+            gpu_processes=lambda: self.devices.inventory.processes,
+        )
+
+    def _publish(self) -> None:
+        self.own_record.publish()
+
+    def follow_orders(self, message: FollowOrders) -> None:
+        self.agent_loop.put_nowait(OrdersChanged(orders=message.orders, is_current=message.is_current))
+
+    def _assigned_devices(self) -> Mapping[AttemptId, tuple[DeviceShare, ...]]:
+        """Return the devices that each assignment holds. The result is cached, because it is polled every second."""
+        orders = self._context.orders
+        if self._assigned is None or self._assigned[0] is not orders:
+            found = {id: order.assignment.devices for id, order in orders.items() if order.assignment.devices}
+            self._assigned = orders, found
+        return self._assigned[1]
+
+    def _perform(self, effect: AgentEffect) -> None:
+        report, done = report_of(effect), effect.effect
+        if report is not None:
+            self._report(report)
+        elif isinstance(done, Announce):
+            # The replicated log reports the end of an assigned replica.
+            is_logged = done.kind in ("replica.ended", "replica.refused") and effect.order is not None
+            self._own_events.announce(effect.attempt, done, to_feed=not is_logged)
+            self.service_counts.announced(effect.attempt, done)
+        else:
+            self.supervisor.perform(effect)
+
+    def _report(self, command: LogReport) -> None:
+        """Queue a report, to be sent with the others of the agent's turn."""
+        assert self._nursery is not None
+        if not self._reports:
+            self._nursery.start_soon(self._send_reports)
+        self._reports.append(command)
+
+    async def _send_reports(self) -> None:
+        """Send all reports before waiting, to keep the order: a release that overtook its end would be refused."""
+        reports, self._reports = merged(self._reports), []
+        for sent in [self._context.session.report_nowait(report) for report in reports]:
+            try:
+                await sent.wait()
+            except GpulayerError as error:
+                # The agent repeats the report until it is committed.
+                log.warning("report.not_committed", report=repr(sent.report)[:200], reason=error.message)
+
+
+def _lock_directory() -> Path:
+    """Return the directory for GPU locks. If there is none, each GPU reports that and everything else works."""
+    try:
+        return shared_directory()
+    except GpulayerError as error:
+        log.warning("device_locks.no_directory", reason=error.message, hint=error.hint)
+        return Path(SHARED_DIRECTORIES[0])
