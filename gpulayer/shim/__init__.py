@@ -2,6 +2,9 @@
 
     spawner     one process per daemon, which forks the shims
     shim        the shim's event loop, which supervises one run at a time
+    run, container_run    one run: its main process, marker and exit note
+    output      a run's pipes
+    pre_stop    the command between a stop request and the stop signal
     requests    validation of attempt.json and of requests
     channel     the unix socket, carrying JSON lines
     launch      fork and exec, and the explanation of exec failures

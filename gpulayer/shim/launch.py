@@ -135,9 +135,15 @@ def parse_report(raw: bytes) -> Report:
     )
 
 
+def shown_program(name: str) -> str:
+    """Cut a program's name at the first space or `=`. The rest may be a secret, and other users see the messages."""
+    end = next((at for at, char in enumerate(name) if char.isspace() or char == "="), None)
+    return name if end is None else f"{name[: end + 1]}…"
+
+
 def explain(command: Command, report: Report) -> tuple[str, str]:
     """Return the error code and message for a command that was not executed."""
-    name, why = command.argv[0], os.strerror(report.failed_errno)
+    name, why = shown_program(command.argv[0]), os.strerror(report.failed_errno)
     if report.failed_step == "account" and command.account is not None:
         return "spawn_failed", f"cannot switch to the account {command.account.name}: {why}"
     if report.failed_step == "limits":
@@ -153,13 +159,13 @@ def explain(command: Command, report: Report) -> tuple[str, str]:
 def _explain_exec(command: Command, path: str, error: int) -> str:
     name = command.argv[0]
     if not path:
-        return f"command {name!r} was not found in PATH{_advice(name)}"
+        return f"command {shown_program(name)!r} was not found in PATH{_advice(name)}"
     seen_from_cwd = os.path.join(command.cwd, path)
     try:
         status = os.stat(seen_from_cwd)
     except OSError as reason:
         relative = "" if os.path.isabs(path) else f" (working directory {command.cwd})"
-        return f"command {path!r}{relative}: {os.strerror(reason.errno or error)}"
+        return f"command {shown_program(path)!r}{relative}: {os.strerror(reason.errno or error)}{_advice(name)}"
     if stat.S_ISDIR(status.st_mode):
         return f"command {path!r} is a directory, not a program"
     if error == errno.ENOENT:

@@ -14,7 +14,6 @@ from gpulayer.shim import launch, limits
 from gpulayer.shim.account import parse_account
 from gpulayer.shim.containers import Container
 from gpulayer.shim.limits import Group
-from gpulayer.shim.pre_stop import PreStop
 
 Json: TypeAlias = dict[str, Any]
 
@@ -43,6 +42,11 @@ class Attempt(NamedTuple):
     cgroup: str | None
     nofile: tuple[int, int] | None
     limits: tuple[Group, ...]
+
+
+class PreStopCommand(NamedTuple):
+    command: launch.Command
+    timeout_seconds: float
 
 
 def read_attempt(directory_fd: int, directory: str) -> Attempt:
@@ -101,13 +105,13 @@ def container(request: Json) -> Container | None:
     return Container(field(request, "container", str), has_init=request.get("has_init") is True)
 
 
-def pre_stop(request: Json) -> PreStop | None:
+def pre_stop(request: Json) -> PreStopCommand | None:
     """Return the pre-stop command of a start request. It has the run's environment and directory."""
     if request.get("pre_stop") is None:
         return None
     inside = field(request, "exec_argv", list) if "exec_argv" in request else []
     shell = command({**request, "argv": [*inside, "/bin/sh", "-c", field(request, "pre_stop", str)]})
-    return PreStop(shell._replace(env_file=None), seconds(request, "pre_stop_timeout_seconds"))
+    return PreStopCommand(shell._replace(env_file=None), seconds(request, "pre_stop_timeout_seconds"))
 
 
 def field(request: Json, key: str, kind: type[Any]) -> Any:

@@ -7,7 +7,7 @@ A tethered shim holds a pipe from the daemon. When that closes, the shim stops i
 local` uses this, because no daemon will return.
 
 The shim is a child subreaper, so it has a child for as long as any process of the run is alive. No children and an
-empty cgroup therefore prove that the run is gone. A container may run outside both, and is tracked by containers.py.
+empty cgroup therefore prove that the run is gone. A container may run outside both; its ContainerRun tracks it.
 """
 
 from __future__ import annotations
@@ -22,38 +22,30 @@ import os
 import select
 import signal
 import time
+from functools import partial
 from typing import Any, TypeAlias
 
-from gpulayer.shim import launch, limits, linux, log_format, notes, requests, tree
+from gpulayer.shim import launch, limits, linux, log_format, notes, pre_stop, requests, tree
 from gpulayer.shim.channel import SOCKET_NAME, Channel, Connection, failure, listen
-from gpulayer.shim.containers import Container
+from gpulayer.shim.container_run import ContainerRun
 from gpulayer.shim.log_writer import LogWriter
-from gpulayer.shim.pre_stop import URGENT_REASONS, PreStop, RunningPreStop
+from gpulayer.shim.output import PIPE_BYTES, Shared
+from gpulayer.shim.pre_stop import URGENT_REASONS, Stop
 from gpulayer.shim.requests import BadAttempt, BadRequest
+from gpulayer.shim.run import Run, signal_each
 
 Json: TypeAlias = dict[str, Any]
 
 PROTOCOL = 1
 # Asks the shim to recreate its socket. Ignored by default, so it is harmless to an older shim.
 LISTEN_AGAIN = signal.SIGURG
-# One read empties a pipe. This is a quarter of pipe-max-size, so that the pipes of dozens of replicas fit in an
-# unprivileged user's pipe-user-pages-soft.
-PIPE_BYTES = 256 * 1024
-# Caps the grace period of the processes that remain after the main process exits by itself.
-LEFTOVER_GRACE_SECONDS_MAX = 10.0
 # The backoff between repeated kills. Exits are noticed immediately regardless.
 SWEEP_PAUSE_SECONDS = (0.01, 1.0)
 # Passes per sweep: enough to outrun a fork chain, without starving the socket.
 SWEEP_PASSES_MAX = 64
 UNKILLABLE_AFTER_SECONDS = 5.0
 UNKILLABLE_AGAIN_SECONDS = 30.0
-# The time for an engine to report the exit code and remove a container that was killed, or that exited by itself.
-ENGINE_SECONDS_AFTER_KILL = 5.0
-ENGINE_SECONDS_AFTER_EXIT = 60.0
-LEFT_NAMES_MAX = 5
 CAUSE_CHARACTERS_MAX = 200
-# A character can take twelve bytes in JSON, and the exit note must fit in notes.HALF_BYTES.
-MESSAGE_CHARACTERS_MAX = 250
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 # Resolved here, so that the spawner does it once for all shims.
@@ -63,39 +55,6 @@ _TIMERFD_ABSOLUTE = 1
 
 class AlreadyRunning(Exception):
     """Another shim holds this directory's lock."""
-
-
-class Run:
-    """One run, from its marker until its whole process tree is gone."""
-
-    def __init__(self, number: int, marker: Json, note_fd: int) -> None:
-        self.number = number
-        self.marker = marker
-        self.note_fd = note_fd
-        self.pid = 0
-        self.start_time = 0
-        self.pipes: dict[int, int] = {}
-        """Read end -> stream."""
-        self.report_fd = -1
-        """Open until the command has been executed."""
-        self.report = b""
-        self.requester: tuple[Connection, object] | None = None
-        self.command: launch.Command | None = None
-        self.ended_by = "itself"
-        self.stopping: str | None = None
-        self.stop_signal = 0
-        """0 until the stop signal has been sent."""
-        self.pre_stop: PreStop | None = None
-        self.running_pre_stop: RunningPreStop | None = None
-        self.container: Container | None = None
-        self.container_fd = -1
-        """Readable when the container has ended."""
-        self.deferred_reply: Json | None = None
-        """The reply to `start`, until the container runs."""
-        self.memory = limits.MemoryWatch(())
-        self.has_exited = False
-        self.is_last = False
-        """Whether the daemon expects no further run."""
 
 
 def serve(directory: str, ready_fd: int, *, version: str, nofile: tuple[int, int] | None, tether_fd: int = -1) -> int:
@@ -137,7 +96,6 @@ class Shim:
         self._directory_fd = directory_fd
         self._lock_fd = lock_fd
         self._attempt = requests.read_attempt(self._directory_fd, directory)
-        self._nofile = self._attempt.nofile or nofile
         self._tether_fd = tether_fd
         """-1 if there is no tether, or it has closed."""
         self._runs_fd = self._open_directory("runs")
@@ -174,8 +132,9 @@ class Shim:
         self.spare_fd = -1
 
         # Unlike a bytearray, these pages use no memory until there is output.
-        self._buffer = memoryview(mmap.mmap(-1, PIPE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
+        buffer = memoryview(mmap.mmap(-1, PIPE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
         self._epoll = select.epoll()
+        self._shared = Shared(self._attempt, self._attempt.nofile or nofile, self._epoll, self._log, buffer)
         self._wakeup_fd, self._wakeup_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._watch_signals()
         self._timer_fd = _timerfd_create(linux.CLOCK_BOOTTIME, os.O_CLOEXEC | os.O_NONBLOCK)
@@ -201,7 +160,7 @@ class Shim:
         for number in launch.HANDLED:
             linux.raw_signal.signal(number, linux.raw_signal.SIG_DFL)
         self._epoll.close()
-        self._buffer.release()  # unmaps it
+        self._shared.buffer.release()  # unmaps it
         if self._terminating:
             self.spare_fd = -1
 
@@ -234,12 +193,13 @@ class Shim:
         for fd, events in ready:
             if self._channel.owns(fd):
                 self._channel.handle(fd, events)
-            elif self._run is not None and fd in self._run.pipes:
-                self._read_pipe(self._run, fd)
+            elif self._run is not None and fd in self._run.output.pipes:
+                self._run.output.read(fd)
             elif self._run is not None and fd == self._run.report_fd:
-                self._read_report(self._run)
-            elif self._run is not None and fd == self._run.container_fd:
-                self._container_ended(self._run)
+                self._run.read_report(self._not_executed)
+            elif self._run is not None and fd == self._run.exit_fd:
+                self._kill_within(self._run.outside_ended())
+                self._handle_children()
             elif fd == self._timer_fd:
                 self._on_timer()
             elif fd == self._tether_fd:
@@ -247,12 +207,10 @@ class Shim:
         if child_changed:
             self._handle_children()
         now = time.monotonic()
-        if self._run is not None and (poll_at := self._container_poll_at()) is not None and now >= poll_at:
-            self._poll_container(self._run)
-        if self._kill_at is not None and not self._is_killing and now >= self._kill_at and not self._kill_container():
-            self._is_killing = True
-            self._unkillable_at = now + UNKILLABLE_AFTER_SECONDS
-            self._sweep()
+        if self._run is not None and (poll_at := self._run.poll_at) is not None and now >= poll_at:
+            self._run.poll()
+        if self._kill_at is not None and not self._is_killing and now >= self._kill_at:
+            self._begin_killing(now)
         elif self._sweep_at is not None and now >= self._sweep_at:
             self._sweep()
         if self._unkillable_at is not None and now >= self._unkillable_at:
@@ -261,7 +219,8 @@ class Shim:
 
     def _seconds_to_wait(self) -> float | None:
         """Return the poll timeout: None unless a start or stop is in progress, so that an idle shim never wakes."""
-        times = [at for at in (self._sweep_at, self._unkillable_at, self._container_poll_at()) if at is not None]
+        poll_at = None if self._run is None else self._run.poll_at
+        times = [at for at in (self._sweep_at, self._unkillable_at, poll_at) if at is not None]
         if self._kill_at is not None and not self._is_killing:
             times.append(self._kill_at)
         return max(min(times) - time.monotonic(), 0.0) if times else None
@@ -286,7 +245,8 @@ class Shim:
             return
         self._terminating = True
         self._log.note(log_format.SUPERVISOR, self._last_run, f"{why}: stopping the run")
-        self._stop("shim_terminated", self._attempt.stop_signal, self._attempt.stop_grace_seconds, "shim_terminated")
+        stop = Stop(self._attempt.stop_signal, self._attempt.stop_grace_seconds)
+        self._stop("shim_terminated", stop, "shim_terminated")
         self._leaving = self._is_tree_gone()
 
     def _listen_again(self) -> None:
@@ -348,7 +308,7 @@ class Shim:
             "start_time": self.start_time,
             "boot_id": self._boot_id,
             "attempt": self._attempt.identity,
-            "run": _shown_run(run) if run is not None and not run.has_exited else None,
+            "run": _shown_run(run, self._kill_at) if run is not None and not run.has_exited else None,
             "last_run": self._last_run,
             "last_exit": self._last_exit,
             "gone": not self._owes_gone,
@@ -359,7 +319,7 @@ class Shim:
         }
 
     def _start(self, connection: Connection, request: Json) -> Json | None:
-        command, pre_stop = requests.command(request), requests.pre_stop(request)
+        command, pre_stop_command = requests.command(request), requests.pre_stop(request)
         container = requests.container(request)
         number = requests.field(request, "run", int)
         if self._terminating or self._leaving:
@@ -377,7 +337,7 @@ class Shim:
             return failure("lease_expired", "the lease has expired and was not renewed")
         try:
             self._recreate_directories()
-            run = self._mark(number, request)
+            marker, note_fd = self._mark(number, request)
         except ValueError as error:
             return failure("bad_request", str(error))
         except OSError as error:
@@ -387,13 +347,26 @@ class Shim:
                 f"the command was not executed, because its run marker could not be written: {error.strerror}",
                 error.errno,
             )
+        reply = partial(self._channel.reply, connection, request.get("id"))
+        if container is None:
+            run = Run(self._shared, marker, note_fd, reply)
+        else:
+            run = ContainerRun(self._shared, marker, note_fd, reply, container)
+        run.pre_stop_command, run.is_last = pre_stop_command, request.get("is_last") is True
         self._last_run, self._last_exit, self._run = number, None, run
-        run.command, run.requester = command, (connection, request.get("id"))
-        run.pre_stop, run.container, run.is_last = pre_stop, container, request.get("is_last") is True
-        self._log.note(log_format.RUN_STARTED, number, json.dumps(_started_for_log(run.marker)))
-        return self._execute(run, command)
+        self._log.note(log_format.RUN_STARTED, number, json.dumps(_started_for_log(marker)))
+        try:
+            run.execute(command)
+        except OSError as error:
+            message = f"cannot start {launch.shown_program(command.argv[0])!r}: {error.strerror}"
+            self._not_executed(run, "spawn_failed", message)
+            return failure("spawn_failed", message, error.errno)
+        self._attempt_started_boottime = marker["attempt_started_boottime"]
+        self._set_timer()
+        return None  # the run replies once its command has been executed
 
-    def _mark(self, number: int, request: Json) -> Run:
+    def _mark(self, number: int, request: Json) -> tuple[Json, int]:
+        """Write a run's marker, and return it with the descriptor of its file."""
         started_boottime = linux.boot_time()
         marker = {
             **self._attempt.identity,
@@ -413,7 +386,7 @@ class Shim:
         prepared = self._take_prepared(number)
         if prepared is None and number >= notes.RUNS_KEPT:
             notes.prune(self._runs_fd, keep=notes.RUNS_KEPT - 1)
-        return Run(number, marker, notes.create(self._runs_fd, number, marker, prepared))
+        return marker, notes.create(self._runs_fd, number, marker, prepared)
 
     def _prepare_next(self) -> None:
         """Preallocate the next run's file now, so that a restart does not wait for it."""
@@ -448,90 +421,11 @@ class Shim:
         except FileNotFoundError:
             return False
 
-    def _launch(self, run: Run, command: launch.Command) -> launch.Launched:
-        """Fork a command whose output goes to the run's log. Raises OSError."""
-        pipes: list[int] = []
-        try:
-            stdout_read, stdout_write = _pipe(pipes)
-            stderr_read, stderr_write = _pipe(pipes)
-            launched = launch.launch(
-                command._replace(limits=self._attempt.limits),
-                stdout_fd=stdout_write,
-                stderr_fd=stderr_write,
-                cgroup=self._attempt.cgroup,
-                nofile=self._nofile,
-            )
-        except OSError:
-            for fd in pipes:
-                os.close(fd)
-            raise
-        os.close(stdout_write)
-        os.close(stderr_write)
-        for fd, stream in ((stdout_read, log_format.STDOUT), (stderr_read, log_format.STDERR)):
-            run.pipes[fd] = stream
-            self._epoll.register(fd, select.EPOLLIN)
-        return launched
-
-    def _execute(self, run: Run, command: launch.Command) -> Json | None:
-        try:
-            if self._attempt.cgroup is not None and run.number > 1:  # the daemon made a new one for the first run
-                tree.renew_cgroup(self._attempt.cgroup)
-            run.memory = limits.MemoryWatch.of_new_run(self._attempt.limits)
-            run.pid, run.report_fd = self._launch(run, command)
-        except OSError as error:
-            message = f"cannot start {command.argv[0]!r}: {error.strerror}"
-            self._not_executed(run, "spawn_failed", message)
-            return failure("spawn_failed", message, error.errno)
-        self._epoll.register(run.report_fd, select.EPOLLIN)
-        stat = tree.process_stat(run.pid)
-        run.start_time = stat.start_time if stat is not None else 0
-        run.marker.update(pid=run.pid, start_time=run.start_time)
-        self._amend(run)
-        self._attempt_started_boottime = run.marker["attempt_started_boottime"]
-        self._set_timer()
-        return None  # _read_report replies once the command has been executed
-
-    def _read_report(self, run: Run) -> None:
-        """Read the child's report and, at its end, reply to `start`."""
-        try:
-            part = os.read(run.report_fd, 65536)
-        except BlockingIOError:
-            return
-        if part:
-            run.report += part
-            return
-        self._epoll.unregister(run.report_fd)
-        os.close(run.report_fd)
-        run.report_fd = -1
-        report = launch.parse_report(run.report)
-        assert run.command is not None
-        if report.failed_step:
-            code, message = launch.explain(run.command, report)
-            answer = failure(code, message, report.failed_errno)
-            if not run.has_exited:
-                os.waitpid(run.pid, 0)  # it exits right after reporting
-            self._not_executed(run, code, message)
-        else:
-            answer = {"ok": True, "pid": run.pid, "start_time": run.start_time}
-        if report.cgroup_errno:
-            answer["cgroup_error"] = f"{self._attempt.cgroup}: {os.strerror(report.cgroup_errno)}"
-        run.command, run.deferred_reply = None, answer
-        if run.container is None or report.failed_step:
-            self._reply_to_start(run)
-
-    def _reply_to_start(self, run: Run) -> None:
-        if run.requester is not None and run.deferred_reply is not None:
-            self._channel.reply(*run.requester, run.deferred_reply)
-            run.requester = run.deferred_reply = None
-
     def _not_executed(self, run: Run, code: str, message: str) -> None:
-        """Record a failed exec as an exit, so that its marker is not mistaken for an interrupted run."""
         if run.marker["attempt_started_boottime"] == run.marker["started_boottime"]:
-            self._attempt_started_boottime = run.marker["attempt_started_boottime"] = None
-            self._amend(run)
-            self._set_timer()
-        run.ended_by = "spawn_failed"
-        self._note_exit(run, code=None, signal_number=None, core_dumped=False, left=[], not_executed=(code, message))
+            self._attempt_started_boottime = None
+            run.amend(attempt_started_boottime=None)
+        self._last_exit = run.not_executed(code, message)
         self._close_run(run)
         self._settle()
 
@@ -539,7 +433,7 @@ class Shim:
         number = requests.signal_number(request.get("signal", self._attempt.stop_signal))
         grace = requests.seconds(request, "grace_seconds", self._attempt.stop_grace_seconds)
         reason = str(request.get("reason", "request"))[:CAUSE_CHARACTERS_MAX]
-        self._stop(f"stop:{reason}", number, grace, reason)
+        self._stop(f"stop:{reason}", Stop(number, grace), reason)
         return {"ok": True}
 
     def _quit(self, connection: Connection, request: Json) -> Json:
@@ -579,115 +473,6 @@ class Shim:
                 os.close(self._held.pop(name))
         return {"ok": True}
 
-    # --- containers ---
-
-    def _container_poll_at(self) -> float | None:
-        run = self._run
-        return None if run is None or run.container is None or run.deferred_reply is None else run.container.poll_at
-
-    def _poll_container(self, run: Run) -> None:
-        """Reply to `start` if the container's command runs, and deliver a stop that has waited for it."""
-        container = run.container
-        if container is None or run.deferred_reply is None or not container.poll():
-            return
-        assert container.first is not None
-        assert container.main is not None
-        process = {"pid": container.main.pid, "start_time": container.main.start_time}
-        run.memory = limits.MemoryWatch.of_container(container.first.pid)
-        run.marker.update(process)
-        self._amend(run)
-        run.deferred_reply.update(process)
-        self._reply_to_start(run)
-        try:
-            run.container_fd = linux.pidfd_open(container.first.pid)
-            self._epoll.register(run.container_fd, select.EPOLLIN)
-        except OSError:
-            pass  # it has exited, or the kernel is old; the client's exit or the grace period ends the run
-        if run.stop_signal:
-            container.send(run.stop_signal)
-
-    def _container_ended(self, run: Run) -> None:
-        run.memory.oom_peak_bytes()  # the engine is about to remove the cgroup
-        self._unwatch_container(run)
-        self._kill_within(ENGINE_SECONDS_AFTER_EXIT)
-        self._handle_children()
-
-    def _unwatch_container(self, run: Run) -> None:
-        if run.container_fd >= 0:
-            self._epoll.unregister(run.container_fd)
-            os.close(run.container_fd)
-            run.container_fd = -1
-
-    def _kill_container(self) -> bool:
-        """Kill a live container ahead of its engine's client, and return whether the client gets more time."""
-        container = None if self._run is None else self._run.container
-        if container is None or container.was_killed:
-            return False
-        container.kill()
-        if container.was_killed:
-            self._kill_at = time.monotonic() + ENGINE_SECONDS_AFTER_KILL
-        return container.was_killed
-
-    def _client_ended(self, run: Run, container: Container, status: int) -> None:
-        """Record the exit of an engine's client as that of its container, and stop the container if it lives on."""
-        self._poll_container(run)
-        self._reply_to_start(run)
-        self._drain(run)
-        code = os.waitstatus_to_exitcode(status)
-        error = container.start_error(code)
-        if code < 0 and container.main is None:
-            error = "the engine did not start the container in time" if run.stopping == "start_hangs" else ""
-        elif container.is_alive() or (code < 0 and run.stopping is None):
-            error = error or "the engine's client ended without the container's exit code"
-        elif code - 128 == (signal.SIGKILL if container.was_killed else run.stop_signal) != 0:
-            code = 128 - code  # engines report a signal as 128 + N, which is certain only for the one that was sent
-        self._note_exit(
-            run,
-            code=code if code >= 0 else None,
-            signal_number=-code if code < 0 else None,
-            core_dumped=False,
-            left=[],
-            engine_error=error,
-        )
-        assert self._last_exit is not None
-        self._channel.broadcast({"event": "exited", **self._last_exit})
-        if not run.stop_signal:
-            container.send(self._attempt.stop_signal)
-        self._kill_within(LEFTOVER_GRACE_SECONDS_MAX)  # the engine's helpers are not signalled, as they clean up
-
-    def _kill_within(self, seconds: float) -> None:
-        kill_at = time.monotonic() + seconds
-        self._kill_at = kill_at if self._kill_at is None else min(self._kill_at, kill_at)
-
-    # --- output ---
-
-    def _read_pipe(self, run: Run, fd: int) -> int:
-        """Log one buffer of a pipe's output, and return its size. Closes the pipe at EOF."""
-        try:
-            size = os.readv(fd, [self._buffer])
-        except BlockingIOError:
-            return 0
-        if size:
-            self._log.output(run.pipes[fd], run.number, self._buffer[:size])
-            if run.container is not None and run.pipes[fd] == log_format.STDERR:
-                run.container.note_stderr(self._buffer[:size])
-            return size
-        self._close_pipe(run, fd)
-        return 0
-
-    def _drain(self, run: Run) -> None:
-        """Log the main process's last output. Reads at most one pipe capacity, as other processes may keep writing."""
-        for fd in list(run.pipes):
-            unread = fcntl.fcntl(fd, linux.F_GETPIPE_SZ)
-            while unread > 0 and fd in run.pipes:
-                size = self._read_pipe(run, fd)
-                unread = unread - size if size else 0
-
-    def _close_pipe(self, run: Run, fd: int) -> None:
-        self._epoll.unregister(fd)
-        os.close(fd)
-        del run.pipes[fd]
-
     # --- exits ---
 
     def _handle_children(self) -> None:
@@ -708,80 +493,25 @@ class Shim:
             run = self._run
             if run is not None and pid == run.pid and not run.has_exited:
                 self._main_ended(run, status)
-            elif run is not None and run.running_pre_stop is not None and pid == run.running_pre_stop.launched.pid:
-                self._end_pre_stop(run, run.running_pre_stop.describe_exit(status), is_reaped=True)
+            elif run is not None and run.pre_stop is not None and pid == run.pre_stop.pid:
+                run.pre_stop.reaped(status)
+                self._after_pre_stop(run)
 
     def _main_ended(self, run: Run, status: int) -> None:
         run.has_exited = True
         if run.report_fd >= 0:
             os.set_blocking(run.report_fd, True)  # EOF is certain: the dead child held the only write end
         while run.report_fd >= 0:
-            self._read_report(run)
+            run.read_report(self._not_executed)
         if self._run is not run:
             return  # the exec failed
-        self._end_pre_stop(run, "was ended, because the run has exited")
-        if run.container is not None:
-            self._client_ended(run, run.container, status)
-            return
-        left = [stat for stat in self._tree() if not stat.is_zombie]
-        self._drain(run)
-        is_signal = os.WIFSIGNALED(status)
-        self._note_exit(
-            run,
-            code=None if is_signal else os.WEXITSTATUS(status),
-            signal_number=os.WTERMSIG(status) if is_signal else None,
-            core_dumped=os.WCOREDUMP(status),
-            left=[stat for stat in left if not tree.is_of_session(stat.pid)],
-        )
-        assert self._last_exit is not None
+        self._after_pre_stop(run, kill_because="was ended, because the run has exited")
+        alive = [stat for stat in self._tree() if not stat.is_zombie]
+        self._last_exit = run.exited(status, alive)
         self._channel.broadcast({"event": "exited", **self._last_exit})
-        if left and not self._is_killing:
-            # During a stop, the main process's group already got the signal, and a second one may force an exit.
-            unsignalled = [stat for stat in left if not run.stop_signal or stat.pgrp != run.pid]
-            self._send_signal(run.stop_signal or self._attempt.stop_signal, unsignalled)
-            if self._kill_at is None:
-                grace = min(self._attempt.stop_grace_seconds, LEFTOVER_GRACE_SECONDS_MAX)
-                self._kill_at = time.monotonic() + grace
-
-    def _note_exit(
-        self,
-        run: Run,
-        *,
-        code: int | None,
-        signal_number: int | None,
-        core_dumped: bool,
-        left: list[tree.ProcessStat],
-        not_executed: tuple[str, str] | None = None,
-        engine_error: str = "",
-    ) -> None:
-        note = {
-            "run": run.number,
-            "code": code,
-            "signal": signal_number,
-            "ended_by": run.ended_by,
-            "ended_at_utc": time.time(),
-            "uptime_seconds": round(linux.boot_time() - run.marker["started_boottime"], 6),
-            "left_background": len(left),
-            "left_names": [stat.comm for stat in left[:LEFT_NAMES_MAX]],
-            "core_dumped": core_dumped,
-        }
-        if (peak := run.memory.oom_peak_bytes()) is not None:
-            note["oom_peak_bytes"] = peak
-        if not_executed is not None:
-            note["error"], note["message"] = not_executed[0], not_executed[1][:MESSAGE_CHARACTERS_MAX]
-        elif engine_error:
-            half = MESSAGE_CHARACTERS_MAX // 2  # engines put the cause at the end
-            is_long = len(engine_error) > MESSAGE_CHARACTERS_MAX
-            note["engine_error"] = (
-                f"{engine_error[: half - 40]}…{engine_error[-half - 39 :]}" if is_long else engine_error
-            )
-        self._log.note(log_format.RUN_ENDED, run.number, json.dumps(note))
-        try:
-            notes.write_exit(run.note_fd, note)
-        except (OSError, ValueError) as error:
-            # The space is reserved, so the disk is broken. Connected clients still receive the exit.
-            note["not_noted"] = str(error)
-        self._last_exit = note
+        grace = run.stop_leftovers([] if self._is_killing else alive, is_stopping=self._kill_at is not None)
+        if grace is not None:
+            self._kill_within(grace)
 
     def _settle(self) -> None:
         """Finish the run and any stop in progress, if the whole tree is gone."""
@@ -793,7 +523,7 @@ class Shim:
         self._sweep_pause_seconds = SWEEP_PAUSE_SECONDS[0]
         run = self._run
         if run is not None:
-            self._drain(run)
+            run.output.drain()
             self._close_run(run)
         if run is not None or was_stopping or self._owes_gone:
             self._owes_gone = False
@@ -804,17 +534,13 @@ class Shim:
             self._prepare_next()
 
     def _close_run(self, run: Run) -> None:
-        # A process outside the tree may still hold a pipe; its output is discarded.
-        for fd in list(run.pipes):
-            self._close_pipe(run, fd)
-        self._unwatch_container(run)
-        os.close(run.note_fd)
+        run.close()
         self._run = None
         self._set_timer()
 
     # --- stopping ---
 
-    def _stop(self, ended_by: str, signal_number: int, grace_seconds: float, reason: str) -> None:
+    def _stop(self, ended_by: str, stop: Stop, reason: str) -> None:
         """Signal the run's main process and group, and kill the tree after the grace period.
 
         The first stop runs the pre-stop command before the signal. A second stop can shorten the grace period, but not
@@ -828,64 +554,47 @@ class Shim:
         if run is not None and not run.has_exited:
             if run.stopping is None:
                 run.ended_by, run.stopping = ended_by, reason
-                if reason not in URGENT_REASONS:
-                    self._begin_pre_stop(run, signal_number, grace_seconds)
+                may_wait = reason not in URGENT_REASONS and not _is_over(self._lease_until_boottime)
+                if may_wait and run.pre_stop_command is not None:
+                    run.pre_stop = pre_stop.begin(run.pre_stop_command, run.output, stop)
+                    self._set_timer()
             if reason in URGENT_REASONS:
-                self._end_pre_stop(run, "was ended, because the stop cannot wait")
-            if run.running_pre_stop is not None:
+                self._after_pre_stop(run, kill_because="was ended, because the stop cannot wait")
+            if run.pre_stop is not None:
                 return
-        self._signal_stop(signal_number, grace_seconds)
+        self._signal_stop(stop)
 
-    def _begin_pre_stop(self, run: Run, signal_number: int, grace_seconds: float) -> None:
-        if run.pre_stop is None or _is_over(self._lease_until_boottime):
-            return
-        self._log.note(log_format.SUPERVISOR, run.number, "running the pre-stop command")
-        try:
-            launched = self._launch(run, run.pre_stop.command)
-        except OSError as error:
-            self._log.note(log_format.SUPERVISOR, run.number, f"the pre-stop command failed to start: {error.strerror}")
-            return
-        until = linux.boot_time() + run.pre_stop.timeout_seconds
-        run.running_pre_stop = RunningPreStop(run.pre_stop, launched, until, signal_number, grace_seconds)
-        self._set_timer()
+    def _after_pre_stop(self, run: Run, *, kill_because: str = "") -> None:
+        """Send the stop signal that waited for the pre-stop command, if there is one."""
+        command, run.pre_stop = run.pre_stop, None
+        if command is not None and kill_because:
+            command.kill(kill_because)
+        if command is not None and not run.has_exited:
+            self._signal_stop(command.stop)
 
-    def _end_pre_stop(self, run: Run, result: str, *, is_reaped: bool = False) -> None:
-        """End the pre-stop command if it is running, log `result`, and send the stop signal that waited for it."""
-        running, run.running_pre_stop = run.running_pre_stop, None
-        if running is None:
-            return
-        if not is_reaped:
-            running.kill()
-        os.close(running.launched.report_fd)
-        self._drain(run)
-        self._log.note(log_format.SUPERVISOR, run.number, f"the pre-stop command {result}")
-        if not run.has_exited:
-            self._signal_stop(running.stop_signal, running.grace_seconds)
+    def _signal_stop(self, stop: Stop) -> None:
+        self._kill_within(0.0 if stop.signal == signal.SIGKILL else stop.grace_seconds)
+        if self._run is not None and self._run.takes_signals:
+            self._run.send(stop.signal)
+        else:
+            signal_each([stat for stat in self._tree() if not stat.is_zombie], stop.signal, self._attempt.cgroup)
 
-    def _signal_stop(self, signal_number: int, grace_seconds: float) -> None:
-        self._kill_within(0.0 if signal_number == signal.SIGKILL else grace_seconds)
-        run = self._run
-        if run is not None and run.container is not None:
-            if signal_number not in (run.stop_signal, signal.SIGKILL):
-                run.container.send(signal_number)
-            run.stop_signal = signal_number
-            return
-        if run is None or run.has_exited:
-            self._send_signal(signal_number, [stat for stat in self._tree() if not stat.is_zombie])
-            return
-        if run.stop_signal != signal_number:
-            run.stop_signal = signal_number
-            _signal_group_of(run.pid, signal_number)
+    def _kill_within(self, seconds: float) -> None:
+        kill_at = time.monotonic() + seconds
+        self._kill_at = kill_at if self._kill_at is None else min(self._kill_at, kill_at)
 
-    def _send_signal(self, signal_number: int, to: list[tree.ProcessStat]) -> None:
-        for number in (signal_number, signal.SIGCONT):
-            tree.signal_own_tree(number, members=to, cgroup=self._attempt.cgroup)
+    def _begin_killing(self, now: float) -> None:
+        if self._run is not None and (spared_seconds := self._run.kill_outside()) is not None:
+            self._kill_at = now + spared_seconds
+            return
+        self._is_killing, self._unkillable_at = True, now + UNKILLABLE_AFTER_SECONDS
+        self._sweep()
 
     def _sweep(self) -> None:
         """Send SIGKILL to the whole tree, repeating a bounded number of times for new processes."""
         signalled: set[tuple[int, int]] = set()
-        if self._run is not None and self._run.container is not None:
-            self._run.container.kill()
+        if self._run is not None:
+            self._run.kill_outside()
         for _ in range(SWEEP_PASSES_MAX):
             if self._attempt.cgroup is not None:
                 tree.kill_cgroup(self._attempt.cgroup)
@@ -909,12 +618,12 @@ class Shim:
                 stat = tree.process_stat(pid) if pid not in found and pid != self._pid else None
                 if stat is not None:
                     found[pid] = stat
-        if self._run is not None and self._run.container is not None:
-            found |= {stat.pid: stat for stat in self._run.container.processes()}
+        if self._run is not None:
+            found |= {stat.pid: stat for stat in self._run.outside_processes()}
         return list(found.values())
 
     def _is_tree_gone(self) -> bool:
-        if self._run is not None and self._run.container is not None and self._run.container.is_alive():
+        if self._run is not None and self._run.outside_processes():
             return False
         return not _has_children() and (self._attempt.cgroup is None or not tree.cgroup_pids(self._attempt.cgroup))
 
@@ -929,8 +638,7 @@ class Shim:
         """Arm the timer for the next deadline. It uses CLOCK_BOOTTIME, so time spent suspended counts."""
         run = self._run
         is_running = run is not None and not run.has_exited and not run.stop_signal
-        pre_stop = None if run is None else run.running_pre_stop
-        limit = self._deadline_boottime() if pre_stop is None else pre_stop.until_boottime
+        limit = self._deadline_boottime() if run is None or run.pre_stop is None else run.pre_stop.until_boottime
         deadlines = [at for at in (limit, self._lease_until_boottime) if at is not None and is_running]
         fraction, whole = math.modf(max(min(deadlines), 0.001)) if deadlines else (0.0, 0.0)
         # struct itimerspec: the interval (none), then the expiry time. All zeros disarm the timer.
@@ -946,7 +654,7 @@ class Shim:
         run = self._run
         if run is None or run.has_exited or run.stop_signal:
             return
-        grace_seconds, running = self._attempt.stop_grace_seconds, run.running_pre_stop
+        grace_seconds, running = self._attempt.stop_grace_seconds, run.pre_stop
         if running is None and _is_over(self._deadline_boottime()):
             text, ended_by, reason = (
                 f"the attempt's timeout of {self._timeout_seconds:g} s has expired",
@@ -959,13 +667,13 @@ class Shim:
             # The grace period counts from the lease's end: after a suspension, the replica may be running elsewhere.
             grace_seconds = max(0.0, self._lease_until_boottime + grace_seconds - linux.boot_time())
         elif running is not None and _is_over(running.until_boottime):
-            self._end_pre_stop(run, f"timed out after {running.pre_stop.timeout_seconds:g} s")
+            self._after_pre_stop(run, kill_because=f"timed out after {running.timeout_seconds:g} s")
             return
         else:
             self._set_timer()
             return
         self._log.note(log_format.SUPERVISOR, run.number, f"{text}: stopping the run")
-        self._stop(ended_by, self._attempt.stop_signal, grace_seconds, reason)
+        self._stop(ended_by, Stop(self._attempt.stop_signal, grace_seconds), reason)
 
     # --- setup ---
 
@@ -1012,12 +720,6 @@ class Shim:
             linux.raw_signal.signal(number, _wakeup_only)
         linux.raw_signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
-    def _amend(self, run: Run) -> None:
-        try:
-            notes.amend_marker(run.note_fd, run.marker)
-        except OSError:
-            pass  # the marker is already durable, and the pid is optional
-
 
 def _lock(directory_fd: int) -> int:
     lock_fd = os.open("shim.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=directory_fd)
@@ -1041,7 +743,7 @@ def _shown(stat: tree.ProcessStat) -> Json:
     return {"pid": stat.pid, "start_time": stat.start_time, "comm": stat.comm, "state": stat.state}
 
 
-def _shown_run(run: Run) -> Json:
+def _shown_run(run: Run, kill_at: float | None) -> Json:
     shown = (
         "run",
         "pid",
@@ -1053,41 +755,12 @@ def _shown_run(run: Run) -> Json:
         "started_boottime",
         "note",
     )
-    return {**{key: run.marker[key] for key in shown}, "stopping": run.stopping}
+    document = {**{key: run.marker[key] for key in shown}, "stopping": run.stopping}
+    return document if kill_at is None else document | {"kill_in_seconds": max(0.0, kill_at - time.monotonic())}
 
 
 def _started_for_log(marker: Json) -> Json:
     return {key: marker[key] for key in ("run", "cause", "port", "restart_serial")}
-
-
-def _signal_group_of(main_pid: int, signal_number: int) -> None:
-    """Signal the main process and its original group once each, then send SIGCONT in case they are stopped.
-
-    The process is an unreaped child, so neither id can have been reused.
-    """
-    for number in (signal_number, signal.SIGCONT):
-        is_in_group = False
-        try:
-            is_in_group = os.getpgid(main_pid) == main_pid
-            os.killpg(main_pid, number)
-        except OSError:
-            pass  # the group is empty, or has only other users' processes
-        if not is_in_group:
-            try:
-                os.kill(main_pid, number)
-            except OSError:
-                pass  # owned by another user
-
-
-def _pipe(opened: list[int]) -> tuple[int, int]:
-    read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
-    opened += (read_fd, write_fd)
-    os.set_blocking(read_fd, False)
-    try:
-        fcntl.fcntl(read_fd, linux.F_SETPIPE_SZ, PIPE_BYTES)
-    except OSError:
-        pass  # over the user's pipe limit; the default 64 KiB only costs more wakeups
-    return read_fd, write_fd
 
 
 def _has_children() -> bool:

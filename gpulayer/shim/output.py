@@ -1,0 +1,109 @@
+"""Fork a run's commands with pipes for their output, and copy that output to the log."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+from collections.abc import Callable
+from typing import NamedTuple
+
+from gpulayer.shim import launch, linux, log_format
+from gpulayer.shim.log_writer import LogWriter
+from gpulayer.shim.requests import Attempt
+
+# One read empties a pipe. This is a quarter of pipe-max-size, so that the pipes of dozens of replicas fit in an
+# unprivileged user's pipe-user-pages-soft.
+PIPE_BYTES = 256 * 1024
+
+
+class Shared(NamedTuple):
+    """The parts of a shim that all of its runs use."""
+
+    attempt: Attempt
+    nofile: tuple[int, int] | None
+    epoll: select.epoll
+    log: LogWriter
+    buffer: memoryview
+
+
+class Output:
+    """The pipes of one run, including those of its pre-stop command."""
+
+    def __init__(self, shared: Shared, run: int) -> None:
+        self._shared, self._run = shared, run
+        self.pipes: dict[int, int] = {}
+        """Read end -> stream."""
+        self.on_stderr: Callable[[memoryview], None] | None = None
+
+    def launch(self, command: launch.Command) -> launch.Launched:
+        """Fork a command whose output goes to the run's log. Raises OSError."""
+        attempt = self._shared.attempt
+        opened: list[int] = []
+        try:
+            stdout_read, stdout_write = _pipe(opened)
+            stderr_read, stderr_write = _pipe(opened)
+            launched = launch.launch(
+                command._replace(limits=attempt.limits),
+                stdout_fd=stdout_write,
+                stderr_fd=stderr_write,
+                cgroup=attempt.cgroup,
+                nofile=self._shared.nofile,
+            )
+        except OSError:
+            for fd in opened:
+                os.close(fd)
+            raise
+        os.close(stdout_write)
+        os.close(stderr_write)
+        for fd, stream in ((stdout_read, log_format.STDOUT), (stderr_read, log_format.STDERR)):
+            self.pipes[fd] = stream
+            self._shared.epoll.register(fd, select.EPOLLIN)
+        return launched
+
+    def note(self, text: str, kind: int = log_format.SUPERVISOR) -> None:
+        self._shared.log.note(kind, self._run, text)
+
+    def read(self, fd: int) -> int:
+        """Log one buffer of a pipe's output, and return its size. Closes the pipe at EOF."""
+        buffer = self._shared.buffer
+        try:
+            size = os.readv(fd, [buffer])
+        except BlockingIOError:
+            return 0
+        if not size:
+            self._close_pipe(fd)
+            return 0
+        self._shared.log.output(self.pipes[fd], self._run, buffer[:size])
+        if self.on_stderr is not None and self.pipes[fd] == log_format.STDERR:
+            self.on_stderr(buffer[:size])
+        return size
+
+    def drain(self) -> None:
+        """Log a process's last output. Reads at most one pipe capacity, as other processes may keep writing."""
+        for fd in list(self.pipes):
+            unread = fcntl.fcntl(fd, linux.F_GETPIPE_SZ)
+            while unread > 0 and fd in self.pipes:
+                size = self.read(fd)
+                unread = unread - size if size else 0
+
+    def close(self) -> None:
+        """Close all pipes. A process outside the tree may still hold one; its output is discarded."""
+        for fd in list(self.pipes):
+            self._close_pipe(fd)
+
+    def _close_pipe(self, fd: int) -> None:
+        self._shared.epoll.unregister(fd)
+        os.close(fd)
+        del self.pipes[fd]
+
+
+def _pipe(opened: list[int]) -> tuple[int, int]:
+    read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+    opened += (read_fd, write_fd)
+    os.set_blocking(read_fd, False)
+    try:
+        fcntl.fcntl(read_fd, linux.F_SETPIPE_SZ, PIPE_BYTES)
+    except OSError:
+        pass  # over the user's pipe limit; the default 64 KiB only costs more wakeups
+    return read_fd, write_fd

@@ -1,0 +1,209 @@
+"""Track one run: its main process, its marker and its exit note. container_run.py has the variant for containers."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import time
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+from gpulayer.shim import launch, limits, linux, log_format, notes, tree
+from gpulayer.shim.channel import failure
+from gpulayer.shim.output import Output, Shared
+from gpulayer.shim.pre_stop import PreStop
+from gpulayer.shim.requests import PreStopCommand
+
+Json: TypeAlias = dict[str, Any]
+
+# Caps the grace period of the processes that remain after the main process exits by itself.
+LEFTOVER_GRACE_SECONDS_MAX = 10.0
+LEFT_NAMES_MAX = 5
+# A character can take twelve bytes in JSON, and the exit note must fit in notes.HALF_BYTES.
+MESSAGE_CHARACTERS_MAX = 250
+
+
+class Run:
+    """One run, from its marker until its whole process tree is gone."""
+
+    def __init__(self, shared: Shared, marker: Json, note_fd: int, reply: Callable[[Json], None]) -> None:
+        """`reply` sends the response to the `start` request."""
+        self._shared, self._note_fd, self._reply = shared, note_fd, reply
+        self.number: int = marker["run"]
+        self.marker = marker
+        self.output = Output(shared, self.number)
+        self.pid = 0
+        self.report_fd = -1
+        """Open until the command has been executed."""
+        self.exit_fd = -1
+        """Readable when the run's container has ended."""
+        self._report = b""
+        self._command: launch.Command | None = None
+        self._memory = limits.MemoryWatch(())
+        self.ended_by = "itself"
+        self.stopping: str | None = None
+        self.stop_signal = 0
+        """0 until the stop signal has been sent."""
+        self.pre_stop_command: PreStopCommand | None = None
+        self.pre_stop: PreStop | None = None
+        self.has_exited = False
+        self.is_last = False
+        """Whether the daemon expects no further run."""
+
+    # --- starting ---
+
+    def execute(self, command: launch.Command) -> None:
+        """Fork the command. `read_report` finds out whether it was executed. Raises OSError."""
+        attempt = self._shared.attempt
+        if attempt.cgroup is not None and self.number > 1:  # the daemon made a new one for the first run
+            tree.renew_cgroup(attempt.cgroup)
+        self._command, self._memory = command, limits.MemoryWatch.of_new_run(attempt.limits)
+        self.pid, self.report_fd = self.output.launch(command)
+        self._shared.epoll.register(self.report_fd, select.EPOLLIN)
+        stat = tree.process_stat(self.pid)
+        self.amend(pid=self.pid, start_time=stat.start_time if stat is not None else 0)
+
+    def amend(self, **values: object) -> None:
+        self.marker.update(values)
+        try:
+            notes.amend_marker(self._note_fd, self.marker)
+        except OSError:
+            pass  # the marker is already durable, and the pid is optional
+
+    def read_report(self, on_failure: Callable[[Run, str, str], None]) -> None:
+        """Read the child's report and, at its end, reply to `start`. `on_failure` gets an error's code and message."""
+        try:
+            part = os.read(self.report_fd, 65536)
+        except BlockingIOError:
+            return
+        if part:
+            self._report += part
+            return
+        self._shared.epoll.unregister(self.report_fd)
+        os.close(self.report_fd)
+        self.report_fd = -1
+        report, command, self._command = launch.parse_report(self._report), self._command, None
+        assert command is not None
+        warning = {}
+        if report.cgroup_errno:
+            warning["cgroup_error"] = f"{self._shared.attempt.cgroup}: {os.strerror(report.cgroup_errno)}"
+        if not report.failed_step:
+            self._executed({"ok": True, "pid": self.pid, "start_time": self.marker["start_time"], **warning})
+            return
+        code, message = launch.explain(command, report)
+        if not self.has_exited:
+            os.waitpid(self.pid, 0)  # it exits right after reporting
+        on_failure(self, code, message)
+        self._reply(failure(code, message, report.failed_errno) | warning)
+
+    def _executed(self, response: Json) -> None:
+        self._reply(response)
+
+    @property
+    def poll_at(self) -> float | None:
+        """The monotonic time at which to call `poll`."""
+        return None
+
+    def poll(self) -> None:
+        """Check whether a command that the main process starts indirectly has been executed."""
+
+    # --- stopping ---
+
+    def send(self, number: int) -> None:
+        """Signal the main process and its original group once each, then send SIGCONT in case they are stopped.
+
+        The process is an unreaped child, so neither id can have been reused.
+        """
+        if self.stop_signal == number:
+            return
+        self.stop_signal = number
+        for each in (number, signal.SIGCONT):
+            is_in_group = False
+            try:
+                is_in_group = os.getpgid(self.pid) == self.pid
+                os.killpg(self.pid, each)
+            except OSError:
+                pass  # the group is empty, or has only other users' processes
+            if not is_in_group:
+                try:
+                    os.kill(self.pid, each)
+                except OSError:
+                    pass  # owned by another user
+
+    @property
+    def takes_signals(self) -> bool:
+        """Whether `send` reaches the run. Otherwise the shim signals the remaining processes one by one."""
+        return not self.has_exited
+
+    def outside_processes(self) -> list[tree.ProcessStat]:
+        """Return the run's processes that may be neither descendants of the shim nor in its cgroup."""
+        return []
+
+    def kill_outside(self) -> float | None:
+        """Kill those processes. Return for how many seconds the others are spared, or None to kill them now."""
+        return None
+
+    def outside_ended(self) -> float:
+        """Handle a readable `exit_fd`, and return the seconds that the other processes have left."""
+        raise AssertionError("only a container has an exit descriptor")
+
+    # --- ending ---
+
+    def exited(self, status: int, alive: list[tree.ProcessStat]) -> Json:
+        """Record the exit of the main process, which has left these processes, and return the exit note."""
+        self.output.drain()
+        left = [stat for stat in alive if not tree.is_of_session(stat.pid)]
+        return self._note_exit(os.waitstatus_to_exitcode(status), left=left, core_dumped=os.WCOREDUMP(status))
+
+    def stop_leftovers(self, alive: list[tree.ProcessStat], *, is_stopping: bool) -> float | None:
+        """Signal what the main process has left. Return the seconds until SIGKILL, or None for no new deadline."""
+        if not alive:
+            return None
+        attempt = self._shared.attempt
+        # During a stop, the main process's group already got the signal, and a second one may force an exit.
+        unsignalled = [stat for stat in alive if not self.stop_signal or stat.pgrp != self.pid]
+        signal_each(unsignalled, self.stop_signal or attempt.stop_signal, attempt.cgroup)
+        return None if is_stopping else min(attempt.stop_grace_seconds, LEFTOVER_GRACE_SECONDS_MAX)
+
+    def not_executed(self, code: str, message: str) -> Json:
+        """Record a failed exec as an exit, so that the marker is not mistaken for an interrupted run."""
+        self.ended_by = "spawn_failed"
+        return self._note_exit(None, left=[], error=code, message=message[:MESSAGE_CHARACTERS_MAX])
+
+    def _note_exit(
+        self, code: int | None, *, left: list[tree.ProcessStat], core_dumped: bool = False, **cause: str
+    ) -> Json:
+        """A negative `code` is a signal."""
+        note: Json = {
+            "run": self.number,
+            "code": None if code is None or code < 0 else code,
+            "signal": None if code is None or code >= 0 else -code,
+            "ended_by": self.ended_by,
+            "ended_at_utc": time.time(),
+            "uptime_seconds": round(linux.boot_time() - self.marker["started_boottime"], 6),
+            "left_background": len(left),
+            "left_names": [stat.comm for stat in left[:LEFT_NAMES_MAX]],
+            "core_dumped": core_dumped,
+        }
+        if (peak := self._memory.oom_peak_bytes()) is not None:
+            note["oom_peak_bytes"] = peak
+        note |= cause
+        self.output.note(json.dumps(note), log_format.RUN_ENDED)
+        try:
+            notes.write_exit(self._note_fd, note)
+        except (OSError, ValueError) as error:
+            # The space is reserved, so the disk is broken. Connected clients still receive the exit.
+            note["not_noted"] = str(error)
+        return note
+
+    def close(self) -> None:
+        self.output.close()
+        os.close(self._note_fd)
+
+
+def signal_each(processes: list[tree.ProcessStat], number: int, cgroup: str | None) -> None:
+    """Signal processes of the shim's tree, then send SIGCONT in case they are stopped."""
+    for each in (number, signal.SIGCONT):
+        tree.signal_own_tree(each, members=processes, cgroup=cgroup)
