@@ -19,7 +19,7 @@ BELOW: dict[str, frozenset[str]] = {
     "wire": frozenset({"model", "core"}),
     "shim": frozenset(),
     "files": frozenset({"model"}),
-    "runtime": frozenset({"model", "core", "wire", "shim"}),
+    "runtime": frozenset({"model", "core", "wire", "shim", "files"}),
     "api": frozenset({"model", "core", "wire", "files", "runtime"}),
     "gateway": frozenset({"model", "core", "wire", "shim"}),
     "node": frozenset({"model", "core", "wire", "shim", "files", "runtime", "api", "gateway"}),

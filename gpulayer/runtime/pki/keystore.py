@@ -23,6 +23,7 @@ from typing import ClassVar
 
 import structlog
 
+from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.model.errors import GpulayerError, Refused, StorageFailed
 from gpulayer.model.ids import NodeId
 from gpulayer.model.redaction import WithSecrets
@@ -30,7 +31,6 @@ from gpulayer.model.trust import KeyRing
 from gpulayer.runtime.pki import x509
 from gpulayer.runtime.pki.secret_keys import KEY_BYTES
 from gpulayer.runtime.pki.x509 import Contexts, Identity, KeyPair, rejoin_hint
-from gpulayer.runtime.storage.data_dir import atomic_write, sync_directory
 from gpulayer.wire.codec import DecodeError, decode, encode
 
 log = structlog.get_logger()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-import tempfile
 import threading
 import time
 from collections.abc import Iterable
@@ -17,6 +16,7 @@ from pathlib import Path
 
 import structlog
 
+from gpulayer.files.atomic import replacing, sync_directory
 from gpulayer.model import bundle
 from gpulayer.model.bundle import Group, Root, checked_digest, digest_of
 from gpulayer.model.errors import InvalidRequest
@@ -48,16 +48,8 @@ class ChunkStore:
             raise InvalidRequest(f"the content of chunk {digest[:12]} does not match its digest", hint="send it again")
         self.require_space(len(content))
         self.root.mkdir(mode=0o700, exist_ok=True)
-        fd, temporary = tempfile.mkstemp(dir=self.root, prefix="new.")
-        try:
-            with open(fd, "wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(fd)
-            os.rename(temporary, self.root / digest)
-        except BaseException:
-            os.unlink(temporary)
-            raise
+        with replacing(self.root / digest) as file:
+            file.write(content)
 
     def require_space(self, size: int) -> None:
         if shutil.disk_usage(self.root.parent).free < size + self._reserve_bytes:
@@ -108,11 +100,7 @@ class ChunkStore:
         if absent and needs_space:
             self.require_space(sum(sizes[each] for each in absent))
         for directory in () if absent else (self.root, self.root.parent):
-            fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-            try:
-                os.fsync(fd)
-            finally:
-                os.close(fd)
+            sync_directory(directory)
         return absent
 
     def verify(self, digest: str) -> int:

@@ -20,7 +20,6 @@ import json
 import os
 import shutil
 import stat
-import threading
 import time
 from contextlib import suppress
 from hashlib import sha256
@@ -31,6 +30,9 @@ from typing import Any, Literal, NoReturn, Self, TypeAlias
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from gpulayer.files.atomic import TEMPORARY_GLOB
+from gpulayer.files.atomic import atomic_write as atomic_write
+from gpulayer.files.atomic import sync_directory as sync_directory
 from gpulayer.model.errors import Refused, StorageFailed
 from gpulayer.model.features import SUPPORTED_LEVEL
 from gpulayer.model.ids import NodeId, node_id
@@ -461,42 +463,8 @@ def this_machine() -> str:
     return ""
 
 
-def temporary_for(target: Path) -> Path:
-    """Return a temporary path for replacing `target`. `open_data_dir` removes any that a crash leaves."""
-    # Unique per thread, so that concurrent writers do not share a file.
-    return target.with_name(f".{target.name}.{os.getpid()}-{threading.get_native_id()}.tmp")
-
-
 def _remove_unfinished(where: Path) -> None:
     """Remove leftover temporary files, which may contain keys or job environments. Requires the lock."""
     for directory in (where, where / "trust"):
-        for path in directory.glob(".*.[0-9]*-[0-9]*.tmp"):
+        for path in directory.glob(TEMPORARY_GLOB):
             path.unlink(missing_ok=True)
-
-
-def atomic_write(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> None:
-    """Replace a file atomically and durably."""
-    target = Path(path)
-    temporary = temporary_for(target)
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
-    try:
-        with open(fd, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fchmod(file.fileno(), mode)
-            os.fsync(file.fileno())
-        os.replace(temporary, target)
-    except BaseException:
-        with suppress(OSError):
-            os.unlink(temporary)
-        raise
-    sync_directory(target.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Make a directory's entries durable. Raises OSError."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

@@ -15,8 +15,8 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.files.atomic import atomic_write
 from gpulayer.model.node import Accelerator
-from gpulayer.runtime.storage.data_dir import atomic_write
 from gpulayer.runtime.ticks import next_tick
 from gpulayer.wire.codec import DecodeError, decode, encode
 

@@ -22,7 +22,7 @@ import stat
 import struct
 import zlib
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,10 +32,10 @@ from msgspec.structs import replace
 from gpulayer.core.orders.changes import bytes_of
 from gpulayer.core.orders.messages import BEFORE_ALL, OrderStamp, ReceivedOrders
 from gpulayer.core.replica.messages import Order
+from gpulayer.files.atomic import replacing, sync_directory
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.runtime.failpoints import failpoint
-from gpulayer.runtime.storage.data_dir import sync_directory, temporary_for
 from gpulayer.wire.codec import BYTES_MAX, DecodeError, EncodeError, decode, encode
 
 FILE_NAME = "orders"
@@ -157,23 +157,17 @@ class OrderStore:
     def _rewrite(self, heard: ReceivedOrders, orders: Mapping[AttemptId, Order]) -> None:
         """Rewrite the file atomically. If the directory sync fails, no file is left open for appending."""
         data = _records(heard.stamp, tuple(orders.values()), registry=heard.registry, is_whole=True)
-        temporary = temporary_for(self.path)
-        fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        try:
-            os.fchmod(fd, 0o600)
-            size = _reserve(fd, RECORDS_AT + len(data) + RESERVE_BYTES)
-            _write_blocks(fd, heard.stamp)
-            _write_all(fd, data, RECORDS_AT)
-            os.fsync(fd)
-            failpoint("orders.before_replace")
-            os.replace(temporary, self.path)
+        with ExitStack() as on_failure:
+            with replacing(self.path) as file:
+                fd = os.dup(file.fileno())
+                on_failure.callback(os.close, fd)
+                size = _reserve(fd, RECORDS_AT + len(data) + RESERVE_BYTES)
+                _write_blocks(fd, heard.stamp)
+                _write_all(fd, data, RECORDS_AT)
+                failpoint("orders.before_replace")
             self.close()
             sync_directory(self.path.parent)
-        except BaseException:
-            os.close(fd)
-            with suppress(OSError):
-                os.unlink(temporary)
-            raise
+            on_failure.pop_all()
         self._file = _File(fd=fd, end=RECORDS_AT + len(data), size=size, whole_bytes=len(data))
 
 

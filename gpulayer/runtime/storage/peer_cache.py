@@ -15,9 +15,9 @@ import structlog
 import trio
 from msgspec import Struct
 
+from gpulayer.files.atomic import atomic_write
 from gpulayer.model.address import Address
 from gpulayer.model.ids import NodeId
-from gpulayer.runtime.storage.data_dir import atomic_write
 
 log = structlog.get_logger()
 

@@ -18,11 +18,12 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from gpulayer.files.atomic import sync_directory
 from gpulayer.model.errors import StorageFailed
 from gpulayer.model.ids import NodeId
 from gpulayer.runtime.failpoints import failpoint
 from gpulayer.runtime.storage.ack_watermark import Watermark, WatermarkFile
-from gpulayer.runtime.storage.data_dir import RESTORE_HINT, sync_directory
+from gpulayer.runtime.storage.data_dir import RESTORE_HINT
 from gpulayer.runtime.storage.sqlite_file import ensure_schema
 
 FORMAT = 1
