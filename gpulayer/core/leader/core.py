@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import TypeAlias, assert_never
 
 from msgspec import Struct
@@ -31,6 +32,7 @@ from gpulayer.core.placement.plan import RULES, Plan, Planner
 from gpulayer.core.placement.score import written
 from gpulayer.core.views.job_status import why_restarted
 from gpulayer.model.cluster import ClusterState, Job
+from gpulayer.model.fair_share import eviction_order
 from gpulayer.model.ids import AttemptId, NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.record import NodeFacts
@@ -431,14 +433,15 @@ def _closed(placeable: Mapping[NodeId, str]) -> tuple[Closed, ...]:
 
 
 def overdue(state: ClusterState) -> ForgetJobs:
-    """Return the oldest FORGET_BATCH jobs, idempotency keys, join tokens and lost nodes that have expired."""
-    ended = sorted((job.ended_at_utc, job.id) for job in state.jobs.values() if job.ended_at_utc is not None)
-    surplus = max(0, len(ended) - ENDED_JOBS_MAX)
-    jobs = [
-        job
-        for place, (ended_at_utc, job) in enumerate(ended)
-        if place < surplus or ended_at_utc + ENDED_JOBS_KEPT_SECONDS <= state.time_utc
-    ][:FORGET_BATCH]
+    """Return up to FORGET_BATCH jobs, idempotency keys, join tokens and lost nodes that have expired.
+
+    Ended jobs beyond ENDED_JOBS_MAX are taken from the owner who has the most, so that nobody can evict the others'.
+    """
+    ended = sorted((job.ended_at_utc, job.id, job.owner) for job in state.jobs.values() if job.ended_at_utc is not None)
+    jobs = [job for at_utc, job, _ in ended if at_utc + ENDED_JOBS_KEPT_SECONDS <= state.time_utc]
+    if (surplus := len(ended) - len(jobs) - ENDED_JOBS_MAX) > 0:
+        jobs += islice(eviction_order([(job, owner, 1) for _, job, owner in ended[len(jobs) :]]), surplus)
+    del jobs[FORGET_BATCH:]
     answers = sorted(
         (answer.at_utc, key)
         for key, answer in state.answers.items()

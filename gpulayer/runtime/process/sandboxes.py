@@ -16,17 +16,21 @@ import json
 import math
 import os
 import re
+import sys
 import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
-from typing import Any, TypeAlias, cast, get_args
+from typing import Any, ClassVar, TypeAlias, cast, get_args
 
 from msgspec import Struct
 
+from gpulayer.files.atomic import atomic_write, sync_directory
 from gpulayer.model.check import CheckStage
 from gpulayer.model.errors import InvalidRequest
+from gpulayer.model.fair_share import eviction_order
 from gpulayer.model.ids import AttemptId, JobId, ReplicaId
 from gpulayer.model.replica import SandboxState
 from gpulayer.runtime.process.reused_directories import ReusedDirectories, link_in
@@ -63,6 +67,9 @@ class _Ended(Struct, frozen=True, gc=False):
     bytes: int
     files: int
     has_link: bool
+    user: str
+    """The owner, if the job had the role `user`."""
+    count: ClassVar[int] = 1
 
 
 class Sandboxes:
@@ -101,7 +108,7 @@ class Sandboxes:
             except FileNotFoundError:
                 self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
                 path.mkdir(mode=0o700)
-            _sync(self.root)
+            sync_directory(self.root)
         (path / "runs").mkdir(mode=0o700, exist_ok=True)  # here, so that it is durable before the first marker
         if reuse is None:
             (path / "work").mkdir(mode=0o700, exist_ok=True)
@@ -110,7 +117,7 @@ class Sandboxes:
             content = {**content, "sandbox_state": self.states[attempt]}
         if account is not None:
             hand_over(path, account)
-        _write_durably(path, "attempt.json", json.dumps({"format": FORMAT, **content}).encode() + b"\n")
+        atomic_write(path / "attempt.json", json.dumps({"format": FORMAT, **content}).encode() + b"\n")
         return path
 
     def _stopped_at_utc(self, live: Container[AttemptId], account: Account | None, sandbox: Path) -> float | None:
@@ -209,7 +216,8 @@ class Sandboxes:
     ) -> list[AttemptId]:
         """Remove old sandboxes, except those in `live`, and return their attempts.
 
-        Removes the oldest until the rest are within all limits. Bytes and files default to a tenth of the disk's.
+        Until the rest are within all limits, removes the oldest of the user who has the most. Bytes and files default
+        to a tenth of the disk's.
         Without `measure_again`, the sandboxes that an earlier call has measured are not read.
         """
         now_utc = time.time() if now_utc is None else now_utc
@@ -217,28 +225,41 @@ class Sandboxes:
         ended = self._ended = {
             name: known.get(name) or self._measure(attempt) for name, attempt in self._listed() if attempt not in live
         }
-        size, files = sum(each.bytes for each in ended.values()), sum(each.files for each in ended.values())
         disk = os.statvfs(self.root if ended else "/")
         if kept_bytes is None:
             kept_bytes = int(disk.f_blocks * disk.f_frsize * KEPT_FRACTION_OF_DISK)
         if kept_files is None:
-            kept_files = int(disk.f_files * KEPT_FRACTION_OF_DISK) or files  # btrfs has no inode limit
+            kept_files = int(disk.f_files * KEPT_FRACTION_OF_DISK) or sys.maxsize  # btrfs has no inode limit
         removed = []
-        # One that exceeds a limit by itself cannot stay, and must not take the older ones with it.
-        may_stay = {name for name, each in ended.items() if each.bytes <= kept_bytes and each.files <= kept_files}
-        for name in sorted(ended, key=lambda name: (name in may_stay, ended[name].at_utc, name)):
-            oldest, attempt = ended[name], cast(AttemptId, attempt_id(name))
-            fits = size <= kept_bytes and files <= kept_files and len(ended) <= kept_count
-            if fits and now_utc - oldest.at_utc <= kept_seconds:
-                break  # the rest are newer
+
+        def remove(name: str) -> bool:
+            attempt = cast(AttemptId, attempt_id(name))
             if attempt in live:
-                continue  # assigned again meanwhile
+                return False  # assigned again meanwhile
             remove_tree(self.path(attempt))
-            if not self.path(attempt).exists():
-                size, files = size - oldest.bytes, files - oldest.files
-                removed.append(attempt)
-                del ended[name]
-                self.states.pop(attempt, None)
+            if self.path(attempt).exists():
+                return False
+            removed.append(attempt)
+            del ended[name]
+            self.states.pop(attempt, None)
+            return True
+
+        oldest_first = sorted(ended, key=lambda name: (ended[name].at_utc, name))
+        for name, each in [(name, ended[name]) for name in oldest_first]:
+            # One that exceeds a limit by itself cannot stay, and must not take the older ones with it.
+            if each.bytes > kept_bytes or each.files > kept_files or now_utc - each.at_utc > kept_seconds:
+                remove(name)
+        for measure, limit in (
+            (attrgetter("bytes"), kept_bytes),
+            (attrgetter("files"), kept_files),
+            (attrgetter("count"), kept_count),
+        ):
+            sizes = {name: measure(ended[name]) for name in oldest_first if name in ended}
+            excess = sum(sizes.values()) - limit
+            for name in eviction_order([(name, ended[name].user, size) for name, size in sizes.items()]):
+                if excess <= 0:
+                    break
+                excess -= sizes[name] if remove(name) else 0
         # A reused directory counts towards its owner, which may change.
         self._ended = {name: each for name, each in ended.items() if not each.has_link}
         self.reused.remove_unowned()
@@ -255,7 +276,8 @@ class Sandboxes:
         with suppress(OSError):
             link = link_in(path)
         size, files = usage_below([path] if link is None else [path, link.directory])
-        return _Ended(self._ended_at_utc(attempt), size, files, has_link=link is not None)
+        user = str((self.read_attempt(attempt) or {}).get("user") or "")
+        return _Ended(self._ended_at_utc(attempt), size, files, has_link=link is not None, user=user)
 
     def _ended_at_utc(self, attempt: AttemptId) -> float:
         runs = self.runs(attempt)
@@ -282,26 +304,3 @@ def _read_json(path: Path) -> Json | None:
     except (OSError, ValueError, RecursionError):
         return None
     return content if isinstance(content, dict) else None
-
-
-def _write_durably(directory: Path, name: str, content: bytes) -> None:
-    """Replace the file atomically and durably."""
-    fresh = directory / f"{name}.new"
-    fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-    try:
-        written = 0
-        while written < len(content):
-            written += os.write(fd, content[written:])
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-    os.rename(fresh, directory / name)
-    _sync(directory)
-
-
-def _sync(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

@@ -549,3 +549,12 @@ def test_whatever_happens_nothing_that_fits_waits_in_the_end(history: list[Act],
             led.commit()
     assert not led.proposed
     assert not plan(led.cluster.state, {}).placements
+
+
+def test_one_owner_cannot_evict_the_ended_jobs_of_another() -> None:
+    made = Cluster(submit(service("a")), StopJob(job=JobId("j-a"), reason=CANCELLED)).job("j-a")
+    jobs = {
+        f"j-{number}": replace(made, id=f"j-{number}", ended_at_utc=float(number), owner="ann" if number < 5 else "bob")
+        for number in range(ENDED_JOBS_MAX + 3)
+    }
+    assert overdue(ClusterState(index=5, jobs=jobs)).jobs == ("j-5", "j-6", "j-7")

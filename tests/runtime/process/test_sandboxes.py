@@ -22,9 +22,9 @@ def an_attempt(number: int = 1, job: str = "j-aaaaaaaaaa") -> AttemptId:
     return AttemptId(ReplicaId(JobId(job), 0), number)
 
 
-def ended(sandboxes: Sandboxes, number: int, *, at_utc: float, megabytes: int = 0) -> AttemptId:
+def ended(sandboxes: Sandboxes, number: int, *, at_utc: float, megabytes: int = 0, **content: str) -> AttemptId:
     attempt = an_attempt(number)
-    path = sandboxes.make(attempt, {})
+    path = sandboxes.make(attempt, content)
     runs_fd = os.open(path / "runs", os.O_RDONLY)
     note_fd = notes.create(runs_fd, 1, {"run": 1})
     notes.write_exit(note_fd, {"run": 1, "code": 0, "ended_at_utc": at_utc})
@@ -49,7 +49,7 @@ def test_making_it_again_brings_back_what_was_removed_by_hand(tmp_path: Path) ->
     (path / "work").rmdir()
     sandboxes.make(an_attempt(), {"job_name": "llm"})
     assert (path / "work").is_dir()
-    assert not list(path.glob("*.new"))
+    assert not list(path.glob(".*.tmp"))
 
 
 def test_strangers_are_left_alone(tmp_path: Path) -> None:
@@ -135,3 +135,11 @@ def test_a_link_in_a_sandbox_is_not_followed(tmp_path: Path) -> None:
     (sandboxes.work(attempt) / "link").symlink_to(precious)
     assert sandboxes.prune((), now_utc=NOW) == [attempt]
     assert (precious / "file").read_text() == "keep"
+
+
+@pytest.mark.parametrize("limit", [{"kept_count": 2}, {"kept_bytes": 3 * 2**20}])
+def test_one_user_cannot_displace_the_sandboxes_of_another(tmp_path: Path, limit: dict[str, int]) -> None:
+    sandboxes = Sandboxes(tmp_path)
+    ended(sandboxes, 1, at_utc=NOW - 9, megabytes=1, user="ann")
+    bobs = [ended(sandboxes, number, at_utc=NOW - 9 + number, megabytes=1, user="bob") for number in (2, 3, 4)]
+    assert sandboxes.prune((), now_utc=NOW, **limit) == bobs[:2]
