@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gpulayer.files.ignore_patterns import IgnorePatterns
+from gpulayer.files.text import refuse_wide_encoding
 from gpulayer.model.bundle import BUNDLE_BYTES_MAX, ENTRIES_MAX, PATH_BYTES_MAX, Entry, stays_inside
 from gpulayer.model.errors import InvalidRequest, escaped
 from gpulayer.model.units import format_bytes
@@ -142,10 +143,15 @@ def _rules_in(directory: str) -> list[_Rules]:
     found = []
     for name in _IGNORE_FILES:
         if os.path.isfile(path := directory + name):
-            with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:
-                text = file.read(_IGNORE_BYTES_MAX + 1)
-            if len(text) > _IGNORE_BYTES_MAX:
+            with open(path, "rb") as file:
+                content = file.read(_IGNORE_BYTES_MAX + 1)
+            if len(content) > _IGNORE_BYTES_MAX:
                 raise refusal(f"{path} exceeds {format_bytes(_IGNORE_BYTES_MAX)}", "use fewer patterns")
+            # No pattern of such a file would match, and what it lists would be shipped.
+            refuse_wide_encoding(content, f"bundle: {escaped(path)}")
+            if b"\0" in content:
+                raise refusal(f"{path} contains NUL bytes", "save all of it as UTF-8; PowerShell's >> appends UTF-16")
+            text = content.decode("utf-8-sig", "surrogateescape").replace("\r\n", "\n").replace("\r", "\n")
             try:
                 found.append(_Rules(directory, IgnorePatterns(text)))
             except ValueError as error:

@@ -32,6 +32,11 @@ def read_env_file(path: str, earlier: Mapping[str, str], shell: Mapping[str, str
             raise InvalidRequest(f"{where}: expected NAME=VALUE", hint="check the name, and that every quote is closed")
         if name is None:
             continue
+        if _exports_several(source):
+            raise InvalidRequest(
+                f"{where}: one export sets several variables",
+                hint="write one NAME=VALUE per line, or quote a value that has spaces",
+            )
         if value is None:
             if name not in shell:
                 raise InvalidRequest(
@@ -44,6 +49,11 @@ def read_env_file(path: str, earlier: Mapping[str, str], shell: Mapping[str, str
         else:
             variables[name] = _expanded(value, variables, shell, f"{where}: {name}")
     return variables
+
+
+def _exports_several(statement: str) -> bool:
+    """Recognize `export A=1 B=2`, which python-dotenv reads as one variable with the value `1 B=2`."""
+    return re.match(rf"\s*export[ \t]+{_NAME}=[^\s'\"#]*[ \t]+{_NAME}=", statement) is not None
 
 
 def _expanded(value: str, variables: Mapping[str, str], shell: Mapping[str, str], what: str) -> str:

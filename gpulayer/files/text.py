@@ -38,17 +38,22 @@ def read_text(path: str, what: str) -> str:
 
 def decode_text(content: bytes, source: str) -> str:
     """Decode content as `read_text` does. `source` names it in errors."""
-    if wide := _wide_encoding(content):
-        raise InvalidRequest(
-            f"{source} is encoded as {wide}, not UTF-8",
-            hint=f"save it as UTF-8, or convert it: iconv -f {wide} -t UTF-8",
-        )
+    refuse_wide_encoding(content, source)
     content = content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     try:
         return content.decode()
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise InvalidRequest(f"{source}, line {line} is not UTF-8", hint="save it as UTF-8") from None
+
+
+def refuse_wide_encoding(content: bytes, source: str) -> None:
+    """Raise InvalidRequest for UTF-16 and UTF-32, which Windows tools write."""
+    if wide := _wide_encoding(content):
+        raise InvalidRequest(
+            f"{source} is encoded as {wide}, not UTF-8",
+            hint=f"save it as UTF-8, or convert it: iconv -f {wide} -t UTF-8",
+        )
 
 
 def _wide_encoding(content: bytes) -> str | None:

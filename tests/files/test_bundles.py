@@ -185,3 +185,13 @@ def test_only_a_script_that_the_command_executes_is_shipped(tmp_path, monkeypatc
     monkeypatch.chdir(tree(tmp_path, {"serve.py": "", "bin/run": ""}))
     source = script_source(command.split())
     assert (source and source.script) == script
+
+
+@pytest.mark.parametrize("name", [".gitignore", ".gpulayerignore"])
+@pytest.mark.parametrize(
+    "content", [".env\r\n".encode("utf-16"), ".env\n".encode("utf-16-be"), b"*.pyc\n" + ".env\r\n".encode("utf-16-le")]
+)
+def test_an_ignore_file_in_a_wide_encoding_is_refused_rather_than_ignored(tmp_path, name, content):
+    with pytest.raises(InvalidRequest, match=name) as refused:
+        scan(str(tree(tmp_path, {".env": "TOKEN=1", name: content})))
+    assert "UTF-8" in refused.value.hint

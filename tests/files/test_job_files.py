@@ -156,3 +156,9 @@ def test_every_path_in_a_job_file_expands_the_home_directory(tmp_path: Path) -> 
     written("job.toml", 'command = ["~/run", "~/text"]\nworkdir = "~/w"\nenv-file = "~/a.env"')
     spec = request_from_keys(with_file("~/job.toml", {})).spec
     assert (spec.argv, spec.workdir, spec.env) == ((f"{tmp_path}/run", "~/text"), f"{tmp_path}/w", (("A", "1"),))
+
+
+def test_an_export_of_several_variables_is_refused() -> None:
+    with pytest.raises(InvalidRequest, match="line 1: one export sets several"):
+        env_of("export A=1 B=2\n")
+    assert env_of('export A="1 B=2"\nC=--opt key=1\n') == {"A": "1 B=2", "C": "--opt key=1"}
