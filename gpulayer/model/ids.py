@@ -52,23 +52,35 @@ def checked_name(text: str, what: str = "name") -> str:
     """Return `text` if it is a valid name. Raises InvalidRequest."""
     if not NAME_PATTERN.fullmatch(text):
         raise InvalidRequest(
-            f"{what}: {text!r} is not a valid name", hint="use 1 to 63 characters from a-z, 0-9 and -", field=what
+            f"{what}: {text!r:.80} is not a valid name", hint="use 1 to 63 characters from a-z, 0-9 and -", field=what
         )
     return text
 
 
 def name_from_command(argv: tuple[str, ...]) -> str:
-    """Derive a job name from the program, or from the script if the program is an interpreter."""
-    words = [word.rsplit("/", 1)[-1] for word in argv if word]
-    chosen = words[0] if words else "job"
+    """Derive a job name from the program, or from the script if the program is an interpreter.
+
+    Every user sees the name, so it never comes from an argument, from inline source code or from a variable's value.
+    """
+    chosen = _base_name(program_name(argv[0])) if argv else ""
     if re.fullmatch(r"(python[0-9.]*|bash|sh|node|ruby|perl)", chosen):
-        scripts = [word for word in words[1:] if not word.startswith("-")]
-        if len(argv) > 2 and argv[1] == "-m":
-            scripts = [argv[2]]
-        if argv[1:2] != ("-c",) and argv[1:2] != ("-lc",) and scripts:
-            chosen = re.sub(r"\.(py|sh|js|rb|pl)$", "", scripts[0])
+        plain = r"-[BbdEIOPqRSsuvx]+" if chosen.startswith("python") else r"-[euvxl]+" if "sh" in chosen else r"-w"
+        script = next((word for word in argv[1:] if not re.fullmatch(plain, word)), "-")
+        if script == "-m" and chosen.startswith("python"):
+            script = "".join(argv[argv.index("-m") + 1 :][:1])
+        if script and not script.startswith("-") and script == program_name(script):
+            chosen = re.sub(r"\.(py|sh|js|rb|pl)$", "", _base_name(script))
     name = re.sub(r"[^a-z0-9]+", "-", chosen.lower()).strip("-")[:40].strip("-")
     return name or "job"
+
+
+def program_name(word: str) -> str:
+    """Return the first word of a command without what follows a space or `=`, which may be a secret."""
+    return re.split(r"[\s=]", word.lstrip(), maxsplit=1)[0]
+
+
+def _base_name(path: str) -> str:
+    return path.rsplit("/", 1)[-1]
 
 
 def name_from_host(host: str) -> str:

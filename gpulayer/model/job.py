@@ -8,6 +8,7 @@ import math
 import re
 from collections.abc import Iterable, Mapping
 from copy import copy
+from itertools import chain
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -57,6 +58,11 @@ TOGETHER_MAX = 500
 GPU_MODELS_MAX = 32
 GPU_MODEL_CHARS_MAX = 128
 VOLUMES_MAX = 32
+# The reason why a job waits quotes its labels and vendor, in every user's job list.
+LABELS_MAX = 64
+LABEL_CHARS_MAX = 320
+VENDOR_CHARS_MAX = 64
+PATH_BYTES_MAX = 4096
 PORTS_MAX = 64
 # PID_MAX_LIMIT, the highest value that the kernel accepts in pids.max.
 PIDS_MAX = 4 * 2**20
@@ -147,7 +153,13 @@ class Requirements(Struct, frozen=True, kw_only=True):
     memory_mib: Annotated[int, option("size", "Memory per replica.", group="needs")] = 0
     disk_mib: Annotated[int, option("size", "Disk space for the sandbox of each replica.", group="needs")] = 0
     labels: Annotated[
-        tuple[tuple[str, str], ...], option("labels", "Label that the node must have.", group="needs", cli="label")
+        tuple[tuple[str, str], ...],
+        option(
+            "labels",
+            f"Label that the node must have. At most {LABELS_MAX}, of {LABEL_CHARS_MAX} characters.",
+            group="needs",
+            cli="label",
+        ),
     ] = ()
     volumes: Annotated[
         tuple[str, ...],
@@ -898,7 +910,28 @@ def build_spec(kind: JobKind, values: Mapping[str, Any]) -> JobSpec:
     if given["nodes"] is not None and given["replicas"] == 1 and 1 <= given["nodes"] <= TOGETHER_MAX:
         given["replicas"] = given["nodes"]
     needs = {name: given.pop(name) for name in Requirements.__struct_fields__ if name in OPTIONS}
-    return JobSpec(kind=kind, requirements=Requirements(**needs), **given)
+    spec = JobSpec(kind=kind, requirements=Requirements(**needs), **given)
+    _validate_request(spec)
+    return spec
+
+
+def _validate_request(spec: JobSpec) -> None:
+    """Apply the rules for new specifications. JobSpec cannot, because stored jobs may break them."""
+    name, separator, _ = "".join(spec.argv[:1]).partition("=")
+    if separator and name.isidentifier():
+        problem = ": it starts with the variable {name:.80}, and no shell runs it"
+        example = Setting(OPTIONS["env"], {name[:80]: "VALUE"})
+        hint = "set the variable with {example}, or store a credential with gpulayer secret set"
+        raise InvalidOption(OPTIONS["argv"], problem, hint=hint, name=name, example=example)
+    labels = spec.requirements.labels
+    for field, what, size, most in (
+        ("labels", "labels", len(labels), LABELS_MAX),
+        ("labels", "characters in a key or value", max(map(len, chain(*labels)), default=0), LABEL_CHARS_MAX),
+        ("vendor", "characters", len(spec.requirements.vendor or ""), VENDOR_CHARS_MAX),
+        ("workdir", "bytes", len((spec.workdir or "").encode()), PATH_BYTES_MAX),
+    ):
+        if size > most:
+            raise InvalidOption(OPTIONS[field], f": {size} {what} are too many", hint=f"use at most {most}")
 
 
 def derived_name(argv: tuple[str, ...], image: str | None) -> str:
@@ -1008,7 +1041,11 @@ def checked_node_env(env: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
 
 
 def checked_gpu_models(key: str, patterns: tuple[str, ...]) -> tuple[str, ...]:
-    """Validate the patterns of a request. Requirements cannot, because older logs may hold any patterns."""
+    """Validate the patterns of a request. Requirements cannot, because older logs may hold any patterns.
+
+    No model has a comma in its name, so `A100,H100` means two patterns.
+    """
+    patterns = tuple(part.strip() if "," in each else part for each in patterns for part in _split_at_commas(each))
     if "" in patterns:
         raise InvalidRequest(
             f"{key}: an empty pattern matches no GPU", hint="remove it, or use a pattern such as *A100*"
@@ -1019,6 +1056,11 @@ def checked_gpu_models(key: str, patterns: tuple[str, ...]) -> tuple[str, ...]:
             hint="use * to match several models with one pattern",
         )
     return patterns
+
+
+def _split_at_commas(pattern: str) -> list[str]:
+    """Split a pattern, unless its commas may belong to a character class."""
+    return [pattern] if "[" in pattern else pattern.split(",")
 
 
 def checked_names(key: str, names: Iterable[str]) -> tuple[str, ...]:

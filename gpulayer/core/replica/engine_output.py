@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from gpulayer.model.ids import program_name
 from gpulayer.model.replica import Reason
 from gpulayer.model.units import format_bytes
 
@@ -74,9 +75,12 @@ def pull_failure(reference: str, node: str, message: str) -> Reason:
     return Reason(code="image_unavailable" if re.search(_UNAVAILABLE, message, re.I) else "pull_failed", text=text)
 
 
-def start_failure(message: str, *, has_secrets: bool = False) -> Reason:
-    """Explain why an engine did not run a container's command, or lost track of it."""
+def start_failure(message: str, *, program: str = "", has_secrets: bool = False) -> Reason:
+    """Explain why an engine did not run a container's command, whose first word is `program`, or lost track of it."""
     text = one_line(message)
+    if program != program_name(program) and re.search(_BAD_COMMAND, message, re.I):
+        # The engine quotes the whole word, which is a command line and may hold a secret.
+        text = f"the image has no program {program_name(program) + ' …'!r}: pass each argument separately"
     if _is_disk_full(message):
         return _disk_full(text)
     if re.search(_BAD_COMMAND, message, re.I):

@@ -45,7 +45,9 @@ def requirements(draw: st.DrawFn) -> Requirements:
         if gpus_milli
         else draw(st.sampled_from([None, "cpu"])),
         gpus_milli=gpus_milli,
-        gpu_models=tuple(draw(st.lists(text.filter(bool), max_size=2))) if gpus_milli else (),
+        gpu_models=tuple(draw(st.lists(text.filter(lambda each: each and "," not in each), max_size=2)))
+        if gpus_milli
+        else (),
         gpu_memory_mib=draw(st.integers(0, 2**40)) if gpus_milli else 0,
         vendor=draw(st.none() | text.filter(bool)) if gpus_milli else None,
         compute_capability=draw(st.sampled_from(["", ">=8.9", ">=8,<10"])) if gpus_milli else "",
@@ -67,7 +69,7 @@ def specs(draw: st.DrawFn) -> JobSpec:
     return JobSpec(
         kind=kind,  # type: ignore[arg-type]
         name=draw(names),
-        argv=(draw(text.filter(bool)), *draw(st.lists(text, max_size=3))),
+        argv=(draw(text.filter(lambda each: each and "=" not in each)), *draw(st.lists(text, max_size=3))),
         env=draw(variables),
         workdir=draw(st.none() | text.map(lambda path: "/" + path)),
         replicas=draw(st.integers(1, 10_000)),
