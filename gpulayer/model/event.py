@@ -22,6 +22,7 @@ class Event(Struct, frozen=True, kw_only=True):
     text: str = ""
     data: tuple[tuple[str, str], ...] = ()
 
-    def made_by(self, actor: str) -> Event:
-        text = self.text if self.text.endswith(f" by {actor}") else f"{self.text} (by {actor})"
+    def made_by(self, actor: str, *, is_named: bool = False) -> Event:
+        """Record who made the change. `is_named` says that the text already does."""
+        text = self.text if is_named else f"{self.text} (by {actor})"
         return replace(self, text=text, data=(*self.data, ("by", actor)))

@@ -1,7 +1,8 @@
 """The feature table: the cluster feature level that each addition to the replicated formats requires.
 
 An older node drops fields that it does not know and cannot decode commands that it does not know. A cluster therefore
-uses an addition only after `ClusterState.feature_level` has reached the level declared here. Level 0 is release 0.1.0.
+uses an addition only after `ClusterState.feature_level` has reached the level declared here. Level 0 is release 0.1.0,
+and level 1 is release 0.2.0.
 
 To add a feature, add a row to FEATURES. A released level is closed: new rows take the next one.
 """
@@ -137,6 +138,11 @@ FEATURES: tuple[Feature, ...] = (
             *("SetSecret", "RemoveSecret", "ClusterState.secrets", "JobSpec.secrets", "JobSpec.secret_pins"),
             "Order.secrets",
         ),
+    ),
+    Feature(
+        level=2,
+        name="forced stops",
+        formats=("StopJob.force", "StopDrained.grace_seconds_max", "Assignment.grace_seconds_max"),
     ),
     # Add new features above this line.
 )

@@ -201,6 +201,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     held: bool = False
     """Set by `job hold`: no run starts, and the sandbox and devices stay reserved."""
     gang: Gang | None = None
+    grace_seconds_max: float | None = None
+    """Set by a forced cancel or a drain's deadline: the stop takes at most this long, whatever the job asks for."""
 
     @property
     def id(self) -> AttemptId:
@@ -209,7 +211,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     @property
     def may_drain(self) -> bool:
         """Whether it is withdrawn for a reason that lets it finish its requests."""
-        return self.withdrawn is not None and self.withdrawn.code in DRAIN_REASONS and self.device_fault is None
+        has_time = self.device_fault is None and self.grace_seconds_max is None
+        return self.withdrawn is not None and self.withdrawn.code in DRAIN_REASONS and has_time
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):
@@ -256,6 +259,8 @@ class ReplicaStatus(Struct, frozen=True, kw_only=True):
     streaks: Streaks = msgspec.field(default_factory=Streaks)
     next_pull: str = ""
     """The progress of the node's pull for the revision that will replace this instance."""
+    kill_at_utc: float | None = None
+    """While it is stopping: the latest time at which its processes get SIGKILL."""
 
     @property
     def is_restart_due(self) -> bool:

@@ -169,8 +169,8 @@ class Agent:
         """
         if self._found is None:
             return None
-        found = [id for id, here in self._found.items() if _is_worth_telling(here.attempt.last)]
-        found += [id for id, attempt in self._attempts.items() if lifecycle.is_worth_telling(attempt.life)]
+        found = [id for id, here in self._found.items() if _is_worth_reporting(here.attempt.last)]
+        found += [id for id, attempt in self._attempts.items() if lifecycle.is_worth_reporting(attempt.life)]
         return tuple(sorted(found))
 
     def history(self, attempt: AttemptId) -> tuple[tuple[Instant, str], ...]:
@@ -250,13 +250,14 @@ class Agent:
         effects: list[msg.AgentEffect] = []
         assignment = order.assignment
         effects += self._accepted(attempt, now)
-        if assignment.withdrawn is not None:
-            effects += self._deliver(
-                attempt, msg.Withdrawn(reason=assignment.withdrawn, drain_seconds=drain.timeout_of(order)), now
+        if assignment.withdrawn is not None or order.outcome_known:
+            # A known outcome is usually this node's own report. If not, whatever is still running must stop.
+            withdrawn = msg.Withdrawn(
+                reason=assignment.withdrawn or _END_KNOWN,
+                drain_seconds=drain.timeout_of(order),
+                grace_seconds_max=assignment.grace_seconds_max,
             )
-        elif order.outcome_known:
-            # The outcome is usually this node's own report. If not, whatever is still running must stop.
-            effects += self._deliver(attempt, msg.Withdrawn(reason=_END_KNOWN), now)
+            effects += self._deliver(attempt, withdrawn, now)
         else:
             if order != attempt.life.order:  # first, so that the restart request of a hold starts no run
                 effects += self._deliver(attempt, msg.OrderAmended(order=order), now)
@@ -398,7 +399,7 @@ class Agent:
                 return []
 
 
-def _is_worth_telling(last: msg.FoundRun | None) -> bool:
+def _is_worth_reporting(last: msg.FoundRun | None) -> bool:
     return last is not None and (last.alive or (last.exit is not None and last.exit.ended_by == "itself"))
 
 

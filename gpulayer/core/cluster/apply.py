@@ -41,6 +41,7 @@ from gpulayer.core.cluster import commands as cmd
 from gpulayer.core.cluster.applied import Accepted, Applied, Rejected, event_of, rejected
 from gpulayer.core.cluster.instances import (
     describe_outcome,
+    killed,
     node_name,
     released_event,
     reset_replica,
@@ -78,7 +79,10 @@ def apply(state: ClusterState, entry: cmd.LogEntry) -> Applied:
     stamped = replace(state, index=entry.index, term=entry.term, time_utc=at_utc)
     applied = _applied(stamped, entry.command)
     events = _numbered(applied.events, entry.index)
-    return replace(applied, events=tuple(event.made_by(entry.by) for event in events) if entry.by else events)
+    if entry.by:
+        # The reason of a cancellation names the caller, and its events quote the reason.
+        events = tuple(event.made_by(entry.by, is_named=isinstance(entry.command, cmd.StopJob)) for event in events)
+    return replace(applied, events=events)
 
 
 def _applied(state: ClusterState, command: cmd.Command) -> Applied:
@@ -202,20 +206,23 @@ def _stop_job(state: ClusterState, command: cmd.StopJob) -> Applied:
             f"job {job.name} has already ended ({job.outcome.result} {ago} ago: {describe_outcome(job.outcome)})",
             "no action needed: none of its replicas is running",
         )
+    outcome = Outcome(result="cancelled", reason=command.reason)
+    if command.force:
+        job, events = (job, ()) if job.stopping is not None else withdraw_all(state, job, outcome, command.reason)
+        event = event_of(state, "job.killed", f"{job.name}: killing its processes: {command.reason.text}", job=job.id)
+        return finish(state, killed(job), (*events, event))
     if job.stopping is not None and any(job.is_draining(copy) for each in job.replicas for copy in each.copies):
         return finish(state, without_drains(job, command.reason), ())
     if job.stopping is not None and all(replica.outcome is not None for replica in job.replicas):
         return rejected(
             state,
             "refused",
-            f"job {job.name} has already ended ({job.stopping.result}: {describe_outcome(job.stopping)})",
-            "no action needed: its resources are being released",
+            f"job {job.name} is already stopping ({job.stopping.result}: {describe_outcome(job.stopping)})",
+            f"wait for its last processes to exit, or kill them with gpulayer job cancel --force {job.name}",
         )
     if job.stopping is not None:
         return Applied(state=state, result=Accepted(job=job.id, name=job.name))
-    outcome = Outcome(result="cancelled", reason=command.reason)
-    told, events = withdraw_all(state, job, outcome, command.reason)
-    return finish(state, told, events)
+    return finish(state, *withdraw_all(state, job, outcome, command.reason))
 
 
 def _restart_replicas(state: ClusterState, command: cmd.RestartReplicas) -> Applied:

@@ -140,10 +140,11 @@ class EndBackoff(Struct, frozen=True, kw_only=True):
 
 
 class StopJob(Struct, frozen=True, kw_only=True):
-    """Cancel a job: stop every replica, and end it as `cancelled`."""
+    """Cancel a job: stop every replica, and end it as `cancelled`. `force` kills them, also if it is stopping."""
 
     job: JobId
     reason: Reason
+    force: bool = False
 
 
 class RestartReplicas(Struct, frozen=True, kw_only=True):
@@ -399,6 +400,8 @@ class StopDrained(Struct, frozen=True, kw_only=True):
 
     node: NodeId
     by_utc: float | None = None
+    grace_seconds_max: float | None = None
+    """Limits the stop of every instance on the node, including those that are already stopping."""
 
 
 class UncordonNode(Struct, frozen=True, kw_only=True):

@@ -75,6 +75,25 @@ def without_drains(job: Job, why: Reason) -> Job:
     return replace(job, replicas=tuple(replicas))
 
 
+def with_grace_limit(replica: Replica, attempt: int, seconds: float) -> Replica:
+    """Limit how long an instance may take to stop. A lower limit stays."""
+    copy = replica.copy(attempt)
+    assert copy is not None
+    if copy.grace_seconds_max is not None and copy.grace_seconds_max <= seconds:
+        return replica
+    return with_copy(replica, replace(copy, grace_seconds_max=seconds))
+
+
+def killed(job: Job) -> Job:
+    """Make all instances of a job that is stopping get SIGKILL now."""
+    replicas = []
+    for replica in job.replicas:
+        for copy in replica.copies:
+            replica = with_grace_limit(replica, copy.attempt, 0.0)
+        replicas.append(replica)
+    return replace(job, replicas=tuple(replicas))
+
+
 def reset_replica(replica: Replica) -> Replica:
     """Requeue an ended replica. Its old instance holds its resources until released."""
     assert replica.outcome is not None

@@ -14,16 +14,19 @@ from msgspec.structs import replace
 from gpulayer.core.cluster.applied import Accepted, Applied, event_of, rejected
 from gpulayer.core.cluster.commands import CordonNode, DrainNode, StopDrained, UncordonNode
 from gpulayer.core.cluster.eviction import with_leaving
-from gpulayer.core.cluster.instances import stopped_there, without_drain
+from gpulayer.core.cluster.instances import stopped_there, with_grace_limit, without_drain
 from gpulayer.core.cluster.termination import with_copies_on
 from gpulayer.model.cluster import ClusterState
 from gpulayer.model.event import Event
+from gpulayer.model.features import level_of
 from gpulayer.model.ids import NodeId
 from gpulayer.model.node import Node
 from gpulayer.model.replica import Assignment, Reason
 from gpulayer.model.units import counted, format_duration
 
 CORDONED, DRAINING = "cordoned", "draining"
+# The time from a drain's deadline to SIGKILL. It equals the default --stop-grace.
+DEADLINE_GRACE_SECONDS = 10.0
 
 
 def cordon(state: ClusterState, command: CordonNode) -> Applied:
@@ -61,15 +64,19 @@ def stop_drained(state: ClusterState, command: StopDrained) -> Applied:
         return rejected(state, "refused", f"the drain deadline of node {node.name} has changed")
     going_on = _live_instances(state, (node.id,))
     why = Reason(code="node_drained", text=f"the drain deadline of node {node.name} has passed")
-    anew = tuple(
+    requeued = tuple(
         _drained_event(state, copy, node) for copy in going_on if state.jobs[copy.replica.job].spec.kind == "batch"
     )
     state = with_copies_on(
         state, (node.id,), lambda job, replica, copy: without_drain(job, stopped_there(replica, copy, why), copy, why)
     )
+    if (seconds := command.grace_seconds_max) is not None:
+        state = with_copies_on(
+            state, (node.id,), lambda _, replica, copy: with_grace_limit(replica, copy.attempt, seconds)
+        )
     text = f"the drain deadline of node {node.name} has passed: stopping {counted(len(going_on), 'replica')}"
     done = _marked(state, node, "node.drain_ended", text)
-    return replace(done, events=(*done.events, *anew))
+    return replace(done, events=(*done.events, *requeued))
 
 
 def _live_instances(state: ClusterState, nodes: Collection[NodeId]) -> list[Assignment]:
@@ -111,8 +118,17 @@ def overdue_drains(state: ClusterState, now_utc: float) -> list[StopDrained]:
     due = {
         node.id for node in state.nodes.values() if node.drained_by_utc is not None and node.drained_by_utc <= now_utc
     }
-    left = {copy.node for copy in _live_instances(state, due)} if due else set()
-    return [StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc) for node in sorted(left)]
+    if not due:
+        return []
+    left, grace = {copy.node for copy in _live_instances(state, due)}, None
+    if state.feature_level >= level_of("StopDrained.grace_seconds_max"):
+        grace = DEADLINE_GRACE_SECONDS
+        copies = (copy for job in state.job_table.active.values() for each in job.replicas for copy in each.copies)
+        left |= {copy.node for copy in copies if copy.node in due and copy.grace_seconds_max is None}
+    return [
+        StopDrained(node=node, by_utc=state.nodes[node].drained_by_utc, grace_seconds_max=grace)
+        for node in sorted(left)
+    ]
 
 
 def _marked(state: ClusterState, node: Node, kind: str, text: str) -> Applied:

@@ -228,7 +228,7 @@ def _sudo(case: _Case) -> Finding | None:
         if step.program == "sudo" and not keeps:
             return Finding(
                 what="sudo drops $PORT, CUDA_VISIBLE_DEVICES and other variables, and may ask for a password",
-                instead="remove sudo: the job runs as the daemon's user",
+                instead="remove sudo: the job keeps the account that it starts with",
             )
     return None
 
@@ -523,11 +523,15 @@ def is_shell(command: Sequence[str]) -> bool:
     return bool(command) and base_name(command[0]) in SHELLS
 
 
+def mentions_port(arguments: Iterable[str], port: int) -> bool:
+    return any(re.search(rf"(?<!\d){port}(?!\d)", word) for word in arguments)
+
+
 def fixed_port(command: Sequence[str], port: int) -> Finding | None:
     """Detect a port number in the command that should be $PORT."""
     words = read(command).words
     for before, word in zip(["", *words], words, strict=False):
-        if re.search(rf"(?<!\d){port}(?!\d)", word):
+        if mentions_port([word], port):
             quoted = f"{before} {word}" if word == str(port) and before.startswith("-") else word
             if re.fullmatch(_PLAIN_WORD, quoted.replace(" ", "")):
                 return Finding(

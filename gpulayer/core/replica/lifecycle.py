@@ -11,6 +11,7 @@ runtime/process/supervisor.py performs the effects and reports the results.
 
 With a health check (health.py), Ready also needs the check's verdict, and the check may stop an Unready run.
 A withdrawn run may finish its requests in Stopping before StopRun is sent (drain.py).
+An assignment may limit the grace period. A second StopRun then shortens the stop, and ends a pre-stop command.
 A setup command is a run of its own, which stays in Starting. Its success starts the next run without a backoff.
 A hold is a restart request that stays in BackingOff until the release. Its sessions count as the run's processes.
 
@@ -191,6 +192,10 @@ class Lifecycle(Struct, frozen=True, kw_only=True):
     next_image: WantedImage | None = None
     """The image that the shell was last told to pull ahead."""
     next_pull: str = ""
+    grace_seconds_max: float | None = None
+    """The assignment's limit on the duration of a stop."""
+    kill_at: Instant = NEVER
+    """The latest time at which the run gets SIGKILL, once it is being stopped."""
     streaks: Streaks = Streaks()
     history: tuple[tuple[Instant, str], ...] = ()
 
@@ -347,7 +352,8 @@ def _step(life: Lifecycle, event: msg.ReplicaEvent, now: Instant) -> Step:
             return _warned(life, warning)
         case msg.PullProgressed(text=text, is_next=is_next):
             return _pull_progressed(life, text, is_next=is_next), []
-        case msg.Withdrawn(reason=reason, drain_seconds=seconds):
+        case msg.Withdrawn(reason=reason, drain_seconds=seconds, grace_seconds_max=limit):
+            life = replace(life, grace_seconds_max=limit)
             return _drained(life, reason, seconds, now) if seconds else _withdrawn(life, reason, now)
         case msg.ConnectionsCounted(count=count):
             return _connections_counted(life, count, now)
@@ -408,6 +414,7 @@ def _launch(life: Lifecycle, cause: str, *, counts: bool = False) -> Step:
         run_warning=None,
         unkillable=(),
         not_clear="",
+        kill_at=NEVER,
         is_listening=False,
         first_ready=None,
         health=CheckStatus(),
@@ -654,6 +661,25 @@ def _stop_run(life: Lifecycle, why: str) -> msg.StopRun:
 def _sweep(run: int) -> msg.StopRun:
     """Kill a run whose shim is dead. Without the shim, a graceful stop cannot be observed."""
     return msg.StopRun(run=run, signal="KILL", grace_seconds=0.0, why="supervisor_killed")
+
+
+def _with_kill_time(life: Lifecycle, effects: list[msg.ReplicaEffect], now: Instant) -> Step:
+    """Record when a stop ends with SIGKILL, and bring that forward to the assignment's limit."""
+    phase, spec, limit = life.phase, life.spec, life.grace_seconds_max
+    if limit is not None and isinstance(phase, Stopping) and phase.stop_at != NEVER:
+        life, effects = _after(effects, _stop(life, phase.process, phase.reason, cancelled=True))
+    if stop := next((effect for effect in effects if isinstance(effect, msg.StopRun)), None):
+        seconds = 0.0 if stop.signal == "KILL" else stop.grace_seconds
+        seconds += 0.0 if spec.pre_stop is None or life.is_setup else spec.pre_stop_timeout_seconds
+        life = replace(life, kill_at=min(life.kill_at, Instant(now + seconds)))
+    has_processes = isinstance(phase, Stopping) or (isinstance(phase, Ended) and not phase.gone)
+    if limit is None or not has_processes or life.kill_at <= now + limit:
+        return life, effects
+    # The run keeps the reason of its first stop. For this one, the shims of every release end a pre-stop command.
+    signal, grace = spec.stop_signal if limit else "KILL", min(limit, spec.stop_grace_seconds)
+    urgent = msg.StopRun(run=life.run, signal=signal, grace_seconds=grace, why="unknown_run")
+    note = msg.Note(text=f"the grace period is cut to {format_duration(limit)}" if limit else "killed by a forced stop")
+    return replace(life, kill_at=Instant(now + limit)), [*effects, urgent, note]
 
 
 def _withdrawn(life: Lifecycle, reason: Reason, now: Instant) -> Step:
@@ -938,7 +964,8 @@ def _setup_succeeded(life: Lifecycle, process: Process, exit: Exit, now: Instant
 
 
 def _run_end(life: Lifecycle, process: Process, exit: Exit, stopped_for: Reason | None, now: Instant) -> _RunEnd:
-    reason = reasons.reason_for_exit(exit, life.spec, life.order.job_name, life.run_warning)
+    task = "" if life.spec.completions is None else f".{life.order.assignment.replica.index}"
+    reason = reasons.reason_for_exit(exit, life.spec, life.order.job_name + task, life.run_warning)
     if life.is_setup and reason.code in ("exit_nonzero", "signal", "out_of_memory"):
         reason = reasons.setup_failed(exit, reason)
     is_explained = stopped_for is not None and stopped_for.code in ("never_ready", "unhealthy", "interrupted")
@@ -1092,7 +1119,7 @@ def owed(life: Lifecycle, *, outcome_known: bool, is_recalled: bool = False) -> 
     return msg.ReportReleased() if life.phase.gone else None
 
 
-def is_worth_telling(life: Lifecycle) -> bool:
+def is_worth_reporting(life: Lifecycle) -> bool:
     """Return whether the attempt has a process, a pending restart or an unrequested outcome to reconcile."""
     match life.phase:
         case Ended(outcome=outcome):
@@ -1133,6 +1160,8 @@ def _as_found(order: msg.Order, last: msg.FoundRun, now: Instant, advertise: str
         needs_setup=last.is_setup,
         is_setup=last.is_setup,
         health=CheckStatus(stage="starting" if spec.check is None else last.check_stage),
+        grace_seconds_max=order.assignment.grace_seconds_max,
+        kill_at=NEVER if last.kill_in_seconds is None else Instant(now + last.kill_in_seconds),
         passed_check=spec.check if last.check_stage in ("healthy", "unhealthy") else None,
     )
     # The start timeout counts from now: the run may have been serving for hours, and must not fail for its start.
@@ -1236,8 +1265,15 @@ def status(life: Lifecycle) -> ReplicaStatus:
         check=_check_status(life),
         streaks=life.streaks,
         next_pull=life.next_pull,
+        kill_at_utc=_kill_at_utc(life),
         warning=life.exit_warning or life.run_warning or life.start_warning,
     )
+
+
+def _kill_at_utc(life: Lifecycle) -> float | None:
+    if not isinstance(life.phase, Stopping) or life.kill_at == NEVER or life.phase.process.pid is None:
+        return None
+    return life.phase.process.started_at_utc + (life.kill_at - life.phase.process.started)
 
 
 def _check_status(life: Lifecycle) -> CheckStatus | None:
@@ -1301,7 +1337,7 @@ def _endpoint(life: Lifecycle) -> Endpoint | None:
 
 def _finish_step(before: Lifecycle, stepped: Step, now: Instant) -> Step:
     """Finish a step: append its announcements to the history and assert the invariants."""
-    life, effects = _with_next_image(*_with_checks(*_with_hold(*stepped)))
+    life, effects = _with_next_image(*_with_checks(*_with_hold(*_with_kill_time(*stepped, now))))
     announced = tuple((now, effect.text) for effect in effects if isinstance(effect, msg.Announce))
     life = replace(life, history=(before.history + announced)[-HISTORY_MAX:])
     life.check()

@@ -133,6 +133,8 @@ class Withdrawn(Struct, frozen=True, kw_only=True):
     reason: Reason
     drain_seconds: float = 0.0
     """How long the run may finish its requests first."""
+    grace_seconds_max: float | None = None
+    """The assignment's limit on the duration of the stop."""
 
 
 class RestartRequested(Struct, frozen=True, kw_only=True):
@@ -291,6 +293,8 @@ class FoundRun(Struct, frozen=True, kw_only=True):
     gone: bool = False
     """No process of the run is left."""
     stopping: str = ""
+    kill_in_seconds: float | None = None
+    """The rest of a stop's grace period, if the shim reports it."""
     check_stage: CheckStage = "starting"
     """The stage of its health check that the previous daemon saved."""
     is_setup: bool = False

@@ -14,14 +14,14 @@ _NAMES_SHOWN = 5
 _SIGKILL = 9
 
 
-def reason_for_exit(exit: Exit, spec: JobSpec, job_name: str, warning: Reason | None = None) -> Reason:
+def reason_for_exit(exit: Exit, spec: JobSpec, log_name: str, warning: Reason | None = None) -> Reason:
     """Explain an exit from the exit note alone, ignoring any stop that the daemon requested. `warning` is the run's
-    latest warning, which may name the cause of a failure."""
-    see_log = f"see `gpulayer job logs {job_name}{'' if spec.kind == 'batch' else ' --previous'}`"
+    latest warning, which may name the cause of a failure. `log_name` is the job's name, or a task's."""
+    see_log = f"see `gpulayer job logs {log_name}{'' if spec.kind == 'batch' else ' --previous'}`"
     after = f"after {seconds(exit.uptime_seconds)}"
     match exit.ended_by:
         case "itself" | "stop:start_hangs" if exit.engine_error:
-            return start_failure(exit.engine_error, has_secrets=bool(spec.secrets))
+            return start_failure(exit.engine_error, program="".join(spec.argv[:1]), has_secrets=bool(spec.secrets))
         case "timeout":
             limit = format_duration(spec.timeout_seconds) if spec.timeout_seconds is not None else "its limit"
             return Reason(code="timeout", text=f"timed out after {limit}", hint=f"raise --timeout; {see_log}")

@@ -1,6 +1,8 @@
 """Provide a default hint for each reason code.
 
-`JOB` in a hint is a placeholder for the job's name. Clauses are separated by `; `, and commands are in backticks.
+`JOB` in a hint is a placeholder for the job's name. In the default hints, `TASK` is that or the name of an array's
+task, and `RERUN` is the command that runs the unfinished work again. Clauses are separated by `; `, and commands are in
+backticks.
 """
 
 from __future__ import annotations
@@ -9,6 +11,8 @@ import re
 
 from msgspec.structs import replace
 
+from gpulayer.model.cluster import Job
+from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import Reason
 
 HINTS: dict[str, str] = {
@@ -18,9 +22,9 @@ HINTS: dict[str, str] = {
     "quota": "wait for the owner's other jobs to end, or ask an administrator to raise the quota",
     "no_account": "ask an administrator for a Unix account on the node, or to set supervision.fallback_account",
     "secret_unavailable": "give the node the same secrets_key_file as the other nodes, and restart its daemon",
-    "starting": "wait, or check its progress with `gpulayer job logs JOB`",
-    "setting_up": "wait, or check its progress with `gpulayer job logs JOB`",
-    "setup_failed": "see the output of --setup in `gpulayer job logs JOB`",
+    "starting": "wait, or check its progress with `gpulayer job logs TASK`",
+    "setting_up": "wait, or check its progress with `gpulayer job logs TASK`",
+    "setup_failed": "see the output of --setup in `gpulayer job logs TASK`",
     "bad_command": (
         "check that the program exists and is executable on the node; a name without / is looked up in the job's "
         "PATH (set it with --env PATH=…)"
@@ -34,12 +38,12 @@ HINTS: dict[str, str] = {
     "engine_failed": "check the container engine on the node, for example with `podman info` or `docker info`",
     "spawn_failed": "check the node's log for an exhausted limit (processes, open files, memory)",
     "disk_full": "free space in the node's data directory; the start is retried automatically",
-    "exit_nonzero": "see `gpulayer job logs JOB`",
+    "exit_nonzero": "see `gpulayer job logs TASK`",
     "exit_zero": "a service must keep running: start it in the foreground, or submit it as a batch",
-    "signal": "see `gpulayer job logs JOB`; signal 9 often comes from the kernel's OOM killer (check `dmesg`)",
+    "signal": "see `gpulayer job logs TASK`; signal 9 often comes from the kernel's OOM killer (check `dmesg`)",
     "out_of_memory": "raise --memory-limit, or make the job use less memory",
     "never_ready": "make the server listen on $HOST:$PORT, or raise --start-timeout",
-    "check_pending": "wait while it loads, or see `gpulayer job logs JOB`; if the check is wrong, "
+    "check_pending": "wait while it loads, or see `gpulayer job logs TASK`; if the check is wrong, "
     "`gpulayer job update JOB` changes it without a restart",
     "check_failed": "see `gpulayer job logs JOB`; if the server is only slow, raise --check-timeout or --unready-after",
     "check_rejected": "fix the check, or wait for the server to finish loading, then update again",
@@ -49,7 +53,7 @@ HINTS: dict[str, str] = {
     "start_failures": "see `gpulayer job events JOB`, and fix the cause on the node that it names",
     "listens_elsewhere": "make the server listen on $HOST:$PORT instead of a fixed address or port",
     "port_taken": "stop the process that holds the port, or restart the replica to get a new port",
-    "not_listening": "make the server listen on $HOST:$PORT, or use --no-port for a service without a port",
+    "not_listening": "wait if it is starting; the server must listen on $HOST:$PORT",
     "too_busy": "wait until the server accepts connections again, or restart the replica if it hangs",
     "only_shell_left": "start the program with exec, without &, as the last command of the script",
     "timeout": "raise --timeout, or shorten the work",
@@ -69,7 +73,7 @@ HINTS: dict[str, str] = {
         "run `gpulayer resources detect` on the node to diagnose the GPU; use --retry-max-attempts to reschedule a "
         "batch after a GPU failure"
     ),
-    "cancelled": "if the job is still needed, run `gpulayer job rerun JOB`",
+    "cancelled": "if the job is still needed, run `RERUN`",
     "replica_ended": "check the replica that ended first; use --on-replica-end keep to leave the others running",
     "restart_requested": "no action needed: a new run starts automatically",
     "held": "debug it with `gpulayer job shell JOB`; `gpulayer job release JOB` starts it again",
@@ -98,18 +102,29 @@ HINTS: dict[str, str] = {
         "the update continues automatically, and rolls back if the new revision fails (one that never gets ready "
         "fails only with --start-timeout); `gpulayer job rollback JOB` rolls back now"
     ),
-    "retrying": "see `gpulayer job logs JOB` for the failed attempt",
+    "retrying": "see `gpulayer job logs TASK` for the failed attempt",
     "tasks_failed": "see `gpulayer job status JOB`; `gpulayer job rerun JOB --failed` runs the rest again",
     "gang_restart": "no action needed: all replicas start again together",
     "dependency": "wait for the jobs that --after names",
-    "dependency_failed": "fix that job and run it again, then run this one with `gpulayer job rerun JOB`",
+    "dependency_failed": "fix that job and run it again, then run this one with `RERUN`",
     "preempted": "no action needed: the replica starts over when resources are free, and uses no retry",
-    "preempting": "wait for those replicas to stop, which takes at most their --stop-grace",
+    "preempting": "wait for those replicas to stop, which takes at most their --stop-grace; their owner or an "
+    "administrator can kill them with `gpulayer job cancel --force`",
     "parked": "resume it with `gpulayer job scale JOB 1`",
     "idle": "no action needed: the next request through the gateway starts a replica",
     "scaled_down": "no action needed: the other replicas keep running; `gpulayer job scale JOB N` scales up again",
 }
-_OTHERWISE = "see `gpulayer job events JOB` and `gpulayer job logs JOB`"
+# The remedies that need a shell on the node.
+_FOR_ADMINS = frozenset(
+    (
+        *("secret_unavailable", "pull_failed", "engine_failed", "spawn_failed", "disk_full", "start_failures"),
+        *("port_taken", "supervisor_killed", "unkillable", "cgroup_unavailable", "no_current_orders"),
+        *("node_unsupervised", "node_silent"),
+    )
+)
+# Bounds what one job adds to a list of jobs. A job of an earlier release may have megabytes of labels.
+TEXT_CHARS_MAX = 4096
+_OTHERWISE = "see `gpulayer job events JOB` and `gpulayer job logs TASK`"
 
 
 def hint_for(code: str) -> str:
@@ -117,8 +132,38 @@ def hint_for(code: str) -> str:
     return HINTS.get(code, _OTHERWISE)
 
 
-def with_hint(reason: Reason, job_name: str) -> Reason:
-    """Return the reason with its own or its code's default hint, and the job's name filled in."""
-    hint = reason.hint or hint_for(reason.code)
-    # Job names contain only letters, digits and dashes, so they are safe as a replacement string.
-    return replace(reason, hint=re.sub(r"\bJOB\b", job_name, hint))
+def with_hint(reason: Reason, job_name: str, *, task: int | None = None, is_array: bool = False) -> Reason:
+    """Return the reason with its own or its code's default hint, and the placeholders filled in."""
+    values = {
+        "JOB": job_name,
+        "TASK": job_name if task is None else f"{job_name}.{task}",
+        "RERUN": f"gpulayer job rerun {job_name}{' --failed' if is_array else ''}",
+    }
+    hint = re.sub(r"\b(?:JOB|TASK|RERUN)\b", lambda found: values[found[0]], reason.hint or hint_for(reason.code))
+    text = reason.text if len(reason.text) <= TEXT_CHARS_MAX else f"{reason.text[: TEXT_CHARS_MAX - 1]}…"
+    return replace(reason, text=text, hint=hint[:TEXT_CHARS_MAX])
+
+
+def with_job_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
+    """Like `with_hint`, and fit the hint to the job's state and options. `index` is the replica that it is about."""
+    if job.stopping is not None and job.outcome is None and reason.code == "cancelled":
+        reason = replace(reason, hint="wait for it to exit, or kill it now with `gpulayer job cancel --force JOB`")
+    elif reason.code in ("not_listening", "listens_elsewhere") and _may_have_no_port(job.spec):
+        hint = f"{reason.hint or hint_for(reason.code)}; if it needs no port, submit it with --no-port"
+        reason = replace(reason, hint=hint)
+    is_array = job.tasks is not None
+    return with_hint(reason, job.name, task=index if is_array else None, is_array=is_array)
+
+
+def _may_have_no_port(spec: JobSpec) -> bool:
+    """Return whether --no-port would be accepted, and could be what the user meant."""
+    has_http_check = spec.check is not None and spec.check.path is not None
+    uses_port = any("$PORT" in word or "${PORT" in word for word in spec.argv)
+    return not (spec.is_exposed or has_http_check or uses_port or spec.ports > 1)
+
+
+def for_user(reason: Reason, owner: str, *, is_owner: bool) -> Reason:
+    """Fit a hint to a caller with the role `user`. The hints of another owner's job may quote its command."""
+    if not is_owner:
+        return replace(reason, hint=f"only {f'its owner {owner} or ' if owner else ''}an administrator can act on it")
+    return replace(reason, hint=f"ask an administrator: {reason.hint}") if reason.code in _FOR_ADMINS else reason

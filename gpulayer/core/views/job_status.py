@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from gpulayer.core.replica.reasons import restarts_used
 from gpulayer.core.views.batches import TasksView, next_while_waiting, reason_not_queued, shown_replicas, tasks_view
-from gpulayer.core.views.hints import hint_for, with_hint
+from gpulayer.core.views.hints import hint_for, with_hint, with_job_hint
 from gpulayer.model.check import CheckStatus
 from gpulayer.model.cluster import Job, Replica, Rollout
 from gpulayer.model.ids import AttemptId, JobId, NodeId
@@ -127,6 +127,8 @@ class ReplicaView(Struct, frozen=True, kw_only=True):
     is_surplus: bool = False
     """Removed by a scale-down, but still holding its resources."""
     check: CheckStatus | None = None
+    kill_at_utc: float | None = None
+    """While it is stopping: the latest time at which it gets SIGKILL."""
     crash_loop: Reason | None = None
     """Set while its runs keep ending early."""
     retries: int = 0
@@ -222,7 +224,7 @@ def job_view(
         kind=job.spec.kind,
         revision=job.revision,
         state=state,
-        reason=None if reason is None else _with_own_hint(reason, job),
+        reason=None if reason is None else with_job_hint(reason, job),
         replicas=replicas,
         restarts=sum(replica.restarts for replica in replicas),
         submitted_at_utc=job.submitted_at_utc,
@@ -244,10 +246,14 @@ def _rolled_back(job: Job) -> RolledBack | None:
 
 
 def _as_shown(replica: Replica) -> Replica | None:
-    """Return the replica as displayed. A scaled-down one is shown only while it has an instance left."""
-    if not replica.retired:
-        return replica
-    return replace(replica, assignment=replica.others[-1], outcome=None) if replica.others else None
+    """Return the replica as displayed. A scaled-down one is shown only while it has an instance left.
+
+    One that was cancelled while it waited for its previous instance to stop is shown as that instance.
+    """
+    is_cancelled = replica.assignment is None and replica.outcome is not None and replica.outcome.result == "cancelled"
+    if replica.others and (replica.retired or is_cancelled):
+        return replace(replica, assignment=replica.others[-1], outcome=None)
+    return None if replica.retired else replica
 
 
 def _replica_view(
@@ -301,6 +307,9 @@ def _replica_view(
         view = replace(view, next=f"rescheduled once {base.node} confirms that it has not started it")
     else:
         then = next_while_waiting(replica, view.reason, now_utc) or _next(job.spec_of(view.revision), view, now_utc)
+        kill_times = (each.kill_at_utc for copy in replica.others if (each := statuses.get(copy.id)) is not None)
+        if view.state == "waiting" and (kill_at_utc := max(filter(None, kill_times), default=None)):
+            then = f"its previous instance is stopping, and is killed {_time_left(kill_at_utc, now_utc)}; {then}"
         view = replace(view, next=then)
     successor = _successor(job, replica, statuses, waiting_reasons, node_names)
     if successor is not None:
@@ -314,7 +323,7 @@ def _replica_view(
         view = replace(view, successor=successor, next=then if view.state == "ready" else view.next)
     return replace(
         view,
-        reason=None if view.reason is None else _with_own_hint(view.reason, job, replica.index),
+        reason=None if view.reason is None else with_job_hint(view.reason, job, replica.index),
         warning=with_hint(view.warning, job.name) if view.warning is not None else None,
     )
 
@@ -393,16 +402,6 @@ def _with_node_warning(
     return replace(view, is_verified=node.is_verified, warning=with_hint(warning, job.name))
 
 
-def _with_own_hint(reason: Reason, job: Job, index: int | None = None) -> Reason:
-    """Add the hint. For an array, it names the task's log, and a rerun that skips the succeeded tasks."""
-    hinted = with_hint(reason, job.name)
-    if job.tasks is None:
-        return hinted
-    hint = hinted.hint.replace(f"job rerun {job.name}`", f"job rerun {job.name} --failed`")
-    task = job.name if index is None else f"{job.name}.{index}"
-    return replace(hinted, hint=hint.replace(f"job logs {job.name}`", f"job logs {task}`"))
-
-
 def _hint_without_retries(spec: JobSpec, replica: Replica, now_utc: float) -> str:
     """Return a hint if the replica would not be rescheduled after its node is declared lost, else an empty string."""
     if replica.losses_at(now_utc) < spec.retry_max_attempts or replica.retries < spec.retries:
@@ -434,6 +433,7 @@ def _with_status(view: ReplicaView, status: ReplicaStatus) -> ReplicaView:
         next_start_at_utc=status.next_start_at_utc if status.state == "backing_off" else None,
         warning=status.warning,
         check=status.check,
+        kill_at_utc=status.kill_at_utc,
     )
 
 
@@ -558,6 +558,10 @@ def why_restarted(status: ReplicaStatus) -> Reason | None:
     return _reason_of_exit(status.last_exit)
 
 
+def _time_left(until_utc: float, now_utc: float) -> str:
+    return f"within {format_duration(math.ceil(until_utc - now_utc))}" if until_utc > now_utc else "now"
+
+
 def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
     match view.state:
         case "waiting" if view.reason is not None and view.reason.code == "never_fits":
@@ -598,6 +602,8 @@ def _next(spec: JobSpec, view: ReplicaView, now_utc: float) -> str:
             return f"continues when its GPUs are confirmed free, within {format_duration(CONFIRM_SECONDS)}"
         case "stopping" if view.reason is not None and view.reason.code == "draining":
             return f"gets SIG{spec.stop_signal} when its connections have closed, or at the drain timeout"
+        case "stopping" if view.kill_at_utc is not None:
+            return f"killed {_time_left(view.kill_at_utc, now_utc)} if still running"
         case "stopping" if spec.pre_stop is not None:
             most, grace = format_duration(spec.pre_stop_timeout_seconds), format_duration(spec.stop_grace_seconds)
             return f"gets SIG{spec.stop_signal} after its pre-stop command (at most {most}), and SIGKILL {grace} later"

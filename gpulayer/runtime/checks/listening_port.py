@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import chain, islice
 
 import structlog
 import trio
@@ -49,6 +50,7 @@ ONLY_SHELL_SECONDS = 1.0
 _INET_DIAG_SKV6ONLY = 11
 _SOCKET_TAIL = struct.Struct("=IIIII")  # expires, rqueue, wqueue, uid, inode
 # Limits how much of another process's command line is read.
+PROCESSES_READ_MAX = 32
 ARGUMENTS_BYTES_MAX = 16 * 1024
 
 
@@ -432,16 +434,19 @@ class ListenerChecks:
             )
         if others:
             where = ", ".join(sorted({str(each) for each in others})[:4])
+            if command_lint.mentions_port(
+                chain(*map(_arguments, islice(watched.tree(), PROCESSES_READ_MAX))), watched.port
+            ):
+                # A model server opens internal ports while it loads, and the one that it was given last.
+                return self._nowhere(watched)
             trap = command_lint.fixed_port(_arguments(owned[others[0].inode]), others[0].port)
             return Reason(
                 code="listens_elsewhere",
-                text=f"listens on {where} instead of $PORT {watched.port}",
+                text=f"listens on {where}, but not on $PORT {watched.port}",
                 hint=str(
                     trap
-                    or (
-                        "make the service listen on $PORT (such as --port $PORT in a shell command), or submit with "
-                        "--no-port"
-                    )
+                    or "wait if it is still starting; otherwise make it listen on $PORT (such as --port $PORT in a "
+                    "shell command)"
                 ),
             )
         return self._nowhere(watched)
@@ -463,7 +468,6 @@ class ListenerChecks:
         return Reason(
             code="not_listening",
             text=f"nothing listens on {endpoint} yet" + (f"; running processes: {left.names}" if left else ""),
-            hint="make the service listen on $HOST and $PORT, or submit it with --no-port if it needs no port",
         )
 
     def _endpoint(self, watched: _Watched) -> Endpoint:

@@ -218,6 +218,7 @@ def _found(
         start_failure=start_failure,
         gone=gone,
         stopping=stopping,
+        kill_in_seconds=number(marker["kill_in_seconds"], 0.0) if "kill_in_seconds" in marker else None,
         is_setup=counts.get("setup") is True,
     )
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from gpulayer.core.cluster.apply import Rejected
 from gpulayer.core.cluster.commands import (
     AdmitNode,
@@ -12,9 +14,10 @@ from gpulayer.core.cluster.commands import (
     Reconcile,
     ReplicaReleased,
     StopDrained,
+    StopJob,
     UncordonNode,
 )
-from gpulayer.core.cluster.maintenance import overdue_drains
+from gpulayer.core.cluster.maintenance import DEADLINE_GRACE_SECONDS, overdue_drains
 from gpulayer.model.cluster import Replica
 from gpulayer.model.ids import AttemptId, JobId, NodeId, ReplicaId
 from gpulayer.model.job import JobSpec
@@ -180,3 +183,15 @@ def test_uncordon_lets_stay_what_had_not_moved_yet() -> None:
     cluster.plan()
     assert where(only(cluster)) == [(N1, False)]
     assert isinstance(cluster.do(StopDrained(node=N1)).result, Rejected)
+
+
+def test_a_deadline_limits_the_grace_of_an_instance_that_is_already_stopping() -> None:
+    cluster = placed(service(stop_grace_seconds=86400.0), StopJob(job=WEB, reason=Reason(code="cancelled")))
+    cluster.do(DrainNode(node=N1, by_utc=100.0))
+    assert overdue_drains(cluster.state, 100.0) == [], "an older version would ignore the limit"
+    cluster.state = replace(cluster.state, feature_level=2)
+    cluster.do(*overdue_drains(cluster.state, 100.0))
+    assert only(cluster).assignment.grace_seconds_max == DEADLINE_GRACE_SECONDS
+    assert overdue_drains(cluster.state, 200.0) == []
+    cluster.do(StopJob(job=WEB, reason=Reason(code="cancelled"), force=True), StopDrained(node=N1, grace_seconds_max=9))
+    assert only(cluster).assignment.grace_seconds_max == 0

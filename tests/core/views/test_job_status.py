@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from gpulayer.core.cluster.commands import DrainNode, MarkLost, ReplaceReplicas, StopJob, UpdateJob
+from gpulayer.core.cluster.commands import DrainNode, MarkLost, ReplaceReplicas, StopDrained, StopJob, UpdateJob
 from gpulayer.core.placement.plan import waiting_reasons
 from gpulayer.core.views.hints import HINTS, hint_for, with_hint
 from gpulayer.core.views.job_status import JOB_STATES, JobView, job_view
@@ -433,3 +433,24 @@ def test_a_placement_hint_points_to_job_explain_only_if_asked(suggest_explain: b
 def test_the_next_step_of_a_crashed_replica_counts_its_restarts() -> None:
     status = says(0, "backing_off", reason=Reason(code="exit_nonzero"), restarts=1, next_start_at_utc=102.0)
     pin(view(placed(service(gpus=1, max_restarts=3)), status).replicas[0].next)
+
+
+def test_a_job_that_is_cancelled_while_its_evicted_instance_stops_is_stopping_with_the_time_left() -> None:
+    cluster = placed(batch("web", stop_grace_seconds=86400.0), nodes=1)
+    stopping = says(0, "stopping", reason=Reason(code="node_drained"), kill_at_utc=100.0 + 7200)
+    cluster.do(DrainNode(node=NodeId("n-n1")), StopDrained(node=NodeId("n-n1")))
+    assert "killed within 2h" in view(cluster, stopping).replicas[0].next
+    cluster.do(StopJob(job=JobId("j-web"), reason=Reason(code="cancelled")))
+    shown = view(cluster, stopping)
+    assert (shown.state, shown.replicas[0].state) == ("stopping", "stopping")
+    assert "killed within 2h" in shown.replicas[0].next
+    assert "job cancel --force web" in shown.reason.hint
+
+
+@pytest.mark.parametrize(
+    ("options", "is_suggested"), [({}, True), ({"expose": True}, False), ({"argv": ("sh", "-c", "a $PORT")}, False)]
+)
+def test_no_port_is_suggested_only_for_a_service_that_could_do_without(options: Any, is_suggested: bool) -> None:
+    cluster = placed(replace(service(), **options))
+    shown = view(cluster, says(0, "starting", reason=Reason(code="not_listening")))
+    assert ("--no-port" in shown.reason.hint) == is_suggested

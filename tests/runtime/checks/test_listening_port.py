@@ -64,8 +64,8 @@ def spawn() -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
     """Yield a function that starts a listening process."""
     started: list[subprocess.Popen[bytes]] = []
 
-    def start(address: str, port: int) -> subprocess.Popen[bytes]:
-        process = subprocess.Popen([sys.executable, "-c", LISTEN, address, str(port)], stdout=subprocess.PIPE)
+    def start(address: str, port: int, *more: str) -> subprocess.Popen[bytes]:
+        process = subprocess.Popen([sys.executable, "-c", LISTEN, address, str(port), *more], stdout=subprocess.PIPE)
         started.append(process)
         assert process.stdout is not None
         process.stdout.readline()
@@ -266,3 +266,10 @@ def test_a_table_that_cannot_be_read_is_not_an_empty_one() -> None:
             [sys.executable, "-c", code, str(port_of(own))], capture_output=True, text=True, check=True, timeout=60
         )
     assert done.stdout.strip() == str(errno.EMFILE)
+
+
+async def test_a_server_that_was_given_its_port_is_still_loading_while_it_has_only_others(
+    checks: Checks, spawn: Callable[..., subprocess.Popen[bytes]], port: int, other_port: int
+) -> None:
+    checks.watch(port, spawn(HERE, other_port, f"--port={port}").pid)
+    assert (await checks.wait_for(1)).event.reason.code == "not_listening"

@@ -1,0 +1,80 @@
+"""A forced cancel or a drain's deadline shortens a stop, whatever the job's own grace period."""
+
+import pytest
+from msgspec.structs import replace
+
+from gpulayer.core.replica import lifecycle
+from gpulayer.core.replica.messages import FoundAttempt, StopRun, Withdrawn
+from gpulayer.model.replica import Reason
+from gpulayer.shim.pre_stop import URGENT_REASONS
+from tests.core.replica.test_lifecycle import CANCELLED, Story, found_run, order, service
+
+DAY = 86400.0
+
+
+def stops(story):
+    return [(each.signal, each.grace_seconds) for each in story.asked(StopRun)]
+
+
+def running(**options):
+    story = Story(service(**{"stop_grace_seconds": DAY} | options))
+    story.ready()
+    return story
+
+
+def test_a_stop_publishes_when_it_kills():
+    story = running()
+    story.observe(Withdrawn(reason=CANCELLED))
+    assert story.status.kill_at_utc == story.utc + DAY
+
+
+def test_a_limit_shortens_a_stop_in_progress_once():
+    story = running()
+    story.observe(Withdrawn(reason=CANCELLED))
+    story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=10.0))
+    assert (stops(story), story.status.kill_at_utc) == ([("TERM", 10.0)], story.utc + 10)
+    story.wait(1)
+    assert story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=10.0)) == []
+    story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=0.0))
+    assert stops(story) == [("KILL", 0.0)]
+
+
+def test_a_stop_within_the_limit_is_left_alone():
+    story = running(stop_grace_seconds=10.0)
+    story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=10.0))
+    assert stops(story) == [("TERM", 10.0)]
+
+
+def test_a_limit_ends_a_pre_stop_command_and_keeps_the_reason():
+    story = running(stop_grace_seconds=1.0, pre_stop="sleep 1d", pre_stop_timeout_seconds=DAY)
+    story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=10.0))
+    first, second = story.asked(StopRun)
+    assert first.why == "cancelled"
+    assert second.why in URGENT_REASONS
+    assert second.grace_seconds == 1.0
+
+
+@pytest.mark.parametrize("drain_seconds", [0.0, 300.0])
+def test_a_limit_does_not_wait_for_requests(drain_seconds):
+    story, replaced = running(), Reason(code="replaced")
+    story.observe(Withdrawn(reason=replaced, drain_seconds=drain_seconds))
+    assert stops(story) == []
+    story.observe(Withdrawn(reason=replaced, grace_seconds_max=0.0))
+    assert stops(story)[-1] == ("KILL", 0.0)
+
+
+def test_a_limit_reaches_a_run_that_was_still_being_started():
+    story = Story(service(stop_grace_seconds=DAY))
+    assert story.observe(Withdrawn(reason=CANCELLED, grace_seconds_max=0.0)) == []
+    story.start()
+    assert stops(story)[-1] == ("KILL", 0.0)
+
+
+@pytest.mark.parametrize("outcome_known", [False, True])
+def test_a_limit_reaches_a_run_that_the_previous_daemon_began_to_stop(outcome_known):
+    ordered = order(service(stop_grace_seconds=DAY), withdrawn=CANCELLED, outcome_known=outcome_known)
+    ordered = replace(ordered, assignment=replace(ordered.assignment, grace_seconds_max=0.0))
+    last = found_run(stopping="cancelled", kill_in_seconds=DAY)
+    found = FoundAttempt(attempt=ordered.assignment.id, shim_alive=True, first_started_seconds_ago=100.0, last=last)
+    _, effects = lifecycle.adopt(ordered, found, 1000.0, advertise="10.0.0.5")
+    assert [each.signal for each in effects if isinstance(each, StopRun)] == ["KILL"]
