@@ -9,7 +9,7 @@ import types
 import typing
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, NewType
+from typing import Any, Literal, NewType
 
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import asdict
@@ -32,6 +32,8 @@ from gpulayer.runtime.storage.raft_db import LogStats
 from gpulayer.wire import codec
 from gpulayer.wire.peer import gossip
 from gpulayer.wire.peer.messages import PeerFrame
+from tests.formats import interfaces
+from tests.formats.entry import Entry
 
 # The JSON made with asdict(), by the name of the call's argument: (format, type, whether gpulayer reads it back).
 ASDICT_FORMATS: dict[str, tuple[str, type[Struct], bool]] = {
@@ -45,18 +47,6 @@ REPLICATED = (LogEntry, ClusterState, LeaderToNode)
 WORDING = ("description", "summary", "title", "examples")
 
 
-class Entry(NamedTuple):
-    """One line of the lock. The last three fields say when the line may be added to a locked `parent`."""
-
-    key: str
-    value: str = ""
-    parent: str = ""
-    is_required: bool = False
-    """Existing data or clients lack it, so it can only appear together with its parent."""
-    needs_level: str = ""
-    """The name that model/features.py must declare."""
-
-
 def describe() -> dict[str, list[Entry]]:
     """Return the entries of each lock file."""
     return {
@@ -64,6 +54,8 @@ def describe() -> dict[str, list[Entry]]:
         "gossip": list(_gossip()),
         "names": list(_names()),
         "api": list(_api()),
+        "cli": list(interfaces.cli()),
+        "python": list(interfaces.python()),
         "levels": [Entry(name, str(feature.level)) for feature in FEATURES for name in feature.formats],
     }
 

@@ -15,16 +15,42 @@ import pytest
 import gpulayer
 from tests.formats import lock
 from tests.formats.describe import describe
+from tests.formats.entry import Entry
 
 ROOT = Path(__file__).parents[2]
 
 
-def test_the_formats_match_the_lock() -> None:
-    current = describe()
+@pytest.fixture(scope="module")
+def current():
+    return describe()
+
+
+def test_the_formats_match_the_lock(current):
     found = lock.violations(current)
     assert not found, "\n".join(["incompatible format changes (see docs/formats.md):", *found])
-    stale = [name for name in current if lock.render(current[name]) != (lock.DIRECTORY / f"{name}.txt").read_text()]
+    stale = [
+        name for name in current if lock.render(name, current[name]) != (lock.DIRECTORY / f"{name}.txt").read_text()
+    ]
     assert not stale, f"the lock lacks additions; run {lock.COMMAND}"
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "expected"),
+    [
+        ("cli", lambda entries: [each for each in entries if each.key != "job logs -f"], "job logs -f was removed"),
+        ("cli", lambda entries: [*entries, Entry("top --view", "value", "top", True)], "is new and required"),
+        ("python", lambda entries: [each._replace(value="force") for each in entries], "Job.cancel(0) changed"),
+        ("levels", lambda entries: [*entries, Entry("Job.name", "1")], "level 1 is released"),
+    ],
+)
+def test_a_change_to_a_released_interface_is_reported(current, name, change, expected):
+    assert [each for each in lock.violations(current | {name: change(current[name])}) if expected in each]
+
+
+def test_a_released_line_cannot_be_deleted_from_the_lock(current, tmp_path):
+    for name, text in lock_files(lock.DIRECTORY).items():
+        (tmp_path / name).write_text(text.replace("job logs -f :: flag\n", ""))
+    assert lock.violations(current, tmp_path) == ["the released lines of the lock were edited; restore them"]
 
 
 def lock_files(directory: Path) -> dict[str, str]:
@@ -69,7 +95,7 @@ BREAKING = {
     ),
     "cbor: Load.cpu_percent changed from `int = 0` to `float = 0`": (r"cpu_percent: int = 0", "cpu_percent: float = 0"),
     "cbor: Hello.region is new and required": appended_to("Hello", "region: str"),
-    "cbor: StopJob.force is new; declare StopJob.force": appended_to("StopJob", "force: bool = False"),
+    "cbor: StopJob.quiet is new; declare StopJob.quiet": appended_to("StopJob", "quiet: bool = False"),
     "cbor: Order.nice is new; declare Order.nice": appended_to("Order", "nice: int = 0"),
     "cbor: Accelerator.fault=hot is new; declare": (r'Literal\["", "errors", ', 'Literal["", "hot", "errors", '),
     "cbor: LogEntry.command|Pause is new; declare Pause": (
@@ -113,8 +139,8 @@ def test_renames_with_wire_names_and_new_wording_change_nothing_and_additions_ar
         (r"plan_index: int = 0", 'plan_index: int = msgspec.field(default=0, name="planned_at")'),
         (r'description="', 'description="Reworded. '),
         appended_to("Hello", 'region: str = ""'),
-        appended_to("StopJob", "force: bool = False"),
-        (r"# Add new features above", 'Feature(level=99, name="force", formats=("StopJob.force",)),\n#'),
+        appended_to("StopJob", "quiet: bool = False"),
+        (r"# Add new features above", 'Feature(level=99, name="quiet", formats=("StopJob.quiet",)),\n#'),
         # A new stored type is found by its decode() call.
         (r"\nclass _Kept\(", "\nclass Note(Struct):\n    text: str\ndef _note(): decode(Note, b'')\nclass _Kept("),
     ]
@@ -124,8 +150,8 @@ def test_renames_with_wire_names_and_new_wording_change_nothing_and_additions_ar
     assert before < after
     assert after - before == {
         "Hello.region :: str = ''",
-        "StopJob.force :: bool = False",
-        "StopJob.force :: 99",
+        "StopJob.quiet :: bool = False",
+        "StopJob.quiet :: 99",
         "Note",
         "Note.text :: str",
     }
