@@ -202,7 +202,9 @@ def submits(nodes: int, turns: int, *, with_release: bool) -> dict[str, object]:
     """
     found: dict[str, dict[str, list[dict[str, float]]]] = {"submit_and_cancel": {}, "submit": {}}
     with tempfile.TemporaryDirectory() as directory:
-        commands = {"current": GPULAYER} | ({"release": extract(Path(directory)).command} if with_release else {})
+        commands = {"current": GPULAYER} | (
+            {"release": extract("0.2.0", Path(directory)).command} if with_release else {}
+        )
         for turn in range(turns):
             for version in sorted(commands, reverse=turn % 2 == 1):
                 with cluster_of(nodes, commands[version]) as cluster:

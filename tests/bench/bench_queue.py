@@ -102,7 +102,7 @@ def main() -> int:
         wanted = {str(count): (GPULAYER, count) for count in given.queued}
         if given.release:
             (home / "release").mkdir()
-            wanted[f"release-{RELEASE_QUEUED}"] = extract(home / "release").command, RELEASE_QUEUED
+            wanted[f"release-{RELEASE_QUEUED}"] = extract("0.2.0", home / "release").command, RELEASE_QUEUED
         daemons = {name: Daemon(home / name, config=CONFIG, command=command) for name, (command, _) in wanted.items()}
         for name, daemon in daemons.items():
             stack.callback(daemon.end)

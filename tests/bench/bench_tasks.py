@@ -1,4 +1,4 @@
-"""Measure the rate of instant one-GPU tasks beside tuned Slurm, and a restart after many jobs beside release 0.1.0.
+"""Measure the rate of instant one-GPU tasks beside tuned Slurm, and a restart after many jobs beside release 0.2.0.
 
     python -m tests.bench.bench_tasks [rate] [restart] [--tasks 500] [--finished 5000] [--rounds 3] [--alone|--epilog]
 
@@ -126,7 +126,7 @@ def restart_seconds(daemon: Daemon) -> tuple[float, float]:
 
 def restart(directory: Path, options: argparse.Namespace) -> None:
     (directory / "release").mkdir()
-    commands = {"release": release.extract(directory / "release").command, "current": list(GPULAYER)}
+    commands = {"release": release.extract("0.2.0", directory / "release").command, "current": list(GPULAYER)}
     with ExitStack() as stack:
         daemons = {name: stack.enter_context(node(directory / f"{name}-node")) for name in commands}
         for name, daemon in daemons.items():

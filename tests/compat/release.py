@@ -1,26 +1,28 @@
-"""Run release 0.1.0 from git history, next to the current code."""
+"""Run a release from git history, next to the current code."""
 
 from __future__ import annotations
 
 import compileall
+import fcntl
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+import gpulayer
 from tests.integration.daemon import GPULAYER, SECONDS_MAX, Daemon, read
 
 ROOT = Path(__file__).parents[2]
-COMMIT = "3b7764008737023c7c7d6842bc393e75ae6f28d6"
-VERSION = "0.1.0"
+COMMITS = {"0.1.0": "3b7764008737023c7c7d6842bc393e75ae6f28d6", "0.2.0": "2e4f6fda25133cea1e6f1628be522702129033f3"}
 
 
 class Release:
     """The released package, extracted into `directory`. It uses this interpreter and its dependencies."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
+    def __init__(self, version: str, directory: Path) -> None:
+        self.version, self.directory = version, directory
         # env replaces itself with Python, so the pid is the daemon's. Child processes inherit the path.
         self.python = ["env", f"PYTHONPATH={directory}", sys.executable]
         self.command = [*self.python, "-m", "gpulayer"]
@@ -43,7 +45,7 @@ class Release:
         """Start a daemon as this release, and check that the released code answers."""
         daemon.command = list(self.command)
         daemon.start(*options, env=env)
-        assert daemon.call("GET", "/v1/status")["version"] == VERSION
+        assert daemon.call("GET", "/v1/status")["version"] == self.version
         return daemon
 
     def runs_shims_of(self, daemon: Daemon) -> bool:
@@ -52,19 +54,21 @@ class Release:
         return bool(shims) and all(bytes(self.directory) in read(f"/proc/{pid}/cmdline") for pid in shims)
 
 
-def extract(directory: Path) -> Release:
-    """Extract the release into an empty directory, or skip the test if the history lacks it."""
-    try:
-        archive = subprocess.run(
-            ["git", "archive", COMMIT, "gpulayer"], cwd=ROOT, capture_output=True, timeout=SECONDS_MAX
-        )
-    except FileNotFoundError:
-        pytest.skip(f"git is required to extract release {VERSION}")
-    if archive.returncode != 0:
-        pytest.skip(f"release {VERSION} ({COMMIT[:7]}) is not in this clone's history; run git fetch --unshallow")
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True, timeout=SECONDS_MAX)
-    assert compileall.compile_dir(directory, quiet=1)
-    return Release(directory)
+def extract(version: str, parent: Path) -> Release:
+    """Extract a release below `parent` unless another test process has, or skip the test if the history lacks it."""
+    directory, commit = parent / f"release-{version}", COMMITS[version]
+    with open(parent / f"release-{version}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not directory.exists():
+            if shutil.which("git") is None:
+                pytest.skip(f"git is required to extract release {version}")
+            archive = subprocess.run(["git", "archive", commit, "gpulayer"], cwd=ROOT, capture_output=True, timeout=60)
+            if archive.returncode != 0:
+                pytest.skip(f"release {version} ({commit[:7]}) is not in this clone; run git fetch --unshallow")
+            directory.mkdir()
+            subprocess.run(["tar", "-x"], input=archive.stdout, cwd=directory, check=True, timeout=60)
+            assert compileall.compile_dir(directory, quiet=1)
+    return Release(version, directory)
 
 
 def upgrade(daemon: Daemon) -> Daemon:
@@ -73,5 +77,5 @@ def upgrade(daemon: Daemon) -> Daemon:
         assert daemon.stop() == 0, daemon.log_tail()
     daemon.command = list(GPULAYER)
     daemon.start()
-    assert daemon.call("GET", "/v1/status")["version"] != VERSION
+    assert daemon.call("GET", "/v1/status")["version"] == gpulayer.__version__
     return daemon

@@ -3,12 +3,12 @@
 import pytest
 
 from gpulayer.model.features import SUPPORTED_LEVEL
-from tests.compat.release import VERSION, upgrade
-from tests.compat.test_rolling_upgrade import level_of, wait_until_seen
+from tests.compat.release import upgrade
+from tests.compat.test_upgrade_from_0_1 import VERSION, level_of, wait_until_seen
 from tests.integration.daemon import Answered, wait_for
 from tests.integration.local_cluster import once_led
 
-pytestmark = [pytest.mark.full, pytest.mark.production_timing]
+pytestmark = [pytest.mark.full, pytest.mark.production_timing, pytest.mark.parametrize("version", [VERSION])]
 
 FEATURES = {
     "arrays": {"completions": 2},

@@ -1,8 +1,9 @@
-"""Release 0.1.0's data directory, backup, shims, CLI and Python client work with the current code."""
+"""Each release's data directory, backup, shims, CLI and Python client work with the current code."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +11,13 @@ import pytest
 
 import gpulayer
 from gpulayer.model.features import SUPPORTED_LEVEL
-from tests.compat.release import VERSION, Release, upgrade
+from tests.compat.release import COMMITS, Release, upgrade
 from tests.integration.conftest import TWO_GPUS, DaemonMaker
 from tests.integration.daemon import GPULAYER, Daemon, get, wait_for
 from tests.integration.programs import serve, sh
+from tests.suite import gate_runs_only
 
+SNAPSHOTS = "[storage]\nsnapshot_every = 5\n"
 KEYED_BATCH = {"kind": "batch", "name": "keyed", "command": ["true"]}
 KEY = {"Idempotency-Key": "before-the-upgrade"}
 
@@ -69,10 +72,12 @@ def files_of(directory: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize(
-    "config",
+    ("version", "config"),
     [
-        pytest.param("[storage]\nsnapshot_every = 5\n", id="snapshot"),
-        pytest.param("", id="log", marks=pytest.mark.full),
+        pytest.param("0.1.0", SNAPSHOTS, id="0.1.0-snapshot"),
+        pytest.param("0.1.0", "", id="0.1.0-log", marks=pytest.mark.full),
+        pytest.param("0.2.0", SNAPSHOTS, id="0.2.0-snapshot", marks=pytest.mark.full),
+        pytest.param("0.2.0", "", id="0.2.0-log", marks=pytest.mark.full),
     ],
 )
 def test_an_old_data_directory_and_its_running_shims_work(
@@ -94,7 +99,9 @@ def test_an_old_data_directory_and_its_running_shims_work(
     assert daemon.output("train") == ["trained"]
     assert daemon.wait_ready("llm") == [replica["endpoint"]]
     usage = daemon.call("GET", "/v1/usage")
-    assert ([row["job"] for row in usage["rows"]], usage["is_complete"]) == (["llm"], not config)
+    # 0.1.0 keeps no usage, so the entries that its snapshot has replaced are missing.
+    is_complete = not config or release.version != "0.1.0"
+    assert ([row["job"] for row in usage["rows"]], usage["is_complete"]) == (["llm"], is_complete)
     assert daemon.replica("llm")["pid"] == replica["pid"]
     wait_for(lambda: daemon.output("llm")[-2:] == ["loaded", "between-versions"], what=lambda: daemon.output("llm"))
 
@@ -128,7 +135,7 @@ def test_an_old_backup_restores_and_the_release_refuses_what_comes_after(
     empty = make_daemon()
     refused = release.cli(empty, "cluster", "restore", str(tmp_path / "new.json"))
     assert refused.returncode == 2
-    assert "use the gpulayer that wrote it" in refused.stderr
+    assert "that wrote it" in refused.stderr
     assert not empty.data_dir.exists()
 
     # A restored directory is locked against the release before its first start.
@@ -136,7 +143,7 @@ def test_an_old_backup_restores_and_the_release_refuses_what_comes_after(
     files = files_of(empty.data_dir)
     refused = release.cli(empty, "up", "--config", str(empty.config_path), "--api-port", "0", "--peer-port", "0")
     assert refused.returncode == 1
-    assert "was written by a newer gpulayer" in " ".join(refused.stderr.split())
+    assert re.search("was written by a newer gpulayer|requires feature level", " ".join(refused.stderr.split()))
     assert files_of(empty.data_dir) == files
 
 
@@ -168,11 +175,12 @@ trio.run(main)
 """
 
 
+@pytest.mark.parametrize("version", gate_runs_only(COMMITS, "0.2.0"))
 def test_the_old_python_client_and_cli_work_against_the_current_daemon(
     release: Release, make_daemon: DaemonMaker
 ) -> None:
     daemon = make_daemon(config=TWO_GPUS).start()
-    done = release.script(daemon, CLIENT_SCRIPT, VERSION, json.dumps(serve()))
+    done = release.script(daemon, CLIENT_SCRIPT, release.version, json.dumps(serve()))
     assert done.returncode == 0, done.stderr
 
     def cli(*arguments: str, code: int = 0) -> str:
@@ -180,7 +188,7 @@ def test_the_old_python_client_and_cli_work_against_the_current_daemon(
         assert done.returncode == code, f"{arguments}: {done.stdout}{done.stderr}"
         return done.stdout
 
-    assert VERSION in cli("--version")
+    assert release.version in cli("--version")
     cli("submit", "--service", "--name", "web", "--gpus", "1", "--gpu-model", "H100", "--", *serve("--say", "loaded"))
     assert daemon.wait_ready("web")[0] in cli("job", "endpoints", "web")
     cli("job", "update", "web", "--env", "MODEL=b", "--min-healthy", "0s")
@@ -194,6 +202,7 @@ def test_the_old_python_client_and_cli_work_against_the_current_daemon(
     assert daemon.wait_ended("web")["state"] == "cancelled"
 
 
+@pytest.mark.parametrize("version", gate_runs_only(COMMITS, "0.1.0"))
 def test_the_current_cli_works_against_an_old_daemon(release: Release, make_daemon: DaemonMaker) -> None:
     """Between installing the new version and restarting the daemon, this is what an operator runs."""
     daemon = release.start(make_daemon())
@@ -201,7 +210,7 @@ def test_the_current_cli_works_against_an_old_daemon(release: Release, make_daem
     for arguments, expected in [
         (("submit", "--service", "--name", "web", "--", *serve()), "127.0.0.1:"),
         (("job", "status", "web"), "ready"),
-        (("node", "list"), VERSION),
+        (("node", "list"), release.version),
         (("cluster", "status"), f"leader={daemon.name}"),
     ]:
         done = daemon.cli(*arguments)

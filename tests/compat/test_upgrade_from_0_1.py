@@ -11,14 +11,15 @@ import pytest
 
 import gpulayer
 from gpulayer.model.features import SUPPORTED_LEVEL
-from tests.compat.release import VERSION, Release, upgrade
+from tests.compat.release import Release, upgrade
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import SECONDS_MAX, Answered, Daemon, get, wait_for
 from tests.integration.local_cluster import Hosts, add, jobs_of, once_led, wait_for_copy
 from tests.integration.programs import serve
 
+VERSION = "0.1.0"
 # The release ignores the test timing, and all members of a cluster must use the same.
-pytestmark = pytest.mark.production_timing
+pytestmark = [pytest.mark.full, pytest.mark.production_timing, pytest.mark.parametrize("version", [VERSION])]
 
 CHECKED = {"kind": "service", "name": "checked", "command": serve(), "check": {"path": "/health"}}
 LOAD_PAUSE_SECONDS = 0.02
@@ -134,7 +135,6 @@ def test_a_rolling_upgrade_under_load(release: Release, old_cluster: Hosts, make
     assert second.log_on_disk() == log
 
 
-@pytest.mark.full
 def test_a_node_that_is_down_holds_the_level_back_and_can_be_downgraded(release: Release, old_cluster: Hosts) -> None:
     hosts = old_cluster
     n1, n2, n3 = hosts.all
@@ -162,7 +162,6 @@ def test_a_node_that_is_down_holds_the_level_back_and_can_be_downgraded(release:
     wait_for(lambda: level_of(n1) == SUPPORTED_LEVEL, what=hosts.status)
 
 
-@pytest.mark.full
 def test_peers_refuse_a_member_whose_disk_was_rolled_back_to_the_release(release: Release, old_cluster: Hosts) -> None:
     hosts = old_cluster
     n1, _, n3 = hosts.all
