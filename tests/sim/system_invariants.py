@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from gpulayer.core.cluster.applied import Applied
 from gpulayer.core.cluster.apply import apply, check
-from gpulayer.core.cluster.commands import Command, CommitPlan, MarkLost, ReplicaRefused
+from gpulayer.core.cluster.commands import Command, CommitPlan, MarkLost, ReplicaRefused, StopDrained
 from gpulayer.core.consensus.log import Entry
 from gpulayer.core.leader.node_loss import (
     BLOCKED_LOST_AFTER,
@@ -45,6 +46,21 @@ if TYPE_CHECKING:
 CLOCKS = 1.1
 
 
+def _replayed(entries: Sequence[Entry]) -> Iterator[tuple[ClusterState, Command, Applied]]:
+    """Apply a log from its first entry. Yield each command between the previous state and its result."""
+    state = ClusterState()
+    for entry in entries:
+        if entry.kind == "command":
+            logged = read_entry(entry.payload)
+            applied = apply(replace(state, index=entry.index - 1), replace(logged, index=entry.index))
+            yield state, logged.command, applied
+            state = applied.state
+
+
+def _withdrawn(state: ClusterState) -> set[AttemptId]:
+    return {copy.id for copy in state.instances() if copy.withdrawn is not None}
+
+
 class Across:
     """The invariant checker for one simulation."""
 
@@ -54,8 +70,6 @@ class Across:
         self.parallelism: Counter[JobId] = Counter()
         """The highest parallelism of each array that a user has updated."""
         self._lost: set[AttemptId] = set()
-        self._lost_while_stopping: set[AttemptId] = set()
-        """A drain deadline or a preemption had requeued these, whether or not their node ever learned of it."""
         self._planner = Planner()
         self._planned: set[tuple[int, int, int]] = set()
         self._followed: dict[NodeId, OrderStamp] = {}
@@ -90,13 +104,29 @@ class Across:
         job = state.jobs.get(run.attempt.replica.job)
         replica = job.replica(run.attempt.replica.index) if job is not None else Replica(index=0)
         again = [other for _, other in earlier if other.attempt not in self._ordered_to_stop or not other.is_gone]
-        again = [other for other in again if other.attempt not in self._lost_while_stopping]
         if run.order.spec.nodes is not None:  # a rank that has ended starts again with its gang
             again = [other for other in again if not other.is_gone]
         allowed = replica.losses + replica.retries
+        if len(again) > allowed:
+            self.counts["reruns after a requeue and a loss"] += 1
+            requeued = self._requeued_and_lost(state)
+            again = [other for other in again if other.attempt not in requeued]
         assert len(again) <= allowed, f"{run.attempt} runs, and so did {again[-1].attempt}, which nobody had given up"
         if run.order.spec.completions is not None:
             self._check_parallelism(run.attempt.replica.job, run.order.spec.tasks_at_once)
+
+    def _requeued_and_lost(self, state: ClusterState) -> set[AttemptId]:
+        """Return the attempts that a drain deadline or a preemption requeued before their node was marked lost.
+
+        Their node may never have learned of the stop, and their loss uses up no retry.
+        """
+        requeued, lost = set[AttemptId](), set[AttemptId]()
+        for before, command, applied in _replayed(self._working.promises.whole_log(state)):
+            if isinstance(command, StopDrained) or (isinstance(command, CommitPlan) and command.preemptions):
+                requeued |= _withdrawn(applied.state) - _withdrawn(before)
+            elif isinstance(command, MarkLost):
+                lost |= requeued & (_withdrawn(before) - _withdrawn(applied.state))
+        return lost
 
     def _check_parallelism(self, job: JobId, limit: int) -> None:
         """Count an array's processes, except those of lost nodes, which the cluster cannot stop."""
@@ -105,19 +135,15 @@ class Across:
 
     def check_log(self, entries: Sequence[Entry]) -> None:
         """Apply the whole log again, and check each command."""
-        invariants, state = BatchInvariants(), ClusterState()
-        for entry in entries:
-            if entry.kind == "command":
-                logged = read_entry(entry.payload)
-                applied = apply(replace(state, index=entry.index - 1), replace(logged, index=entry.index))
-                check(applied.state)
-                invariants.check(state, logged.command, applied)
-                if isinstance(logged.command, CommitPlan) and state.quotas:
-                    self._check_quotas(state, applied.state)
-                state = applied.state
-                if isinstance(said := logged.command, ReplicaRefused):
-                    refused = AttemptId(ReplicaId(said.job, said.replica), said.attempt)
-                    assert all(copy.id != refused for copy in state.instances()), f"{refused} holds resources"
+        invariants = BatchInvariants()
+        for before, command, applied in _replayed(entries):
+            check(applied.state)
+            invariants.check(before, command, applied)
+            if isinstance(command, CommitPlan) and before.quotas:
+                self._check_quotas(before, applied.state)
+            if isinstance(command, ReplicaRefused):
+                refused = AttemptId(ReplicaId(command.job, command.replica), command.attempt)
+                assert all(copy.id != refused for copy in applied.state.instances()), f"{refused} holds resources"
         self.counts.update(invariants.counts)
 
     def _check_quotas(self, before: ClusterState, after: ClusterState) -> None:
@@ -155,14 +181,19 @@ class Across:
         is_order = (isinstance(done, StartRun) and done.run == 1) or (
             isinstance(done, StopRun) and (order is None or order.assignment.withdrawn is not None)
         )
-        box = obeying.machine.sandboxes.get(effect.attempt)
-        # A drain that a leader has ordered ends by the node's own clock.
-        is_draining = box is not None and box.last is not None and box.last.draining_since is not None
-        if is_order and not is_draining:
+        if is_order and not self._ends_ordered_drain(obeying, effect):
             waited = obeying.working.now - obeying.last_seen_at
             most = CURRENT_SECONDS * CLOCKS + PAUSE_SECONDS_MAX
             text = f"{obeying.process}: {type(done).__name__} of {effect.attempt}, and no leader for {waited:.1f} s"
             assert waited <= most, text
+
+    def _ends_ordered_drain(self, obeying: Obeying, effect: AttemptEffect) -> bool:
+        """Return whether this is the stop that ends a drain which a leader ordered. The node's own clock times it."""
+        stop, order, box = effect.effect, effect.order, obeying.machine.sandboxes.get(effect.attempt)
+        if not isinstance(stop, StopRun) or order is None or box is None or (run := box.last) is None:
+            return False
+        is_ordered = order.assignment.may_drain and effect.attempt in self._ordered_to_stop
+        return is_ordered and run.start.run == stop.run and run.draining_since is not None and not run.stopping
 
     # --- the leader -----------------------------------------------------------------------------------------------
 
@@ -190,7 +221,6 @@ class Across:
         working, process = self._working, leading.obeying.process
         self.counts["losses"] += 1
         self._lost.update(lost.attempts)
-        self._lost_while_stopping.update(copy.id for copy in leading.state.assignments(lost.node) if copy.withdrawn)
         working.say(f"{process}: gives up {working.at[lost.node].name}: {lost.reason.text}")
         member = process.gossip.member(lost.node)
         if member is not None and member.state != "dead":
