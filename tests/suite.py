@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TypeVar
 
 import pytest
@@ -33,3 +33,8 @@ def simulator_seeds(*, gate: int, full: int) -> range:
     """Return consecutive seeds. `GPULAYER_SIM_SEED` overrides the first seed and `GPULAYER_SIM_SEEDS` the count."""
     first = seed_from("GPULAYER_SIM_SEED")
     return range(first, first + int(os.environ.get("GPULAYER_SIM_SEEDS") or sized(gate=gate, full=full)))
+
+
+def gate_runs_first(count: int, cases: Sequence[tuple[object, ...]]) -> list[object]:
+    """Return `cases`, each with several arguments, as test parameters. All but the first `count` are marked `full`."""
+    return [*cases[:count], *(pytest.param(*case, marks=pytest.mark.full) for case in cases[count:])]

@@ -17,6 +17,7 @@ import pytest
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import GPULAYER, Answered, Daemon, get, wait_for
 from tests.integration.programs import serve, sh
+from tests.suite import gate_runs_first
 from tests.wording import pin
 
 
@@ -26,30 +27,33 @@ def index_of(daemon: Daemon) -> int:
 
 @pytest.mark.parametrize(
     ("words", "said"),
-    [
-        (["--replicass", "2"], "--replicas"),
-        (["--memory", "4"], "GiB"),
-        (["--memory", "4parsecs"], "GiB"),
-        (["--timeout", "10"], "90s"),
-        (["--timeout", "5y"], "90s"),
-        (["--accelerator", "tpu", "--gpus", "1"], "cuda"),
-        (["--gpus", "-1"], "gpus"),
-        (["--gpus", "1.5"], "whole"),
-        (["--gpus", "0.0001"], "thousandth"),
-        (["--gpus", "nan"], "gpus"),
-        (["--replicas", "0"], "replicas"),
-        (["--replicas", "-3"], "replicas"),
-        (["--replicas", "100000000"], "replicas"),
-        (["--max-restarts", "-1"], "max-restarts"),
-        (["--priority", "101"], "priority"),
-        (["--restart", "sometimes"], "on_failure"),
-        (["--name", "Not A Name"], "name"),
-        (["--env", "NOVALUE"], "env"),
-        (["--label", "novalue"], "label"),
-        (["--workdir", "relative/path", "--stop-grace", "-1s"], "stop-grace"),
-        (["--stop-signal", "NICE"], "TERM"),
-        (["--gpu-model", "H100"], "gpus"),
-    ],
+    gate_runs_first(
+        6,
+        [
+            (["--replicass", "2"], "--replicas"),
+            (["--memory", "4"], "GiB"),
+            (["--memory", "4parsecs"], "GiB"),
+            (["--timeout", "10"], "90s"),
+            (["--timeout", "5y"], "90s"),
+            (["--accelerator", "tpu", "--gpus", "1"], "cuda"),
+            (["--gpus", "-1"], "gpus"),
+            (["--gpus", "1.5"], "whole"),
+            (["--gpus", "0.0001"], "thousandth"),
+            (["--gpus", "nan"], "gpus"),
+            (["--replicas", "0"], "replicas"),
+            (["--replicas", "-3"], "replicas"),
+            (["--replicas", "100000000"], "replicas"),
+            (["--max-restarts", "-1"], "max-restarts"),
+            (["--priority", "101"], "priority"),
+            (["--restart", "sometimes"], "on_failure"),
+            (["--name", "Not A Name"], "name"),
+            (["--env", "NOVALUE"], "env"),
+            (["--label", "novalue"], "label"),
+            (["--workdir", "relative/path", "--stop-grace", "-1s"], "stop-grace"),
+            (["--stop-signal", "NICE"], "TERM"),
+            (["--gpu-model", "H100"], "gpus"),
+        ],
+    ),
     ids=lambda value: "_".join(value) if isinstance(value, list) else "",
 )
 def test_wrong_words_are_refused_with_a_right_one(daemon_of_all: Daemon, words: list[str], said: str) -> None:
@@ -228,16 +232,19 @@ def test_a_wrong_job_file_is_refused_with_its_line(daemon_of_all: Daemon) -> Non
 
 @pytest.mark.parametrize(
     ("config", "said"),
-    [
-        ("datadir = '/tmp/x'", "data_dir"),
-        ("[logs]\nmaxbytes = 1", "logs.max_bytes"),
-        ("[[accelerator]]\nkind='cuda'", "accelerators"),
-        ("[[accelerators]]\nkind='cuda'\nmodel='A'\nmemory='lots'", "memory"),
-        ("[[accelerators]]\nkind='tpu'\nmodel='A'\nmemory='1GiB'", "kind"),
-        ("api_port = 'high'", "api_port"),
-        ("this is not toml", "TOML"),
-        ("[supervision]\nservice_ports = '1-2'", "service_ports"),
-    ],
+    gate_runs_first(
+        2,
+        [
+            ("datadir = '/tmp/x'", "data_dir"),
+            ("[logs]\nmaxbytes = 1", "logs.max_bytes"),
+            ("[[accelerator]]\nkind='cuda'", "accelerators"),
+            ("[[accelerators]]\nkind='cuda'\nmodel='A'\nmemory='lots'", "memory"),
+            ("[[accelerators]]\nkind='tpu'\nmodel='A'\nmemory='1GiB'", "kind"),
+            ("api_port = 'high'", "api_port"),
+            ("this is not toml", "TOML"),
+            ("[supervision]\nservice_ports = '1-2'", "service_ports"),
+        ],
+    ),
 )
 def test_a_daemon_with_a_wrong_configuration_does_not_start(make_daemon: DaemonMaker, config: str, said: str) -> None:
     daemon = make_daemon(config=config)

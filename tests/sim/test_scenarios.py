@@ -20,6 +20,7 @@ from tests.sim.faults import Kill, Partition, Replay, SmallMtu, Starve, Suspend
 from tests.sim.network import BOTH, Captured
 from tests.sim.processes import Host, Process
 from tests.sim.scenarios import Plan, play
+from tests.suite import gate_runs_only
 
 # Some of these happened with hundreds of nodes or over hours. At full size each takes minutes.
 IS_FULL_SIZE = bool(os.environ.get("GPULAYER_TEST_FULL_SIZE"))
@@ -166,7 +167,7 @@ def _watch_sent(process: Process, look: object) -> None:
 # --- death ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [3, 5, 16, 40])
+@pytest.mark.parametrize("size", gate_runs_only([3, 5, 16, 40], 3, 16))
 def test_a_killed_daemon_is_known_to_be_dead_by_its_hosts_refusals(size: int) -> None:
     cluster = settled(size, size)
     opinions, host = Opinions(cluster), cluster.hosts[size // 2]
@@ -538,7 +539,7 @@ def test_a_tenth_of_the_nodes_leaving_the_network_at_once_does_not_make_the_rest
 # --- partitions -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seconds", [1.0, 5.0, 20.0, 600.0 if IS_FULL_SIZE else 100.0])
+@pytest.mark.parametrize("seconds", gate_runs_only([1.0, 5.0, 20.0, 600.0 if IS_FULL_SIZE else 100.0], 1.0, 20.0))
 @pytest.mark.parametrize("side", [(0,), (0, 1, 2), (4, 5, 6, 7)])
 def test_a_healed_partition_becomes_one_view_by_itself(seconds: float, side: tuple[int, ...]) -> None:
     cluster = settled(28, 8)

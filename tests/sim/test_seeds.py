@@ -9,7 +9,7 @@ from tests.suite import simulator_seeds
 
 
 @pytest.mark.randomized
-@pytest.mark.parametrize("seed", simulator_seeds(gate=4, full=12))
+@pytest.mark.parametrize("seed", simulator_seeds(gate=2, full=12))
 def test_what_was_promised_holds_under_any_mixture_of_faults(seed: int) -> None:
     plan = draw(seed)
     outcome = play(plan)

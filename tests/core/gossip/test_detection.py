@@ -30,6 +30,7 @@ from gpulayer.model.ids import NodeId
 from gpulayer.model.member import DUPLICATE, IMPAIRED, Run
 from gpulayer.model.units import Instant
 from tests.core.gossip.net import Host, Net
+from tests.suite import gate_runs_only
 
 
 def deaths(net: Net, *, without: Host | None = None) -> list[MemberChanged]:
@@ -199,7 +200,7 @@ def test_a_daemon_that_comes_back_at_once_is_alive_in_its_new_run() -> None:
 # --- false positives ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("loss", [0.01, 0.25, 0.4])
+@pytest.mark.parametrize("loss", gate_runs_only([0.01, 0.25, 0.4], 0.25))
 def test_lost_packets_bury_nobody(loss: float) -> None:
     net = Net(int(loss * 100))
     net.start(10)
@@ -436,7 +437,7 @@ def test_who_left_is_never_called_dead_and_does_not_come_back_in_that_run() -> N
     assert hosts[0].sees(leaver.id) == "left"
 
 
-@pytest.mark.parametrize("count", [3, 9, 30])
+@pytest.mark.parametrize("count", gate_runs_only([3, 9, 30], 3, 9))
 def test_who_leaves_is_there_until_everybody_has_heard_it(count: int) -> None:
     """If it exited early, its host would refuse two members and it would be declared dead."""
     net = Net(count)

@@ -24,6 +24,7 @@ from gpulayer.core.gossip.messages import (
 from gpulayer.model.ids import NodeId
 from gpulayer.model.member import Run
 from tests.core.gossip.net import Host, Net
+from tests.suite import gate_runs_only
 
 KEY = "r/j-abcdefghij.0.1"
 # About the size of a replica's record entry.
@@ -218,7 +219,7 @@ def led_by_the_first(net: Net, count: int) -> list[Host]:
     return hosts
 
 
-@pytest.mark.parametrize("size", [SMALL, LARGE])
+@pytest.mark.parametrize("size", gate_runs_only([SMALL, LARGE], SMALL))
 @pytest.mark.parametrize("number", [0, 5], ids=["leader", "follower"])
 def test_what_a_daemon_said_just_before_it_was_killed_gets_to_everybody_soon(number: int, size: int) -> None:
     net = Net(3)

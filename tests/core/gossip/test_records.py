@@ -20,6 +20,7 @@ from gpulayer.model.member import Run
 from gpulayer.model.record import RECORD_BYTES_MAX, RECORDS_BYTES_MAX
 from gpulayer.model.units import NEVER, Instant
 from gpulayer.wire.peer.gossip import HEAD_BYTES, decode, encode, size_of
+from tests.suite import sized
 from tests.wording import pin
 
 PROFILE = Profile()
@@ -674,5 +675,8 @@ class Gossiping(RuleBasedStateMachine):
 
 TestGossiping = Gossiping.TestCase
 TestGossiping.settings = settings(
-    max_examples=100, stateful_step_count=50, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=sized(gate=40, full=100),
+    stateful_step_count=50,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
 )

@@ -56,6 +56,7 @@ from gpulayer.model.image import WantedImage
 from gpulayer.model.job import JobSpec
 from gpulayer.model.replica import REASON_CODES, Assignment, Exit, Outcome, Reason
 from gpulayer.model.units import Instant
+from tests.suite import sized
 
 EPOCH_UTC = 1_700_000_000.0
 REPLICAS_MAX = 3
@@ -707,7 +708,7 @@ class World(RuleBasedStateMachine):
 
 
 World.TestCase.settings = settings(
-    max_examples=150,
+    max_examples=sized(gate=60, full=150),
     stateful_step_count=50,
     deadline=None,
     database=None,
