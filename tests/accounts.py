@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import pytest
 
+import gpulayer
 from tests.integration.daemon import GPULAYER
 
 # Unassigned on Debian and by systemd.
@@ -97,7 +98,10 @@ class UserOf:
 
     @property
     def url(self):
-        return f"http://127.0.0.1:{json.loads((self.daemon.data_dir / 'api.json').read_text())['port']}"
+        return self.daemon.url
+
+    def client(self):
+        return gpulayer.connect(self.url, token=self.token)
 
     def cli(self, *arguments, **options):
         return self.daemon.cli(*arguments, env={"GPULAYER_URL": self.url, "GPULAYER_TOKEN": self.token}, **options)

@@ -8,8 +8,6 @@ import pytest
 
 from tests.hosts.hosts import PEER_PORT
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture(scope="module")
 def pair(make_cluster):
@@ -26,6 +24,7 @@ def test_an_open_host_passes_every_test(pair):
     assert network_findings(pair[2]) == (0, ["ok", "ok", "ok"], "")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("rule", "statuses", "hint"),
     [
@@ -46,6 +45,7 @@ def test_a_closed_port_is_an_error_that_names_the_port(pair, rule, statuses, hin
     assert hint in hints
 
 
+@pytest.mark.full
 def test_a_peer_that_does_not_respond_is_not_taken_for_a_closed_port(pair):
     with pair[1].stopped():
         (peer,) = pair[2].call("POST", "/v1/connectivity", {})["peers"]

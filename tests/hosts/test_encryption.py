@@ -76,7 +76,6 @@ def wait_until_it_has_the_keys(cluster: Cluster, node: Node) -> None:
     cluster.wait_for(lambda: keys_of(node) == agreed_keys(cluster), what=f"the keys at {node.name}")
 
 
-@pytest.mark.full
 def test_a_capture_holds_nothing_of_a_record_and_its_replay_changes_nothing(cluster: Cluster, tmp_path: Path) -> None:
     first, tapped, thief = cluster[1], cluster[2], cluster[4].host
     path, name, password = tmp_path / "capture", "a-name-to-look-for", "a-password-to-look-for"

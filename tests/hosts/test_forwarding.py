@@ -286,7 +286,6 @@ def test_nothing_is_answered_to_who_shows_no_token_or_a_wrong_one(
         assert node.name not in body
 
 
-@pytest.mark.full
 def test_a_peer_port_says_nothing_to_who_is_no_member(cluster: Cluster, laptop: Laptop) -> None:
     """The port sends no reply, not even an error, to a datagram or to plaintext on a connection."""
     source = """

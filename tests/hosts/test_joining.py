@@ -296,7 +296,6 @@ def test_hosts_that_have_only_ipv6_are_a_cluster_as_any_other(cluster: Cluster) 
 # Tokens
 
 
-@pytest.mark.full
 def test_a_token_that_is_used_up_lets_nobody_else_in(cluster: Cluster, first: Node, host: Node) -> None:
     token = first.new_token(uses=1)
     joins(host, first, token=token)

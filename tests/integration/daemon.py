@@ -29,13 +29,16 @@ Json = dict[str, Any]
 GPULAYER = tuple(shlex.split(os.environ.get("GPULAYER_TEST_COMMAND", ""))) or (sys.executable, "-m", "gpulayer")
 # The timeout of every wait, generous enough for a busy machine. tests/bench measures speed.
 SECONDS_MAX = 60.0
+# tests/mutants shortens the waits for a state that a mutant never reaches.
+WAIT_VARIABLE = "GPULAYER_TEST_WAIT_SECONDS"
+WAIT_SECONDS = float(os.environ.get(WAIT_VARIABLE) or SECONDS_MAX)
 LOOKS_SECONDS_MAX = 0.25
 ENDED = ("succeeded", "failed", "cancelled", "lost")
 # An election and a lost quorum share the code no_leader. The second wording is that of the release in tests/compat.
 ELECTION = re.compile(rb"no leader at the moment|nobody leads the cluster just now")
 
 
-def wait_for(predicate: Callable[[], T], seconds: float = SECONDS_MAX, what: str | Callable[[], object] = "") -> T:
+def wait_for(predicate: Callable[[], T], seconds: float = WAIT_SECONDS, what: str | Callable[[], object] = "") -> T:
     """Poll `predicate` and return its first true value. On timeout, raise AssertionError with `what`."""
     begun = time.monotonic()
     while True:
@@ -136,7 +139,7 @@ class Daemon:
             assert process.poll() is None, f"the daemon ended with {process.returncode}:\n{self.log_tail()}"
             return self.is_ready()
 
-        wait_for(serves, what=self.log_tail)
+        wait_for(serves, SECONDS_MAX, what=self.log_tail)
         return self
 
     @property
@@ -207,6 +210,11 @@ class Daemon:
         return "\n".join(text.splitlines()[-lines:])
 
     # Requests
+
+    @property
+    def url(self) -> str:
+        """The API on loopback, which needs a token."""
+        return f"http://127.0.0.1:{json.loads((self.data_dir / 'api.json').read_text())['port']}"
 
     def cli(
         self,

@@ -15,8 +15,6 @@ from tests.accounts import Accounts, UserOf, open_directory
 from tests.integration.conftest import cancel_live_jobs
 from tests.integration.daemon import GPULAYER, Daemon, children, read, wait_for
 
-pytestmark = pytest.mark.full
-
 CONFIG = '[supervision]\nrun_as = "jobs"\n'
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 SLEEP = ["sleep", "300"]
@@ -68,6 +66,7 @@ def test_a_job_has_its_owners_ids_and_variables_and_no_privileges(site):
     assert (fds, named) == ("0 1 2 3", "ok")  # ls has opened 3
 
 
+@pytest.mark.full
 @pytest.mark.skipif(bool(detect("probe").unenforced), reason="needs writable memory, cpu and pids controllers")
 def test_a_job_can_read_its_cgroups_but_not_change_them(site):
     """Runtimes size their heaps and thread pools from these files."""
@@ -147,6 +146,7 @@ def test_setup_checks_sessions_and_pre_stop_obey_the_account_across_a_daemon_res
         assert wait_for(lambda what=what: read(f"{home}/{what}")) == b"alice sandboxes tmp\n", what
 
 
+@pytest.mark.full
 def test_nothing_runs_beside_a_job_whose_account_was_lost(site):
     daemon, home = site.daemon, site.ids["alice"].home
     job = site.alice.submit(SLEEP, "service", port=False, check={"command": f"id -u >>{home}/uids"})
@@ -187,6 +187,7 @@ def test_copies_in_both_directions_have_only_the_accounts_rights(site):
     assert ((local / "taken").exists(), (site.home / "closed/key").read_text()) == (False, "private")
 
 
+@pytest.mark.full
 def test_a_bundle_and_a_virtual_environment_are_reused_only_by_their_user(site):
     project, closed = site.daemon.home / "project", site.home / "closed"
     (project / "src").mkdir(parents=True)
@@ -209,6 +210,7 @@ def test_a_bundle_and_a_virtual_environment_are_reused_only_by_their_user(site):
     assert not (closed / "main.py").exists()
 
 
+@pytest.mark.full
 def test_a_user_without_an_account_waits_until_it_is_created(site):
     daemon = site.daemon
     job = UserOf(daemon, "carol").submit(["id", "-un"])
@@ -220,6 +222,7 @@ def test_a_user_without_an_account_waits_until_it_is_created(site):
     assert status["replicas"][0]["attempt"] <= 7
 
 
+@pytest.mark.full
 def test_a_process_of_another_account_cannot_pose_as_a_shim_or_a_run(site):
     daemon, alice = site.daemon, site.ids["alice"]
     (fake := alice.home / "sandboxes/j-fake.0.1").mkdir(parents=True)
@@ -241,6 +244,7 @@ def test_a_process_of_another_account_cannot_pose_as_a_shim_or_a_run(site):
         process.wait()
 
 
+@pytest.mark.full
 def test_a_namespace_of_another_account_cannot_pose_as_a_container(site):
     (root := site.ids["alice"].home / "root").mkdir()
     mounts = f"mount -t tmpfs none {root} && cd {root} && mkdir -p .gpulayer/1/gpulayer-x usr"
@@ -254,6 +258,7 @@ def test_a_namespace_of_another_account_cannot_pose_as_a_container(site):
     assert containers.mark_of(forger) is None
 
 
+@pytest.mark.full
 def test_an_attempt_keeps_its_account_when_the_configuration_changes(tmp_path):
     """The data directory is below one that only root can search."""
     accounts = Accounts(tmp_path / "accounts")
@@ -284,6 +289,7 @@ def test_an_attempt_keeps_its_account_when_the_configuration_changes(tmp_path):
         daemon.end()
 
 
+@pytest.mark.full
 def test_a_daemon_that_cannot_switch_accounts_takes_no_job_of_a_user(tmp_path):
     accounts = Accounts(tmp_path / "accounts")
     accounts.add("alice")

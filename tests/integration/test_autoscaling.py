@@ -14,8 +14,6 @@ from tests.gateway.harness import request
 from tests.integration.daemon import SECONDS_MAX, wait_for
 from tests.integration.traffic import SERVER, Traffic, gateway_port
 
-pytestmark = pytest.mark.full
-
 DOCUMENT = Path(__file__).parents[2] / "docs" / "autoscaling.md"
 SCALING = {"min_replicas": 0, "max_replicas": 3, "target_concurrency": 2, "scale_down_after_seconds": 1}
 
@@ -51,6 +49,7 @@ def test_no_request_fails_while_the_count_rises_falls_to_zero_and_returns(make_d
     assert decisions(daemon)[-2:] == [0, 1]
 
 
+@pytest.mark.full
 def test_a_request_during_the_scale_down_to_zero_is_served(make_daemon, tmp_path):
     """The only GPU stays in use until the old replica is killed, so the request arrives in the middle of the stop."""
     daemon = make_daemon(env=FakeNvml(tmp_path, gpus=1).env()).start()
@@ -62,6 +61,7 @@ def test_a_request_during_the_scale_down_to_zero_is_served(make_daemon, tmp_path
     assert decisions(daemon)[:2] == [0, 1]
 
 
+@pytest.mark.full
 def test_running_replicas_continue_when_no_gpu_is_free(make_daemon, tmp_path):
     daemon = make_daemon(env=FakeNvml(tmp_path, gpus=1).env()).start()
     submit(daemon, gpus=1, min_replicas=1, max_replicas=50)
@@ -75,6 +75,7 @@ def test_running_replicas_continue_when_no_gpu_is_free(make_daemon, tmp_path):
     assert (traffic.failures, status["replicas"][0]["pid"]) == ([], pid)
 
 
+@pytest.mark.full
 def test_a_parked_service_answers_every_command_and_survives_a_restart(make_daemon):
     daemon = make_daemon().start()
     daemon.submit(["sh", "-c", f"echo hello; exec {shlex.join(SERVER)}"], name="web", expose=True, public=True)
@@ -104,6 +105,7 @@ def test_a_parked_service_answers_every_command_and_survives_a_restart(make_daem
     wait_for(lambda: request(port, "GET", "/s/web/x").status == 200)
 
 
+@pytest.mark.full
 @pytest.mark.production_timing
 def test_a_stream_keeps_its_replica_through_a_change_of_leader(cluster):
     hosts = cluster(3)
@@ -123,6 +125,7 @@ def test_a_stream_keeps_its_replica_through_a_change_of_leader(cluster):
     assert request(port, "GET", "/s/web/x").status == 200
 
 
+@pytest.mark.full
 def test_the_examples_of_the_page_run(make_daemon):
     daemon = make_daemon().start()
     text = DOCUMENT.read_text()

@@ -3,6 +3,7 @@
 import os
 import pty
 import re
+import select
 import shlex
 import shutil
 import subprocess
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import gpulayer as gl
-from tests.integration.daemon import wait_for
+from tests.integration.daemon import SECONDS_MAX, wait_for
 from tests.integration.local_cluster import Hosts
 
 shared = pytest.mark.shared_daemon
@@ -57,7 +58,7 @@ def test_tasks_obey_a_changing_limit_and_yield_to_a_higher_priority(daemon):
     job.stop(0)
     wait_until_running("1-2")
     urgent = client.submit(gl.batch(["true"], name="urgent", gpus=1))
-    assert urgent.wait(30)["state"] == "succeeded"
+    assert urgent.wait(SECONDS_MAX)["state"] == "succeeded"
     assert "this job preempted spare.2" in urgent.explain()["replicas"][0]["why"]
     wait_until_running("1-2")
     assert "preempted once by urgent" in run(daemon, "job explain spare.2")
@@ -76,12 +77,12 @@ def test_dependents_follow_the_outcome_and_prune_removes_only_ended_jobs(daemon,
         with pytest.raises(gl.Refused, match="first has not ended"):
             action()
     (tmp_path / "code").write_text("3")
-    reason = second.wait(30)["reason"]
+    reason = second.wait(SECONDS_MAX)["reason"]
     assert reason["code"] == "dependency_failed"
     assert "exit code 3" in reason["text"]
     (tmp_path / "code").write_text("0")
     first.rerun()
-    assert second.rerun().wait(30)["state"] == "succeeded"
+    assert second.rerun().wait(SECONDS_MAX)["state"] == "succeeded"
     assert client.prune([]) == client.prune("first", older_than=3600) == []
     assert run(daemon, "job prune first second --state failed").split()[:4] == [first.id, "first", second.id, "second"]
     with pytest.raises(gl.NotFound):
@@ -107,7 +108,6 @@ def test_bad_input_is_refused_at_submit(daemon, options, message):
     assert not daemon.client().jobs()
 
 
-@full
 @shared
 def test_an_attached_batch_shows_each_attempt(daemon):
     said = run(
@@ -132,6 +132,10 @@ def test_limits_without_an_effect_are_pointed_out(daemon):
 @full
 @shared
 def test_an_attempt_that_is_retried_is_not_reported_as_a_failed_task(daemon):
+    """Regression: a status between the exit and the committed retry counted the task as failed.
+
+    Nothing can hold that state, so many tasks make it likely that a status falls into it.
+    """
     options = "--completions 24 --parallelism 8 --retries 1"
     said = run(daemon, f"submit {options} -- sh -c 'sleep 0.3; test $GPULAYER_ATTEMPT = 2'")
     assert "24/24 done" in said
@@ -140,24 +144,25 @@ def test_an_attempt_that_is_retried_is_not_reported_as_a_failed_task(daemon):
 
 @full
 @shared
-def test_a_terminal_gets_a_progress_bar(daemon):
+def test_a_terminal_gets_a_progress_bar(daemon, tmp_path):
     reader, writer = pty.openpty()
-    command = [
-        *daemon.command,
-        "submit",
-        "--data-dir",
-        str(daemon.data_dir),
-        "--completions",
-        "2",
-        "--",
-        "sleep",
-        "0.5",
-    ]
-    subprocess.run(command, stdin=subprocess.DEVNULL, stderr=writer, env=daemon.env, check=True, timeout=60)
-    shown = os.read(reader, 65536).decode()
+    script = f"until test $GPULAYER_INDEX = 0 -o -e {tmp_path}/go; do sleep 0.05; done"
+    command = [*daemon.command, "submit", "--data-dir", str(daemon.data_dir), "--completions", "2", "sh", "-c", script]
+    output = bytearray()
+
+    def wait_until_shown(text):
+        while text not in output:
+            assert select.select([reader], [], [], SECONDS_MAX)[0], output
+            output.extend(os.read(reader, 65536))
+
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=writer, env=daemon.env) as client:
+        try:
+            wait_until_shown(b"[############------------] 1/2 done")
+        finally:
+            (tmp_path / "go").touch()
+        wait_until_shown(b"2/2 done in")
     os.close(reader), os.close(writer)
-    assert "[############------------] 1/2 done" in shown
-    assert "2/2 done in" in shown.splitlines()[-1]
+    assert client.returncode == 0
 
 
 @full

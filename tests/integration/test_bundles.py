@@ -16,7 +16,6 @@ from tests.files.test_bundles import tree
 from tests.integration.daemon import SECONDS_MAX, Answered, get, wait_for
 from tests.integration.local_cluster import Hosts
 
-pytestmark = pytest.mark.full
 SERVE = ["sh", "-c", f'exec {sys.executable} -S -m http.server --bind "$HOST" "$PORT"']
 
 
@@ -58,6 +57,7 @@ def test_an_update_rolls_out_new_files_on_every_node_and_a_rollback_restores_the
     job.cancel(wait=True)
 
 
+@pytest.mark.full
 def test_a_script_is_shipped_alone_with_a_note(hosts, tmp_path):
     tree(tmp_path, {"list.sh": "ls", "other": ""})
     done = run_in(tmp_path, hosts[1], "submit", "--", "sh", "list.sh")
@@ -65,6 +65,7 @@ def test_a_script_is_shipped_alone_with_a_note(hosts, tmp_path):
     assert "--bundle" in done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("target", ["remote", "local"])
 def test_the_bundle_of_a_job_file_is_relative_to_the_file(hosts, tmp_path, target):
     tree(tmp_path, {"jobs/job.toml": 'command = ["cat", "text"]\nbundle = "app"', "jobs/app/text": "shipped\n"})
@@ -72,6 +73,7 @@ def test_the_bundle_of_a_job_file_is_relative_to_the_file(hosts, tmp_path, targe
     assert (done.returncode, done.stdout) == (0, "shipped\n"), done.stderr
 
 
+@pytest.mark.full
 def test_the_async_client_uploads_and_a_dry_run_does_not(hosts, tmp_path):
     request = gl.batch(["cat", "text"], bundle=tree(tmp_path, {"text": "async"}))
 
@@ -87,6 +89,7 @@ def test_the_async_client_uploads_and_a_dry_run_does_not(hosts, tmp_path):
     assert hosts[1].output(job) == ["async"]
 
 
+@pytest.mark.full
 def test_a_bundle_that_was_not_uploaded_or_has_a_workdir_is_refused(hosts):
     with pytest.raises(Answered) as raised:
         hosts[1].batch(["true"], bundle="a" * 64)
@@ -106,6 +109,7 @@ def test_a_corrupt_chunk_is_fetched_from_another_node(hosts, tmp_path):
     assert hosts[1].output(again) == ["intact"] * 3
 
 
+@pytest.mark.full
 def test_a_replica_that_waits_for_its_bundle_can_be_cancelled_or_repaired(hosts, tmp_path):
     client = hosts[1].client()
     request = gl.batch(["cat", "text"], bundle=tree(tmp_path, {"text": "rare"}))
@@ -114,10 +118,11 @@ def test_a_replica_that_waits_for_its_bundle_can_be_cancelled_or_repaired(hosts,
         path.write_text("lost")
     stuck = client.job(hosts[1].batch(["cat", "text"], replicas=2, bundle=first.spec()["bundle"]))
     wait_for(lambda: not copies(hosts, b"rare"))
-    assert stuck.cancel(wait=30)["state"] == "cancelled"
+    assert stuck.cancel(wait=SECONDS_MAX)["state"] == "cancelled"
     assert client.submit(request).wait(SECONDS_MAX)["state"] == "succeeded"
 
 
+@pytest.mark.full
 def test_setup_and_a_reused_sandbox_see_the_new_files(hosts, tmp_path):
     client = hosts[1].client()
     for version in ("a", "b"):
@@ -127,6 +132,7 @@ def test_setup_and_a_reused_sandbox_see_the_new_files(hosts, tmp_path):
     assert hosts[1].output(job.id) == ["ab"]
 
 
+@pytest.mark.full
 def test_an_interrupted_upload_resumes(hosts, tmp_path):
     request = gl.batch(["wc", "-c", "data"], bundle=tree(tmp_path, {"data": os.urandom(16 * 2**20)}))
     client, seen = hosts[1].client(), []
@@ -143,6 +149,7 @@ def test_an_interrupted_upload_resumes(hosts, tmp_path):
     assert seen[-1].done_bytes <= 12 * 2**20
 
 
+@pytest.mark.full
 def test_a_second_copy_is_restored_after_a_holder_is_lost(hosts, tmp_path):
     leader = hosts.leader()
     entry = next(node for node in hosts.all if node is not leader)
@@ -154,6 +161,7 @@ def test_a_second_copy_is_restored_after_a_holder_is_lost(hosts, tmp_path):
     wait_for(lambda: len(copies(hosts, b"durable")) == 3, what=leader.log_tail)
 
 
+@pytest.mark.full
 def test_the_examples_of_the_code_and_data_page_work(make_daemon, tmp_path):
     daemon, page = make_daemon().start(), (Path(__file__).parents[2] / "docs" / "code-and-data.md").read_text()
     serve = "import os, http.server as h\nh.test(h.SimpleHTTPRequestHandler, port=int(os.environ['PORT']))"
@@ -178,6 +186,7 @@ def own_hosts(tmp_path_factory):
         hosts.end()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("departure", ["leave", "remove"])
 def test_a_new_copy_follows_a_departure_and_a_submit_needs_the_second_node(own_hosts, tmp_path, departure):
     leader = own_hosts.leader()

@@ -12,7 +12,7 @@ from tests.integration.daemon import is_alive, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.integration.traffic import SERVER, Traffic, gateway_port
 
-pytestmark = [pytest.mark.full, pytest.mark.production_timing]
+pytestmark = pytest.mark.production_timing
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +63,7 @@ def assert_nothing_failed(traffic, stopped_pids=()):
     assert traffic.failures == []
 
 
+@pytest.mark.full
 def test_no_request_fails_during_an_update(hosts, web, traffic):
     old = pids(hosts, web)
     run(hosts[2], "job", "update", "web", "--env", "LABEL=new", "--min-healthy", "0s")
@@ -80,6 +81,7 @@ def test_no_request_fails_during_a_scale_down_and_a_drain(hosts, web, traffic):
     run(hosts[2], "node", "uncordon", node)
 
 
+@pytest.mark.full
 def test_no_request_fails_while_each_daemon_restarts_and_the_leader_dies(hosts, web, traffic):
     for node in hosts.all:
         node.stop()
@@ -94,6 +96,7 @@ def test_no_request_fails_while_each_daemon_restarts_and_the_leader_dies(hosts, 
     assert_nothing_failed(traffic)
 
 
+@pytest.mark.full
 def test_a_killed_replica_fails_only_the_requests_that_it_had(hosts, web, traffic):
     os.kill(pids(hosts, web)[0], signal.SIGKILL)
     hosts[1].wait_replica(web, lambda replica: replica["restarts"] == 1 and replica["state"] == "ready")
@@ -101,6 +104,7 @@ def test_a_killed_replica_fails_only_the_requests_that_it_had(hosts, web, traffi
     assert len(traffic.failures) <= len(hosts.all)
 
 
+@pytest.mark.full
 def test_a_long_stream_ends_before_its_replica_is_stopped(hosts, web, headers):
     old = pids(hosts, web)[1]
     with socket.create_connection(("127.0.0.1", gateway_port(hosts[3])), timeout=60) as sock:
@@ -112,6 +116,7 @@ def test_a_long_stream_ends_before_its_replica_is_stopped(hosts, web, headers):
     wait_for(lambda: not is_alive(old))
 
 
+@pytest.mark.full
 def test_a_restarted_node_serves_and_checks_keys_without_a_leader(hosts, web, headers):
     node = next(each for each in hosts.all if each.name == hosts[1].replica(web)["node"])
     for each in hosts.all:

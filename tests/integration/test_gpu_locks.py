@@ -17,7 +17,6 @@ from tests.integration.gpus import SLEEP, devices, held, ready
 DECLARED = '[[accelerators]]\nkind = "cuda"\nmodel = "H100"\nmemory = "80GiB"\n'
 
 
-@pytest.mark.full
 def test_two_daemons_of_one_host_never_share_a_gpu(make_daemon: DaemonMaker, tmp_path: Path) -> None:
     nvml = FakeNvml(tmp_path, gpus=1)
     one, two = make_daemon(env=nvml.env()).start(), make_daemon(env=nvml.env()).start()

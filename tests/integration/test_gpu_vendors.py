@@ -16,8 +16,6 @@ from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import Daemon, environment, wait_for
 from tests.integration.gpus import SLEEP, devices, held, node, ready, wait_device
 
-pytestmark = pytest.mark.full
-
 DECLARED = '[[accelerators]]\nkind = "rocm"\nmodel = "MI210"\nmemory = "64GiB"\ncount = 2\n'
 
 
@@ -52,6 +50,7 @@ def test_amd_gpus_are_placed_locked_and_excluded(make_daemon: DaemonMaker, kfd: 
     assert all(text in shown for text in ("AMD Instinct MI210", "gfx90a", "0% busy", second.uuid))
 
 
+@pytest.mark.full
 def test_a_foreign_process_and_a_hung_driver_are_noticed(make_daemon: DaemonMaker, kfd: FakeKfd) -> None:
     gpu = kfd.gpus[0]
     host = make_daemon(env=kfd.env()).start()
@@ -66,6 +65,7 @@ def test_a_foreign_process_and_a_hung_driver_are_noticed(make_daemon: DaemonMake
     assert masks(host, ready(host, gpus=1))["ROCR"] == gpu.uuid
 
 
+@pytest.mark.full
 def test_declared_amd_cards_get_valid_ids_and_give_way_to_detected_ones(make_daemon: DaemonMaker, kfd: FakeKfd) -> None:
     host = make_daemon(config=DECLARED).start()
     job = ready(host, gpus=2, gpu_model=["MI210"])
@@ -80,6 +80,7 @@ def test_declared_amd_cards_get_valid_ids_and_give_way_to_detected_ones(make_dae
     assert sorted(masks(host, job)["ROCR"].split(",")) == ["1", kfd.gpus[0].uuid]
 
 
+@pytest.mark.full
 def test_the_daemon_local_runs_and_detect_obey_the_mask(make_daemon: DaemonMaker, tmp_path: Path) -> None:
     nvml = FakeNvml(tmp_path, gpus=3)
     host = make_daemon(env=nvml.env() | {"CUDA_VISIBLE_DEVICES": "1"})
@@ -99,6 +100,7 @@ def test_the_daemon_local_runs_and_detect_obey_the_mask(make_daemon: DaemonMaker
     assert list(devices(host)) == [nvml.uuids[1]]
 
 
+@pytest.mark.full
 def test_a_jetson_gpu_gets_the_uuid_prefix_that_cuda_needs(make_daemon: DaemonMaker, tmp_path: Path) -> None:
     nvml = FakeNvml(tmp_path, gpus=1)
     uuid = nvml.uuids[0]

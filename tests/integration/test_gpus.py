@@ -112,7 +112,6 @@ def test_mig_instances_are_devices_and_exclude_their_gpu(make_daemon: DaemonMake
 # Driver failures
 
 
-@pytest.mark.full
 def test_one_bad_gpu_of_four_leaves_the_others_and_what_runs_on_them_alone(host: Daemon, nvml: FakeNvml) -> None:
     jobs = {held(host, job): job for job in (ready(host, gpus=1, name=f"job-{n}") for n in range(4))}
     before = {uuid: host.replica(job) for uuid, job in jobs.items()}
@@ -266,7 +265,6 @@ def test_a_driver_that_appears_later_is_found_without_a_restart(make_daemon: Dae
 # Foreign processes
 
 
-@pytest.mark.full
 def test_a_gpu_with_a_foreign_process_is_skipped_and_pid_and_amount_are_named(
     host: Daemon, nvml: FakeNvml, stranger: subprocess.Popen[bytes]
 ) -> None:

@@ -4,12 +4,9 @@ import os
 import signal
 import subprocess
 
-import pytest
-
 from tests.integration.daemon import SECONDS_MAX, read, wait_for
 from tests.integration.test_sessions import GPU, STUBBORN, session_pids, start
 
-pytestmark = pytest.mark.full
 CRASHES = ["sh", "-c", "test -e fixed && trap '' TERM && exec sleep 300"]
 
 

@@ -9,10 +9,9 @@ import pytest
 from gpulayer.runtime.process.limit_groups import detect
 from tests.integration.daemon import Daemon, wait_for
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.skipif(bool(detect("probe").unenforced), reason="needs writable memory, cpu and pids controllers"),
-]
+pytestmark = pytest.mark.skipif(
+    bool(detect("probe").unenforced), reason="needs writable memory, cpu and pids controllers"
+)
 
 HOG = [sys.executable, "-c", "data = b'x' * 400 * 2**20"]
 FORKS = """
@@ -49,12 +48,14 @@ def test_an_out_of_memory_kill_is_reported_with_the_peak(node, command):
     wait_for(lambda: not groups_of(job))
 
 
+@pytest.mark.full
 def test_a_reservation_limits_nothing_and_another_kill_is_not_blamed_on_memory(node):
     assert node.wait_ended(node.batch(HOG, memory_mib=64))["state"] == "succeeded"
     killed = node.wait_ended(node.batch(["sh", "-c", "kill -9 $$"], memory_limit_mib=64))
     assert killed["reason"]["code"] == "signal"
 
 
+@pytest.mark.full
 def test_a_setup_command_is_limited_too(node):
     status = node.wait_ended(node.batch(["true"], setup="tail /dev/zero", memory_limit_mib=32))
     assert status["reason"]["code"] == "setup_failed"
@@ -71,6 +72,7 @@ def test_the_cpu_limit_throttles(node):
     assert float(node.output(job)[0]) < 0.6
 
 
+@pytest.mark.full
 def test_limits_hold_for_later_runs_and_sessions_and_after_a_daemon_restart(node):
     script = "test -e ran && exec sleep 600; touch ran; tail /dev/zero"
     job = node.submit(["sh", "-c", script], port=False, memory_limit_mib=48)
@@ -88,6 +90,7 @@ def test_limits_hold_for_later_runs_and_sessions_and_after_a_daemon_restart(node
     wait_for(lambda: not groups_of(job))
 
 
+@pytest.mark.full
 def test_a_node_that_cannot_enforce_a_limit_does_not_take_the_job(tmp_path):
     daemon = Daemon(tmp_path, config='[supervision]\ncgroups = "off"\n').start()
     try:

@@ -148,7 +148,6 @@ def test_a_dry_run_says_where_it_would_go_and_changes_nothing(daemon: Daemon) ->
     assert daemon.cli("submit", "--dry-run", "--gpus", "1", "--", "true").returncode == 0
 
 
-@pytest.mark.full
 def test_a_higher_priority_is_placed_first(make_daemon: DaemonMaker) -> None:
     daemon = make_daemon(config=ONE_GPU).start()
     holder = hold(daemon, gpus=1)

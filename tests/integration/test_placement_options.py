@@ -1,4 +1,4 @@
-"""--node, --reuse and resources list --fits on a cluster of real daemons."""
+"""--node, --nodes, --reuse, closed nodes and resources list --fits on a cluster of real daemons."""
 
 import sys
 
@@ -7,8 +7,6 @@ import pytest
 import gpulayer as gl
 from tests.integration.daemon import wait_for
 from tests.integration.local_cluster import Hosts
-
-pytestmark = pytest.mark.full
 
 
 @pytest.fixture(scope="module")
@@ -33,6 +31,7 @@ def test_a_pinned_job_runs_on_its_node_and_an_update_moves_it(hosts):
     first.cancel(job.id)
 
 
+@pytest.mark.full
 def test_an_unknown_node_is_refused_with_the_nearest_name(hosts):
     first, second = hosts.all
     with pytest.raises(gl.NotFound) as raised:
@@ -56,6 +55,7 @@ def test_fits_reads_options_and_job_files_through_any_node(hosts, tmp_path):
     assert second.cli("resources", "list", "--gpus", "1").returncode == 2
 
 
+@pytest.mark.full
 def test_a_virtual_environment_survives_in_a_reused_sandbox(hosts, tmp_path):
     first, second = hosts.all
     script = f"{sys.executable} -m venv --without-pip venv; echo $GPULAYER_RUN_ID > id"
@@ -83,6 +83,7 @@ def test_a_virtual_environment_survives_in_a_reused_sandbox(hosts, tmp_path):
     assert first.replica(plain)["sandbox_state"] is None
 
 
+@pytest.mark.full
 def test_a_live_replica_keeps_its_directory_across_a_daemon_crash(hosts):
     first, second = hosts.all
     options = {"reuse": "live", "node": second.name}
@@ -94,6 +95,7 @@ def test_a_live_replica_keeps_its_directory_across_a_daemon_crash(hosts):
     first.cancel(holder)
 
 
+@pytest.mark.full
 def test_a_queued_job_gets_the_directory_of_the_job_that_it_waited_for(hosts):
     first = hosts[0]
     cpus = first.client().fits(gl.batch(["true"], node=first.name, spread="any", cpus=0.25))["replicas"] / 4
@@ -102,6 +104,7 @@ def test_a_queued_job_gets_the_directory_of_the_job_that_it_waited_for(hosts):
     assert [first.replica(job)["sandbox_state"] for job in jobs] == ["fresh", "reused", "reused", "reused"]
 
 
+@pytest.mark.full
 def test_a_bundle_overwrites_its_files_in_a_reused_sandbox_and_setup_runs_again(hosts, tmp_path):
     first, second = hosts.all
     for version in ("one", "two"):
@@ -111,3 +114,26 @@ def test_a_bundle_overwrites_its_files_in_a_reused_sandbox_and_setup_runs_again(
         assert first.wait_ended(job.id)["state"] == "succeeded"
     assert first.cli("job", "cp", f"{job.id}:result", str(tmp_path / "result")).returncode == 0
     assert (tmp_path / "result").read_text() == "one\ntwo\n"
+
+
+def test_the_ranks_of_a_gang_get_a_node_each_and_start_again_together(hosts):
+    first = hosts[1]
+    script = (
+        "echo $GPULAYER_NODE $NODE_RANK $MASTER_ADDR:$MASTER_PORT; "
+        "case $GPULAYER_ATTEMPT.$NODE_RANK in 1.0) exec sleep 300;; 1.1) exit 1;; esac"
+    )
+    status = first.wait_ended(job := first.batch(["sh", "-c", script], nodes=2, retries=1))
+    assert (status["state"], [each["attempt"] for each in status["replicas"]]) == ("succeeded", [2, 2])
+    nodes, ranks, masters = zip(*(first.output(job, f"replica={rank}")[-1].split() for rank in (0, 1)), strict=True)
+    assert (sorted(nodes), ranks, len(set(masters))) == (["n1", "n2"], ("0", "1"), 1)
+
+
+@pytest.mark.parametrize(("close", "reopen"), [("cordon", "uncordon"), ("block", "unblock")])
+def test_a_closed_node_takes_no_job_until_it_is_reopened(hosts, close, reopen):
+    first, second = hosts.all
+    assert first.cli("node", close, second.name).returncode == 0
+    job = first.batch(["true"], node=second.name)
+    assert first.wait_ended(first.batch(["true"]))["replicas"][0]["node"] == first.name
+    assert first.job(job)["state"] == "waiting"
+    assert first.cli("node", reopen, second.name).returncode == 0
+    assert first.wait_ended(job)["state"] == "succeeded"

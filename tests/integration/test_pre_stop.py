@@ -1,12 +1,9 @@
 """--pre-stop runs while the server still answers, also if the daemon dies meanwhile."""
 
-import pytest
-
 from tests.integration.daemon import get, wait_for
 from tests.integration.traffic import SERVER
 
 
-@pytest.mark.full
 def test_the_pre_stop_command_runs_once_for_each_stop_and_survives_the_daemon(make_daemon, tmp_path):
     daemon = make_daemon().start()
     line = f"echo leaving $PORT; touch {tmp_path}/began; until test -e {tmp_path}/go; do sleep 0.1; done; echo left"

@@ -19,7 +19,6 @@ from tests.wording import pin
 
 
 @pytest.mark.production_timing
-@pytest.mark.full
 def test_of_two_nodes_one_votes_and_the_other_goes_on_alone_by_a_persons_word(
     cluster: Callable[[int], Hosts],
 ) -> None:
@@ -180,7 +179,6 @@ def test_what_the_disk_of_the_only_voter_has_lost_is_with_the_node_that_stands_b
     wait_for(lambda: hosts.status()["standbys"] == ["n1"], what=first.log_tail)
 
 
-@pytest.mark.full
 def test_a_cluster_of_which_no_node_is_left_comes_back_from_its_backup(tmp_path: Path) -> None:
     old, new = Daemon(tmp_path / "old"), Daemon(tmp_path / "new")
     backup = tmp_path / "backup.json"
@@ -256,7 +254,7 @@ def test_a_backup_that_is_restored_beside_its_living_cluster_takes_nothing_from_
     words = ("recover", "--yes") if kind == "copy" else ("restore", str(tmp_path / "backup"), "--name", lost.name)
     restored = lost.cli("cluster", *words)
     assert restored.returncode == 0, restored.stderr
-    assert lost.spawn().wait(30) == 5
+    assert lost.spawn().wait(SECONDS_MAX) == 5
     assert "still running" in lost.log_tail()
     assert late in jobs_of(asked)
     add(asked, "next")
@@ -275,11 +273,11 @@ def test_a_copy_of_a_data_directory_that_is_gone_becomes_the_node_by_a_persons_w
         assert daemon.stop() == 0
         original = daemon.data_dir.rename(tmp_path / "gone")  # keep the original, or the copy might reuse its inode
         subprocess.run(["cp", "-a", original, daemon.data_dir], check=True)
-        assert daemon.spawn().wait(20) == 5
+        assert daemon.spawn().wait(SECONDS_MAX) == 5
         assert "gpulayer cluster recover" in daemon.log_tail()
         asked = daemon.cli("cluster", "recover")
         assert (asked.returncode, "ends at entry" in asked.stderr) == (2, True), asked.stderr
-        assert daemon.spawn().wait(20) == 5, "the recovery was not confirmed"
+        assert daemon.spawn().wait(SECONDS_MAX) == 5, "the recovery was not confirmed"
         assert daemon.cli_json("cluster", "recover", "--yes")["generation"] > 1
         daemon.start()
         assert job in jobs_of(daemon)

@@ -15,8 +15,6 @@ from tests.integration.leaks import FINGERPRINT, command_lines, files_below, fin
 from tests.integration.local_cluster import Hosts, once_led
 from tests.own_ports import free_port
 
-pytestmark = [pytest.mark.full, pytest.mark.production_timing]
-
 
 def new_value():
     return f"hf_X{os.urandom(16).hex()}"
@@ -43,6 +41,7 @@ def crash(pid, runs):
     return wait_for(lambda: seen(runs)[before:])[0]
 
 
+@pytest.mark.full
 def test_the_search_finds_a_value_that_was_passed_with_env(make_daemon, tmp_path):
     daemon, value = make_daemon().start(), new_value()
     daemon.wait_ready(daemon.submit(["sleep", "1000"], name="web", port=False, env={"TOKEN": value}))
@@ -51,6 +50,8 @@ def test_the_search_finds_a_value_that_was_passed_with_env(make_daemon, tmp_path
     assert any("orders" in name for name in holding(value, files_below(tmp_path)))
 
 
+@pytest.mark.full
+@pytest.mark.production_timing
 def test_a_value_reaches_its_job_and_nothing_else(cluster, tmp_path):
     hosts, one, two = cluster(3), new_value(), new_value()
     leader = hosts.leader()

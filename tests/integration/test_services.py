@@ -61,6 +61,7 @@ def test_submit_waits_until_every_replica_is_ready_and_prints_id_and_endpoints(d
     assert daemon.cli_json("job", "status", "web")["state"] == "running"
 
 
+@pytest.mark.shared_daemon
 def test_an_interrupted_submit_leaves_the_service_running_and_says_how_to_stop_it(daemon: Daemon) -> None:
     submit = subprocess.Popen(
         [*daemon.command, "submit", "--service", "--name", "slow", "--", *sh("sleep 1000")],

@@ -119,7 +119,6 @@ def test_nothing_is_left_when_the_client_or_a_daemon_dies(entry, owner, killed):
     assert entry.replica("web")["restarts"] == 0
 
 
-@full
 def test_a_shell_is_a_terminal_with_resizing_and_signals(entry, owner):
     master, slave = os.openpty()
 
@@ -192,7 +191,6 @@ def test_a_plain_post_runs_a_command_and_an_invalid_frame_ends_it(entry, after, 
     assert expected in last.payload.decode()
 
 
-@full
 def test_a_forwarded_port_reaches_the_replica(entry):
     with start(entry, "port-forward", "web", "0", stdout=subprocess.PIPE, text=True) as client:
         try:
@@ -210,11 +208,10 @@ def test_a_forwarded_port_reaches_the_replica(entry):
 
 @full
 def test_sessions_need_the_submit_role_and_end_when_their_token_is_revoked(entry, owner):
-    url = f"http://127.0.0.1:{json.loads((entry.data_dir / 'api.json').read_text())['port']}"
     reader, submitter = (entry.call("POST", "/v1/tokens", {"role": role}) for role in ("read", "submit"))
     with pytest.raises(gl.PermissionDenied):
-        gl.connect(url, token=reader["token"]).job("web").copy_from(".", entry.home)
-    words = ["exec", "web", "--url", url, "--token", submitter["token"], "--", *STUBBORN]
+        gl.connect(entry.url, token=reader["token"]).job("web").copy_from(".", entry.home)
+    words = ["exec", "web", "--url", entry.url, "--token", submitter["token"], "--", *STUBBORN]
     with start(entry, *words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as client:
         client.stdout.readline()
         entry.request("DELETE", f"/v1/tokens/{submitter['id']}")

@@ -4,7 +4,7 @@ import pytest
 
 from tests.integration.traffic import SERVER
 
-pytestmark = [pytest.mark.full, pytest.mark.shared_daemon]
+pytestmark = pytest.mark.shared_daemon
 
 
 def test_a_batch_runs_the_program_that_its_setup_made(daemon):
@@ -27,12 +27,14 @@ def test_a_setup_sees_the_bundle_and_runs_again_in_a_reused_sandbox(daemon, tmp_
         daemon.wait_nothing_left()
 
 
+@pytest.mark.full
 def test_an_update_removes_the_setup(daemon):
     daemon.wait_ready(job := daemon.submit(SERVER, setup="true", pre_stop="true"))
     done = daemon.cli("job", "update", job, "--unset", "setup", "--unset", "pre-stop", "--min-healthy", "0s")
     assert (done.returncode, daemon.replica(job)["attempt"], daemon.replica(job)["run"]) == (0, 2, 1)
 
 
+@pytest.mark.full
 def test_a_setup_survives_a_daemon_restart_and_runs_once(make_daemon, tmp_path):
     daemon = make_daemon().start()
     job = daemon.submit(SERVER, setup=f"echo >> {tmp_path}/count; until test -e {tmp_path}/go; do sleep 0.1; done")

@@ -1,19 +1,21 @@
 """Users reach a cluster through any node, by token or by their Unix account, and stay within their own jobs."""
 
 import json
+import os
 import socket
 import subprocess
+import time
 from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
 
+import gpulayer as gl
 from gpulayer.api.http.server import CONNECTIONS_PER_ADDRESS_MAX
 from tests.accounts import Accounts, UserOf, open_directory
 from tests.integration.daemon import Daemon, wait_for
+from tests.integration.leaks import FINGERPRINT, command_lines, files_below, fingerprint, holding
 from tests.integration.local_cluster import Hosts
-
-pytestmark = pytest.mark.full
 
 GPUS = '[[accelerators]]\nkind = "cuda"\nmodel = "Test"\nmemory = "8GiB"\ncount = 1\n'
 
@@ -37,9 +39,10 @@ def site():
             hosts.end()
 
 
-def at_socket(site, name, path, body=None, *, is_member=True):
+def at_socket(site, name, path, body=None, *, method=None, is_member=True):
     """Send a request to a follower's socket as a Unix account. Returns the status and the body; 0 without access."""
     data = () if body is None else ("--json", json.dumps(body))
+    data += () if method is None else ("--request", method)
     where = ("--unix-socket", f"{site.home}/{site.follower.name}.sock", f"http://localhost{path}")
     user = site.ids[name]
     done = subprocess.run(
@@ -77,6 +80,7 @@ def test_one_account_cannot_take_all_connections(site):
         assert at_socket(site, "alice", "/v1/whoami")[0] == 200
 
 
+@pytest.mark.full
 def test_a_second_daemon_does_not_take_the_socket(site, tmp_path):
     second = Daemon(tmp_path, command=site.follower.command, config=site.follower.config_path.read_text())
     try:
@@ -110,6 +114,49 @@ def test_a_token_works_through_a_follower_and_its_changes_name_the_user(site):
     assert "root" in {by for _, by in actors()}
 
 
+def test_a_secret_reaches_only_its_owners_job_and_no_file_or_command_line(site):
+    alice, bob = (UserOf(site.follower, name) for name in ("alice", "bob"))
+    value = os.urandom(16).hex()
+    assert alice.cli("secret", "set", "TOKEN", stdin=value).returncode == 0
+    job = alice.submit(["sh", "-c", f"{FINGERPRINT}; sleep 300"], secrets=["TOKEN"], node=site.leader.name)
+    site.leader.wait_job(job, lambda status: status["state"] not in ("waiting", "starting"))
+    assert wait_for(lambda: site.leader.output(job)) == [fingerprint(value)]
+    responses = {path: site.leader.request("GET", path)[1] for path in (f"/v1/jobs/{job}/spec", "/v1/secrets?all=true")}
+    assert all(b"TOKEN" in each for each in responses.values())
+    assert holding(value, files_below(site.home) | command_lines() | responses) == []
+    with pytest.raises(gl.NotFound):
+        bob.client().submit(gl.batch(["true"], secrets=["TOKEN"]))
+    site.leader.cancel(job)
+    site.leader.wait_ended(job)
+
+
+def test_a_user_neither_lists_nor_removes_the_secrets_of_another(site):
+    assert at_socket(site, "alice", "/v1/secrets/KEY", {"value": "private"})[0] == 200
+    assert json.loads(at_socket(site, "bob", "/v1/secrets")[1]) == {"secrets": []}
+    for query in ("owner=alice", "all=true"):
+        assert at_socket(site, "bob", f"/v1/secrets?{query}")[0] == 403
+    assert at_socket(site, "bob", "/v1/secrets/KEY?owner=alice", method="DELETE")[0] == 403
+    assert at_socket(site, "bob", "/v1/secrets/KEY", method="DELETE")[0] == 404
+    assert at_socket(site, "alice", "/v1/secrets/KEY", method="DELETE")[0] == 204
+
+
+def test_an_expired_token_is_refused_by_the_leader_and_by_a_follower(site):
+    made = site.leader.call("POST", "/v1/tokens", {"role": "read", "lasts_seconds": 1})
+    wait_for(lambda: time.time() > made["expires_at_utc"])
+    for node in (site.leader, site.follower):
+        with pytest.raises(gl.PermissionDenied, match="expired"):
+            gl.connect(node.url, token=made["token"]).jobs()
+
+
+def test_a_revoked_token_changes_nothing_through_a_follower_that_has_cached_it(site):
+    made = site.leader.call("POST", "/v1/tokens", {"role": "submit"})
+    client = gl.connect(site.follower.url, token=made["token"])
+    client.jobs()
+    assert site.leader.request("DELETE", f"/v1/tokens/{made['id']}")[0] == 204
+    with pytest.raises(gl.PermissionDenied, match="token is unknown"):
+        client.submit(gl.batch(["true"]))
+
+
 def test_work_above_the_quota_waits_until_it_is_raised(site):
     bob = UserOf(site.follower, "bob")
     assert site.follower.cli("quota", "set", "bob", "--max-gpus", "1").returncode == 0
@@ -124,6 +171,7 @@ def test_work_above_the_quota_waits_until_it_is_raised(site):
         site.leader.wait_ended(job)
 
 
+@pytest.mark.full
 def test_an_array_at_the_quota_says_so_and_an_admin_prunes_one_owners_jobs(site):
     site.leader.call("POST", "/v1/quotas/alice", {"max_gpus": 1})
     job = UserOf(site.follower, "alice").submit(["sleep", "300"], gpus=1, completions=3)
@@ -135,6 +183,7 @@ def test_an_array_at_the_quota_says_so_and_an_admin_prunes_one_owners_jobs(site)
     assert {each["owner"] for each in site.leader.cli_json("job", "list", "--all")} <= {"bob"}
 
 
+@pytest.mark.full
 def test_without_a_leader_a_user_still_reaches_only_their_own_job(site):
     alice, bob = (UserOf(site.follower, name) for name in ("alice", "bob"))
     job = alice.submit(["sh", "-c", "echo private; exec sleep 300"], node=site.follower.name)

@@ -204,7 +204,6 @@ def test_a_run_that_is_not_ready_in_time_is_ended_and_restarted(daemon: Daemon) 
     assert len(run_starts(daemon, job)) == 2
 
 
-@pytest.mark.full
 def test_a_timeout_ends_the_replica_with_and_without_a_daemon(daemon: Daemon) -> None:
     job = daemon.batch(sh("sleep 1000"), timeout_seconds=0.5)
     status = daemon.wait_ended(job)

@@ -76,7 +76,6 @@ def top():
                 os.close(descriptor)
 
 
-@pytest.mark.full
 def test_top_follows_changes_keys_and_a_resize_and_restores_the_terminal(make_daemon, top):
     daemon = make_daemon(config=ONE_GPU.replace("A10", "A10 日本")).start()
     shown = top(daemon)

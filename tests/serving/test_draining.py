@@ -13,8 +13,6 @@ import pytest
 from tests.integration.conftest import DaemonMaker
 from tests.integration.daemon import SECONDS_MAX, Daemon, is_alive, wait_for
 
-pytestmark = pytest.mark.full
-
 # Serves one request at a time, and exits at once on SIGTERM. /stream lasts until the client leaves.
 SERVER = """
 import http.server, os, time
@@ -49,6 +47,19 @@ def wait_for_one_connection(daemon: Daemon, job: str) -> None:
     daemon.wait_replica(job, lambda replica: any("1 conn" in old["reason"]["text"] for old in replica["draining"]))
 
 
+def test_a_scaled_down_replica_runs_until_its_client_leaves(make_daemon: DaemonMaker) -> None:
+    daemon = make_daemon().start()
+    job = daemon.submit(COMMAND, drain_timeout_seconds=600)
+    (endpoint,) = daemon.wait_ready(job)
+    pid = daemon.replica(job)["pid"]
+    with stream_from(endpoint):
+        daemon.call("POST", f"/v1/jobs/{job}/scale", {"replicas": 0})
+        wait_for(lambda: not is_alive(pid) or "1 connection open" in json.dumps(daemon.job(job)))
+        assert is_alive(pid)
+    wait_for(lambda: not is_alive(pid))
+
+
+@pytest.mark.full
 def test_a_replaced_replica_streams_through_a_daemon_restart_until_its_client_leaves(make_daemon: DaemonMaker) -> None:
     daemon = make_daemon().start()
     job = daemon.submit(COMMAND, drain_timeout_seconds=600)
@@ -73,6 +84,7 @@ def test_a_replaced_replica_streams_through_a_daemon_restart_until_its_client_le
         assert daemon.wait_ended(job)["state"] == "cancelled"
 
 
+@pytest.mark.full
 def test_a_scaled_down_replica_is_stopped_at_the_timeout_that_began_under_the_previous_daemon(
     make_daemon: DaemonMaker,
 ) -> None:
@@ -96,6 +108,7 @@ def test_a_scaled_down_replica_is_stopped_at_the_timeout_that_began_under_the_pr
     daemon.wait_job(job, lambda status: not status["replicas"])
 
 
+@pytest.mark.full
 def test_a_health_check_does_not_restart_a_replica_that_is_busy_streaming(make_daemon: DaemonMaker) -> None:
     daemon = make_daemon().start()
     check = {"path": "/health", "interval_seconds": 0.5, "timeout_seconds": 1.5, "unready_after": 1, "restart_after": 1}

@@ -21,8 +21,6 @@ from tests.integration.daemon import SECONDS_MAX, wait_for
 from tests.integration.local_cluster import Hosts
 from tests.own_ports import free_port
 
-pytestmark = pytest.mark.full
-
 SERVE = ("sh", "-c", "exec python3 -m http.server --bind $HOST $PORT")
 
 
@@ -49,6 +47,7 @@ def test_a_follower_refuses_an_invoke_token_in_every_operation(hosts: Hosts) -> 
             assert connection.getresponse().status == 403, each.path
 
 
+@pytest.mark.full
 def test_any_node_gives_its_own_url_also_without_a_leader(hosts: Hosts) -> None:
     leader, follower = hosts.all
     follower.cli("submit", "--service", "--name", "web", "--", *SERVE)
@@ -90,6 +89,7 @@ def test_any_node_gives_its_own_url_also_without_a_leader(hosts: Hosts) -> None:
     assert (found["url"], found["base_url"], found["models"]) == (url, f"{gateway}/v1", ["Qwen/Qwen3"])
 
 
+@pytest.mark.full
 def test_a_taken_gateway_port_is_reported_until_it_is_free(make_daemon: DaemonMaker) -> None:
     relayed = free_port()
     with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -68,7 +68,6 @@ def test_a_batch_that_was_executed_is_not_tried_again(hosts):
     assert (status["state"], status["replicas"][0]["attempt"]) == ("failed", 1)
 
 
-@pytest.mark.full
 def test_a_failing_check_unlists_then_restarts_then_moves_a_replica(hosts, tmp_path):
     node = hosts[1]
     check = {"path": "/health", "interval_seconds": 0.1, "unready_after": 3, "restart_after": 6}

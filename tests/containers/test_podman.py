@@ -1,0 +1,37 @@
+"""The gate's container tests: real podman with a local image, which needs no registry and no new runc."""
+
+import os
+
+import pytest
+
+from tests.containers.engines import SERVE, get
+from tests.containers.test_job_accounts import start_host
+from tests.integration.daemon import wait_for
+from tests.integration.leaks import FINGERPRINT, command_lines, files_below, fingerprint, holding
+
+IMAGE = "localhost/box:1"
+
+
+@pytest.fixture(scope="module")
+def host(shared_site):
+    engine = shared_site.engine()
+    engine.build(IMAGE)
+    return start_host(shared_site, engine)
+
+
+def test_a_container_runs_as_its_owner_with_a_secret_that_is_on_no_disk(host):
+    value, daemon = os.urandom(16).hex(), host.daemon
+    host.alice.client().set_secret("TOKEN", value)
+    output = host.alice.run(f"cat /www/index.html; echo; id -u; {FINGERPRINT}", image=IMAGE, secrets=["TOKEN"])
+    assert output == ["1", str(host.ids.uid), fingerprint(value)]
+    assert holding(value, files_below(daemon.home) | files_below(daemon.engine.home) | command_lines()) == []
+
+
+def test_a_service_in_a_container_is_served_entered_and_removed(host):
+    daemon = host.daemon
+    (endpoint,) = daemon.wait_ready(job := daemon.submit(SERVE, image=IMAGE))
+    assert get(endpoint) == "1"
+    assert daemon.client().job(job).exec(["cat", "/www/index.html"]).stdout == b"1"
+    daemon.cancel(job)
+    daemon.wait_nothing_left()
+    wait_for(lambda: not daemon.engine.containers(), what=daemon.engine.containers)
